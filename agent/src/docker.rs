@@ -11,17 +11,20 @@ mod attach;
 mod build;
 mod create;
 pub(crate) mod disk_reserve;
+mod egress;
 mod events;
 mod exec;
 mod gpu;
 mod healthcheck;
 mod image;
+mod interruption;
 mod lifecycle;
 pub mod listening;
 pub(crate) mod login;
 mod logs;
 mod mounts;
 mod network;
+mod nfs;
 mod oom;
 mod open_files;
 mod pause;
@@ -120,6 +123,7 @@ struct Inner {
     dns_mode: watch::Sender<DnsMode>,
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
+    egress: egress::EgressState,
     images: image::ImageCache,
     copy_labels: storage::labels::DesiredLabels,
     host_label_directory: std::sync::OnceLock<PathBuf>,
@@ -148,6 +152,7 @@ impl Docker {
             dns_mode: watch::Sender::new(DnsMode::Aliases),
             resolv_conf: resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
+            egress: egress::EgressState::default(),
             images: image::ImageCache::new(image_sender),
             copy_labels: storage::labels::DesiredLabels::default(),
             host_label_directory: std::sync::OnceLock::new(),
@@ -256,6 +261,10 @@ impl Docker {
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),
                 out_of_memory: state.oom_killed.unwrap_or_default(),
+                is_interrupted: interruption::precedes_engine_start(
+                    state.finished_at.as_deref().and_then(timestamp),
+                    &self.config().socket,
+                ),
                 last_lines: self.last_lines(inspected, None).await,
             }),
             ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,

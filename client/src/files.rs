@@ -2,6 +2,7 @@
 
 pub mod compose;
 mod foreign;
+mod selection;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,14 +12,17 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use orca_cluster::apply::put::validation_errors_of;
-use orca_compose::ImportResult;
+use orca_compose::{ImportResult, Request};
 use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
 use orca_config::toml;
-use orca_config::toml::{FileReadError, Problem, SourceFile};
+use orca_config::toml::{Problem, SourceFile};
 use orca_model::id::{Label, ServiceName};
+use orca_model::project::inputs::SecretUpdate;
+use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{Project, Settings, Source};
 use orca_source::component::not_a_component;
 
+pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 
 /// A user's files may be at any path.
@@ -37,12 +41,17 @@ pub struct ProjectFiles {
     pub converted: Option<Converted>,
     /// The service.toml that is assumed for a directory that has only source code.
     pub assumed_service_file: Option<String>,
+    /// The names of all files that were read.
+    pub files_read: Vec<String>,
+    selection: FileSelection,
     colour: bool,
 }
 
 /// The conversion of a Compose project.
 pub struct Converted {
     pub imported: ImportResult,
+    /// The project as it was deployed before.
+    pub deployed: DeployedProject,
 }
 
 impl Converted {
@@ -98,6 +107,24 @@ impl ProjectFiles {
         Ok(files)
     }
 
+    /// What the deploy of a converted project sends besides its services. `selected` is `None` for all services.
+    pub fn deploy_inputs(&self, selected: Option<&[Label]>, update: SecretUpdate) -> Option<Box<DeployInputs>> {
+        let converted = self.converted.as_ref().filter(|converted| converted.deployed.supports_records())?;
+        let mut inputs = converted.imported.deploy_inputs();
+        inputs.secrets.update = update;
+        inputs.record.services.retain(|name, _| selected.is_none_or(|selected| selected.contains(name)));
+        Some(Box::new(inputs))
+    }
+
+    /// Whether the cluster's record of the project may be outdated, so that a deploy is needed even if no service
+    /// changes. Only the cluster can compare the digests of secrets.
+    pub fn has_new_record(&self) -> bool {
+        self.converted.as_ref().is_some_and(|Converted { imported, deployed }| {
+            let has_values = imported.secrets.values().any(Option::is_some);
+            deployed.supports_records() && (has_values || deployed.record.updated(&imported.record) != deployed.record)
+        })
+    }
+
     /// The directory to which the paths of a project are relative.
     pub fn directory(&self, project: &Label) -> PathBuf {
         let file = self.projects.iter().zip(&self.sources).find(|(candidate, _)| candidate.name == *project);
@@ -114,7 +141,8 @@ impl ProjectFiles {
 
     /// The variables that each file received from the `.env` next to it, one line each.
     pub fn variables(&self) -> Vec<String> {
-        self.sources.iter().filter(|_| self.converted.is_none()).filter_map(describe_variables).collect()
+        let sources = self.sources.iter().filter(|_| self.converted.is_none());
+        sources.filter_map(|file| describe_variables(file, &self.selection)).collect()
     }
 
     /// Converts a refusal by the cluster into problems located in the files, if it concerns them.
@@ -139,12 +167,32 @@ impl ProjectFiles {
     }
 }
 
-/// Lists the variables that a service file takes from the variables file beside it.
-fn describe_variables(file: &SourceFile) -> Option<String> {
-    let variables = toml::used_variables(file, &READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?);
+/// Lists the variables that a service file takes from the variables file beside it, or from the files that replace it.
+fn describe_variables(file: &SourceFile, selection: &FileSelection) -> Option<String> {
+    let mut paths = selection.env_files.clone();
+    let text = if let Some(text) = selection.variables().ok()? {
+        text
+    } else {
+        paths.push(Path::new(&file.name).with_file_name(toml::VARIABLES_FILE));
+        READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?
+    };
+
+    let variables = toml::used_variables(file, &text);
     let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
-    (!assignments.is_empty()).then(|| format!("from {}: {}", path.display(), assignments.join(", ")))
+    (!assignments.is_empty()).then(|| format!("from {}: {}", file_names(&paths).join(", "), assignments.join(", ")))
+}
+
+/// The names of files as a user would write them, each once.
+fn file_names<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Vec<String> {
+    let mut names = Vec::new();
+    for path in paths {
+        let path: PathBuf = path.as_ref().components().filter(|part| *part != std::path::Component::CurDir).collect();
+        let name = path.display().to_string();
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
 }
 
 impl From<ConfigLoadError> for Failure {
@@ -159,18 +207,59 @@ impl From<ConfigLoadError> for Failure {
 /// Reads `paths`, or the files in the current directory if it is empty. The failure includes every problem in every
 /// file.
 pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
-    if let Some((files, settings)) = find_compose(paths)? {
-        let settings = read_settings(settings, colour)?;
-        let imported = compose::convert(&files, Vec::new(), "nothing was sent", colour)?;
+    read_selected(&FileSelection::of_paths(paths), DeployedProject::default(), colour)
+}
+
+/// The name of the selected Compose project, or `None` if the files are of another kind.
+pub fn compose_project_name(selection: &FileSelection, colour: bool) -> Result<Option<Label>, Failure> {
+    let Some((files, _)) = find_compose(selection)? else { return Ok(None) };
+    let request = selection.compose_request(compose::project_directory(&files[0]));
+    let name = compose::project_name(&files, request, "nothing was sent", colour)?;
+    Label::new(&name).map(Some).map_err(|error| Failure::from_error(Exit::InvalidInput, &error))
+}
+
+/// Like [`read`]. A Compose project is converted for a cluster in which it is `deployed`.
+pub fn read_selected(
+    selection: &FileSelection,
+    deployed: DeployedProject,
+    colour: bool,
+) -> Result<ProjectFiles, Failure> {
+    if let Some((files, settings_file)) = find_compose(selection)? {
+        let settings = read_settings(settings_file.clone(), colour)?;
+        let request = selection.compose_request(compose::project_directory(&files[0]));
+        let mut request = Request { deployed: deployed.clone(), ..request };
+        if let Some(settings) = &settings {
+            request.deployed.apps_domain.clone_from(&settings.apps_domain);
+        }
+        let imported = compose::convert(&files, request, "nothing was sent", colour)?;
+
         let source = SourceFile { name: format!("{} (converted)", files[0].display()), text: imported.text.clone() };
         let parsed = parse_converted(vec![source], settings, colour)?;
-        return Ok(ProjectFiles { converted: Some(Converted { imported }), ..parsed });
+        let referenced = imported.files_read.iter().map(PathBuf::from);
+        let files_read = file_names(files.into_iter().chain(referenced).chain(settings_file));
+        return Ok(ProjectFiles { converted: Some(Converted { imported, deployed }), files_read, ..parsed });
     }
 
+    selection.check_without_compose()?;
+    let mut files = read_service_files(selection, colour)?;
+    if let Some(name) = &selection.project_name {
+        let [project] = files.projects.as_mut_slice() else {
+            let message = format!("-p names one project, but the files define {}", files.projects.len());
+            return Err(Failure::invalid_input(message).with_fix("select one service.toml with -f"));
+        };
+        project.name = name.clone();
+    }
+    Ok(files)
+}
+
+fn read_service_files(selection: &FileSelection, colour: bool) -> Result<ProjectFiles, Failure> {
+    let paths = selection.files.as_slice();
     if let Some((file, settings)) = find_source(paths)? {
         let assumed_service_file = Some(file.text.clone());
+        let files_read = file_names(&settings);
         return Ok(ProjectFiles {
             assumed_service_file,
+            files_read,
             ..parse_converted(vec![file], read_settings(settings, colour)?, colour)?
         });
     }
@@ -187,8 +276,12 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
         }
     }
 
-    let read = orca_config::files::read(&found, READ_OPTIONS).map_err(|error| load_failure(error, colour))?;
+    let read = orca_config::files::read_with_variables(&found, READ_OPTIONS, selection.variables()?.as_deref());
+    let read = read.map_err(|error| load_failure(error, colour))?;
+    let referenced = selection.env_files.iter().chain(&read.referenced_files);
     Ok(ProjectFiles {
+        files_read: file_names(found.services.iter().chain(referenced).chain(&found.settings)),
+        selection: selection.clone(),
         projects: read.projects,
         settings: read.settings,
         modules: read.modules,
@@ -212,7 +305,8 @@ fn load_failure(error: ConfigLoadError, colour: bool) -> Failure {
 type ComposePaths = (Vec<PathBuf>, Option<PathBuf>);
 
 /// The Compose project that the paths name: only Compose files, or one directory without a service.toml.
-fn find_compose(paths: &[PathBuf]) -> Result<Option<ComposePaths>, Failure> {
+fn find_compose(selection: &FileSelection) -> Result<Option<ComposePaths>, Failure> {
+    let paths = selection.files.as_slice();
     let directory = match paths {
         [] => Path::new("."),
         [path] if path.is_dir() => path.as_path(),
@@ -222,7 +316,8 @@ fn find_compose(paths: &[PathBuf]) -> Result<Option<ComposePaths>, Failure> {
     };
 
     let found = orca_config::files::find_in_directory(directory)?;
-    let files = if found.services.is_empty() { compose::find(directory) } else { Vec::new() };
+    let env_files = compose::project_paths(directory, &selection.env_files);
+    let files = if found.services.is_empty() { compose::find(directory, &env_files) } else { Vec::new() };
     Ok((!files.is_empty()).then_some((files, found.settings)))
 }
 
@@ -252,15 +347,8 @@ fn parse_converted(
     settings: Option<Settings>,
     colour: bool,
 ) -> Result<ProjectFiles, Failure> {
-    // The conversion has substituted the variables, and has named the project.
-    let read_sibling_file = |file: &SourceFile, path: &str| match path {
-        toml::VARIABLES_FILE => Err(FileReadError::Absent),
-        _ => READ_OPTIONS.read_referenced_file(file, path),
-    };
-
-    let name = Label::new("default").expect("this is a label");
-    let named: Vec<(SourceFile, Label)> = sources.iter().map(|source| (source.clone(), name.clone())).collect();
-    let projects = toml::projects(&named, &read_sibling_file).map_err(|problems| {
+    let projects = toml::generated_projects(&sources, &|file, path| READ_OPTIONS.read_referenced_file(file, path));
+    let projects = projects.map_err(|problems| {
         let with_text = |problem: Problem| {
             let text = sources.iter().find(|source| source.name == problem.file).map(|source| source.text.clone());
             (problem, text.unwrap_or_default().into())
@@ -276,6 +364,8 @@ fn parse_converted(
         sources,
         converted: None,
         assumed_service_file: None,
+        files_read: Vec::new(),
+        selection: FileSelection::default(),
         colour,
     })
 }

@@ -478,7 +478,8 @@ impl Session {
             .with_see_also("orca doctor")
     }
 
-    fn destination(&self) -> String {
+    /// The addresses of the cluster, and how it was selected.
+    pub fn destination(&self) -> String {
         let addresses: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
         format!("{} ({})", addresses.join(", "), self.origin)
     }

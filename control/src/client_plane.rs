@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use orca_model::operation::deploy::DeployOrigin;
 use orca_model::secret::TokenId;
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
@@ -21,6 +22,7 @@ use orca_wire::{Connection, Peer, Stream};
 use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::streaming::{reply, send_items, send_mapped_items};
+use crate::api::rollback::roll_back_project;
 use crate::api::{
     ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, operation, preview,
     secret, service, status, token, update, volume,
@@ -133,6 +135,7 @@ async fn dispatch(
     let result = match request {
         Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
         Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,
+        Request::DeployedProject { project } => boxed(|| crate::api::project::show(core, caller, project)).await,
         Request::MissingModules { digests } => deploy::missing_modules(core, caller, digests),
         Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
         Request::PushImage { name, project } => {
@@ -197,6 +200,9 @@ async fn dispatch(
         Request::Rollback { service, to, allow_empty_volumes } => {
             boxed(|| service::rollback(core, caller, service, to, allow_empty_volumes)).await
         }
+        Request::RollbackProject { project, allow_empty_volumes } => {
+            boxed(|| roll_back_project(core, caller, project, allow_empty_volumes, DeployOrigin::Cli)).await
+        }
         Request::SetSecrets { secrets } => boxed(|| secret::set(core, caller, secrets)).await,
         Request::SetBinarySecret { name, value } => boxed(|| secret::set_bytes(core, caller, name, value.0)).await,
         Request::ListSecrets { project } => boxed(|| secret::list(core, caller, project)).await,
@@ -227,6 +233,9 @@ async fn dispatch(
         Request::ListWebhooks => boxed(|| webhook::list(core, caller)).await,
         Request::EditWebhook { webhook, settings } => {
             boxed(|| webhook::edit::edit(core, caller, &webhook, *settings)).await
+        }
+        Request::SetStatusReporting { webhook, reporting } => {
+            boxed(|| webhook::status::configure(core, caller, &webhook, reporting)).await
         }
         Request::ConfirmWebhook { webhook } => boxed(|| webhook::confirmation::confirm(core, caller, &webhook)).await,
         Request::RemoveWebhook { webhook } => boxed(|| webhook::remove(core, caller, &webhook)).await,

@@ -6,6 +6,7 @@ pub mod stale;
 mod state_access;
 pub mod version;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,6 +16,7 @@ use orca_cluster::metrics::MetricRecorder;
 use orca_model::command::CommandDetail;
 use orca_model::event::Actor;
 use orca_model::id::{ClusterId, Generation, NodeId};
+use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::state::work::ProcessId;
 use orca_wire::identity::Fingerprint;
@@ -24,6 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::auth::Refusals;
+use crate::build_locks::BuildLocks;
 use crate::leader::Overview;
 use crate::pki::vault::{UnsealKeyOrigin, Vault};
 use crate::raft::Raft;
@@ -71,6 +74,8 @@ pub struct Core {
     pub data_dir: PathBuf,
     pub disk: DiskMonitor,
     pub checkout_reader: CheckoutReader,
+    /// Why the last commit status of a webhook was not reported.
+    pub commit_status_errors: Mutex<BTreeMap<TokenId, String>>,
     pub process_id: ProcessId,
     pub unseal_key_origin: UnsealKeyOrigin,
     /// The number of changes proposed so far.
@@ -80,6 +85,7 @@ pub struct Core {
     pub mount_change_lock: tokio::sync::Mutex<()>,
     /// Held while a forwarded connection is recorded, so that concurrent connections share one event.
     pub forwarding_event_lock: tokio::sync::Mutex<()>,
+    pub build_locks: BuildLocks,
     /// The requests that are awaited when the control plane shuts down.
     pub in_flight_requests: TaskTracker,
 }

@@ -1,22 +1,28 @@
 //! Fetches a branch with the `git` binary. The content of the repository and its URL are both untrusted, so Git runs
-//! with fixed options: no external configuration, hooks, submodules, filters or symbolic links, only the protocol of
+//! with fixed options: no external configuration, hooks, recursion, filters or symbolic links, only the protocol of
 //! the URL, and no private addresses unless an administrator has allowed the host. Git is given the IP address that was
 //! checked, so a second DNS lookup cannot bypass the check.
 //!
 //! Fetches are shallow. The history is deepened only until it contains the last deployed commit.
 
+mod checkout;
+mod lfs;
 mod links;
 mod output;
+mod remote;
+mod submodule;
+#[cfg(test)]
+mod test_host;
 mod tunnel;
 
-use std::ffi::OsStr;
-use std::fmt::Write as _;
+use std::ffi::OsString;
+use std::fmt::{self, Write as _};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -27,16 +33,17 @@ use orca_model::webhook::CommitRelation;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::{Branch, Repo, Scheme};
 use orca_outbound::is_public;
+use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::debug;
 use zeroize::Zeroizing;
 
+pub use self::checkout::Tree;
 use self::output::read_limited_output;
 use self::tunnel::Tunnel;
 use crate::core::Core;
 use crate::pki::vault::Secret;
-use crate::reader::CheckoutFiles;
 
 /// The timeout for a fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,12 +66,14 @@ const SEARCH_DEPTHS: [u32; 5] = [4, 32, 256, 2_048, 16_384];
 const PUSHED_DEPTH_MAX: u32 = 256;
 /// A file in the mirror with the two commits of the last unsuccessful search, so that polls do not repeat it.
 const REWRITTEN_FILE: &str = "rewritten";
+/// The file in the mirror that has the SSH key while a connection uses it.
+const KEY_FILE: &str = "identity";
 /// The user name for a credential that has none.
 const USER_DEFAULT: &[u8] = b"x-access-token";
-/// The prefix of a symbolic link's line in `git ls-tree`.
-const LINK_MODE: &[u8] = b"120000 ";
-/// The ref under which the mirror stores the branch.
-const BRANCH_REF: &str = "refs/heads/followed";
+/// The ref under which the mirror stores the branch. A ref below `refs/heads` could not store an annotated tag.
+const BRANCH_REF: &str = "refs/orca/followed";
+/// The start of Git's error for a ref that the host does not have.
+const MISSING_REF: &str = "couldn't find remote ref";
 
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
@@ -129,26 +138,20 @@ pub struct FetchedHead {
 #[derive(Debug)]
 pub struct Mirror {
     directory: PathBuf,
+    /// That of the last fetch. A checkout fetches submodules and LFS files with it.
+    access: Mutex<Arc<Access>>,
 }
 
-/// The files of one commit. They are deleted on drop.
-#[derive(Debug)]
-pub struct Tree {
-    /// The directory that contains `root`.
-    parent: PathBuf,
-    pub root: PathBuf,
+/// The credential and the host rules of a fetch.
+#[derive(Default)]
+struct Access {
+    credential: Option<Secret>,
+    rules: GitOps,
 }
 
-impl CheckoutFiles for Tree {
-    fn root(&self) -> PathBuf {
-        self.root.clone()
-    }
-}
-
-impl Drop for Tree {
-    fn drop(&mut self) {
-        // Any leftovers are removed with the mirror.
-        let _ = std::fs::remove_dir_all(&self.parent);
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Access").field("rules", &self.rules).finish_non_exhaustive()
     }
 }
 
@@ -171,7 +174,7 @@ pub fn mirrors_directory(core: &Core) -> PathBuf {
 
 impl Mirror {
     pub fn new(directory: PathBuf) -> Mirror {
-        Mirror { directory }
+        Mirror { directory, access: Mutex::default() }
     }
 
     /// Fetches the branch, and locates the last deployed commit and the pushed one in its history.
@@ -184,6 +187,9 @@ impl Mirror {
         if let Some(reason) = request.rules.rejection_reason(request.repo) {
             return Err(GitError::Refused(reason));
         }
+
+        let credential = request.credential.map(|secret| Secret::new(secret.expose().to_vec()));
+        *self.access.lock() = Arc::new(Access { credential, rules: request.rules.clone() });
 
         let fetched = self.search(request, last, pushed).await;
         if fetched.is_err() {
@@ -236,13 +242,36 @@ impl Mirror {
         Ok(FetchedHead { commit, relation, contains_pushed_commit })
     }
 
+    /// Fetches the branch. Without a branch of that name, it fetches the tag, or the ref or commit that the name spells.
     async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
+        let name = request.branch.as_str();
+        let is_commit = name.len() == 40 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let mut sources = vec![format!("refs/heads/{name}"), format!("refs/tags/{name}")];
+        sources.extend((is_commit || name.starts_with("refs/")).then(|| name.to_owned()));
+
+        for source in sources {
+            match self.fetch_refs(request, version, &[format!("+{source}:{BRANCH_REF}")], Some(depth)).await {
+                Err(GitError::Fetch { reason, .. }) if reason.starts_with(MISSING_REF) => {}
+                result => return result,
+            }
+        }
+        Err(GitError::Fetch { repo: request.repo.clone(), reason: format!("it has no branch or tag {name}") })
+    }
+
+    /// Fetches these refspecs in place of the request's branch.
+    async fn fetch_refs(
+        &self,
+        request: FetchRequest<'_>,
+        version: (u32, u32),
+        refspecs: &[String],
+        mut depth: Option<u32>,
+    ) -> Result<(), GitError> {
         let mut repo = request.repo.clone();
-        let mut depth = Some(depth);
 
         // Each of the two retries removes its own condition, so the loop ends.
         loop {
-            let result = Box::pin(self.fetch_once(FetchRequest { repo: &repo, ..request }, version, depth)).await;
+            let request = FetchRequest { repo: &repo, ..request };
+            let result = Box::pin(self.fetch_once(request, version, refspecs, depth)).await;
             match result {
                 // GitLab redirects URLs without the `.git` suffix.
                 Err(error @ GitError::Redirected { .. }) if !repo.as_str().ends_with(".git") => {
@@ -291,7 +320,7 @@ impl Mirror {
         version: (u32, u32),
     ) -> Result<(Command, Option<Tunnel>), GitError> {
         let FetchRequest { repo, credential, rules, .. } = request;
-        let address = resolve_allowed_address(repo, rules).await?;
+        let address = resolve_allowed_address(repo.host(), repo.port(), rules).await?;
 
         let mut options = Vec::new();
         let mut environment = Vec::new();
@@ -317,20 +346,7 @@ impl Mirror {
                 }
             }
             Scheme::Ssh => {
-                let mut ssh = format!(
-                    "ssh -F /dev/null -o BatchMode=yes -o ProxyCommand=none -o HostName={address} -o HostKeyAlias={} \
-                     -o StrictHostKeyChecking=accept-new -o ConnectTimeout=20 '-oUserKnownHostsFile=\"{}\"'",
-                    repo.host(),
-                    self.known_hosts().display(),
-                );
-                if let Some(key) = credential {
-                    let path = self.directory.join("identity");
-                    let _ = tokio::fs::remove_file(&path).await;
-                    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-                    io::Write::write_all(&mut file, &[key.expose().trim_ascii(), b"\n"].concat())?;
-                    let _ = write!(ssh, " -o IdentitiesOnly=yes -i '{}'", path.display()); // Writing to a String cannot fail.
-                }
-                environment.push(("GIT_SSH_COMMAND", ssh));
+                environment.push(("GIT_SSH_COMMAND", self.ssh_command(repo, address, credential).await?));
             }
         }
 
@@ -344,18 +360,42 @@ impl Mirror {
         Ok((command, tunnel))
     }
 
+    /// The shell command that connects to the host at this address. The caller removes the key file after it has run.
+    async fn ssh_command(&self, repo: &Repo, address: IpAddr, key: Option<&Secret>) -> Result<String, GitError> {
+        let mut ssh = format!(
+            "ssh -F /dev/null -o BatchMode=yes -o ProxyCommand=none -o HostName={address} -o HostKeyAlias={} \
+             -o StrictHostKeyChecking=accept-new -o ConnectTimeout=20 '-oUserKnownHostsFile=\"{}\"'",
+            repo.host(),
+            self.known_hosts().display(),
+        );
+        if let Some(key) = key {
+            self.remove_key_file().await;
+            let path = self.directory.join(KEY_FILE);
+            let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+            io::Write::write_all(&mut file, &[key.expose().trim_ascii(), b"\n"].concat())?;
+            let _ = write!(ssh, " -o IdentitiesOnly=yes -i '{}'", path.display()); // Writing to a String cannot fail.
+        }
+        Ok(ssh)
+    }
+
+    async fn remove_key_file(&self) {
+        // Only a connection with an SSH key has the file.
+        let _ = tokio::fs::remove_file(self.directory.join(KEY_FILE)).await;
+    }
+
     async fn fetch_once(
         &self,
         request: FetchRequest<'_>,
         version: (u32, u32),
+        refspecs: &[String],
         depth: Option<u32>,
     ) -> Result<(), GitError> {
-        let FetchRequest { repo, branch, .. } = request;
+        let repo = request.repo;
         let size = self.size().await;
         let (mut command, tunnel) = self.fetch_command(request, version).await?;
         command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
         command.args(depth.map(|depth| format!("--depth={depth}")));
-        command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{BRANCH_REF}")]);
+        command.args(["--", repo.as_str()]).args(refspecs);
 
         let tunnelling = async {
             match tunnel {
@@ -371,7 +411,7 @@ impl Mirror {
             }
             result = timeout(FETCH_TIMEOUT, read_limited_output(&mut command)) => result.map_err(|_| GitError::TimedOut { repo: repo.clone() }),
         };
-        let _ = tokio::fs::remove_file(self.directory.join("identity")).await;
+        self.remove_key_file().await;
         let output = result??.ok_or(GitError::TooLarge)?;
 
         if output.status.success() {
@@ -426,43 +466,6 @@ impl Mirror {
         Ok(CommitRelation::Rewritten)
     }
 
-    /// Writes the commit's files into a directory named after the repository.
-    pub async fn check_out(&self, commit: &Commit, repo: &Repo) -> Result<Tree, GitError> {
-        let output = self.run(&["ls-tree", "-r", "-l", "-z", &commit.id]).await?;
-        let mut files = 0;
-        let mut bytes = 0;
-        let mut links = Vec::new();
-        for entry in output.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
-            let (metadata, path) = entry.split_at(entry.iter().position(|byte| *byte == b'\t').unwrap_or(entry.len()));
-            if metadata.starts_with(LINK_MODE) {
-                links.push(PathBuf::from(OsStr::from_bytes(path.get(1..).unwrap_or_default())));
-            }
-            // A submodule has no size and is not checked out.
-            let size =
-                str::from_utf8(metadata).ok().and_then(|metadata| metadata.split_whitespace().last()?.parse().ok());
-            files += 1;
-            bytes += size.unwrap_or(0u64);
-        }
-
-        if files > FILES_MAX || bytes > BYTES_MAX {
-            return Err(GitError::TooLarge);
-        }
-
-        let parent = self.directory.join("files");
-        let _ = tokio::fs::remove_dir_all(&parent).await;
-        let tree = Tree { root: parent.join(directory_name(repo)), parent };
-        tokio::fs::create_dir_all(&tree.root).await?;
-        let work_tree = format!("--work-tree={}", tree.root.display());
-        self.run(&[&work_tree, "checkout", "--quiet", "--force", &commit.id, "--", "."]).await?;
-
-        // The name of the root never starts with a dot.
-        let root = tree.root.clone();
-        let outside = tree.parent.join(".outside");
-        let restoring = tokio::task::spawn_blocking(move || links::restore(&root, &links, &outside));
-        restoring.await.map_err(io::Error::other)??;
-        Ok(tree)
-    }
-
     /// Runs a Git command that must succeed, and returns its standard output.
     async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>, GitError> {
         let output = self.output(arguments).await?;
@@ -497,9 +500,10 @@ impl Mirror {
 
         let mut command = Command::new("/bin/sh");
         // `ulimit -f` counts blocks of 512 bytes. A larger pack aborts the fetch.
+        // Containers read copies of checked-out directories, so their modes must not depend on the server's umask.
         // The memory limit may already be lower. The OOM killer chooses Git before the server and its containers.
         let limited = format!(
-            "ulimit -f {}; {{ ulimit -d {}; echo 1000 >/proc/self/oom_score_adj; }} 2>/dev/null; exec git \"$@\"",
+            "umask 022; ulimit -f {}; {{ ulimit -d {}; echo 1000 >/proc/self/oom_score_adj; }} 2>/dev/null; exec git \"$@\"",
             BYTES_MAX / 512,
             MEMORY_BYTES_MAX >> 10
         );
@@ -510,7 +514,7 @@ impl Mirror {
 
         command
             .env_clear()
-            .env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into()))
+            .env("PATH", search_path())
             .env("HOME", &self.directory)
             .env("LC_ALL", "C")
             .env("GIT_CONFIG_NOSYSTEM", "1")
@@ -525,11 +529,8 @@ impl Mirror {
     }
 }
 
-/// The name of the checkout directory, from which the project may take its name. A name that starts with a dot could
-/// refer to another directory, such as Git's own.
-fn directory_name(repo: &Repo) -> &str {
-    let name = repo.as_str().rsplit(['/', ':']).next().unwrap_or_default().trim_end_matches(".git");
-    if name.is_empty() || name.starts_with('.') { "repository" } else { name }
+fn search_path() -> OsString {
+    std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into())
 }
 
 /// The `USER:TOKEN` of Basic authentication, from a credential in that form or a token alone.
@@ -542,9 +543,9 @@ fn basic_credentials(credential: &[u8]) -> Zeroizing<Vec<u8>> {
 }
 
 /// An address of the host that may be connected to.
-async fn resolve_allowed_address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
-    let host = repo.host().to_owned();
-    let resolved = timeout(FETCH_TIMEOUT, tokio::net::lookup_host((repo.host(), repo.port()))).await;
+pub async fn resolve_allowed_address(name: &str, port: u16, rules: &GitOps) -> Result<IpAddr, GitError> {
+    let host = name.to_owned();
+    let resolved = timeout(FETCH_TIMEOUT, tokio::net::lookup_host((name, port))).await;
     let resolved = resolved.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let resolved: Vec<SocketAddr> = match resolved {
         Ok(resolved) => resolved.collect(),
@@ -613,18 +614,6 @@ fn entry_size(entry: std::fs::DirEntry) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_checkout_directory_never_starts_with_a_dot() {
-        for (repo, name) in [
-            ("myorg/infra", "infra"),
-            ("git@git.example.com:ops/shop.git", "shop"),
-            ("https://git.example.com/ops/...git", "repository"),
-            ("https://git.example.com/ops/.git", "repository"),
-        ] {
-            assert_eq!(directory_name(&repo.parse().expect("an address")), name, "{repo}");
-        }
-    }
 
     #[test]
     fn a_credential_may_specify_the_user_name() {

@@ -39,6 +39,7 @@ pub mod notify;
 pub mod session;
 
 pub mod auth;
+pub mod build_locks;
 pub mod core;
 pub mod refusal;
 mod rehearsal;

@@ -4,6 +4,7 @@
 //! To add a kind, list its steps in `orca_cluster::operation::steps`, implement [`Steps`], and call [`run`].
 
 mod cleanup;
+pub mod deploy;
 pub mod driver;
 pub mod status;
 pub mod table;

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use orca_compose::SeedSource;
 use orca_config::toml::EXPANDED_BYTES_MAX;
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
+use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{BuildSpec, Project, Settings};
 use orca_source::Context;
 use orca_source::process_limits::{Termination, limit_cpu_time, limit_memory, lower_priority};
@@ -25,7 +27,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub use self::job::InvalidFiles;
-use self::job::{ConfigSummary, Job};
+use self::job::{ComposeSummary, ConfigSummary, Job};
 
 /// The argument that runs the binary as a reader.
 pub const READER_ARGUMENT: &str = "read-checkout";
@@ -59,7 +61,7 @@ pub struct CheckoutReader {
 }
 
 /// The files of a commit. They exist until this value is dropped.
-pub trait CheckoutFiles: Send + Sync + 'static {
+pub trait CheckoutFiles: std::fmt::Debug + Send + Sync + 'static {
     fn root(&self) -> PathBuf;
 }
 
@@ -72,6 +74,21 @@ pub struct RepositoryConfig {
     pub settings: Option<Settings>,
     /// The bytes of the modules, by hex SHA-256.
     pub modules: BTreeMap<String, Bytes>,
+    /// Set, without any `projects`, if the repository has a Compose project that is not converted yet.
+    pub compose_project_name: Option<Label>,
+    /// Set if the only project is a converted Compose project.
+    pub compose: Option<ComposeConversion>,
+    /// The warnings of each project, once its images are built.
+    pub build_warnings: BTreeMap<Label, Vec<String>>,
+}
+
+/// What the deploy of a Compose project needs besides its services.
+#[derive(Debug)]
+pub struct ComposeConversion {
+    pub inputs: DeployInputs,
+    pub seeds: BTreeMap<String, SeedSource>,
+    /// Keeps the directories of the seeds on disk.
+    _checkout: Arc<dyn CheckoutFiles>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -128,8 +145,38 @@ impl CheckoutReader {
             modules.insert(digest, remaining.split_to(size));
         }
 
-        let ConfigSummary { projects, service_files, settings, .. } = summary;
-        Ok(RepositoryConfig { projects, service_files, settings, modules })
+        let ConfigSummary { projects, service_files, settings, compose_project_name, .. } = summary;
+        Ok(RepositoryConfig {
+            projects,
+            service_files,
+            settings,
+            modules,
+            compose_project_name,
+            compose: None,
+            build_warnings: BTreeMap::new(),
+        })
+    }
+
+    /// Converts the Compose project that [`read_config`](Self::read_config) has found. The result has no settings.
+    pub async fn convert_compose(
+        &self,
+        checkout: Arc<dyn CheckoutFiles>,
+        path: Option<String>,
+        deployed: DeployedProject,
+    ) -> Result<RepositoryConfig, ReadError> {
+        let job = Job::Compose { root: checkout.root(), path, deployed: Box::new(deployed) };
+        let output = self.run(job, Arc::clone(&checkout)).await?;
+        let ComposeSummary { project, directory, inputs, seeds } = decode_result(output.line).await?;
+
+        Ok(RepositoryConfig {
+            projects: vec![project],
+            service_files: vec![directory.join(orca_config::files::SERVICE_FILE)],
+            settings: None,
+            modules: BTreeMap::new(),
+            compose_project_name: None,
+            build_warnings: BTreeMap::new(),
+            compose: Some(ComposeConversion { inputs, seeds, _checkout: checkout }),
+        })
     }
 
     /// Lists and hashes a build context. The `path` of the build is relative to `directory`.

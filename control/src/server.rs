@@ -118,6 +118,7 @@ impl Control {
             () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
             never = run_unless_rehearsal(&core, Box::pin(acme_issuer.run())) => match never {},
             never = backup::run(core.clone()) => match never {},
+            never = Box::pin(crate::tasks::deploys::run(core.clone())) => match never {},
             never = Box::pin(crate::tasks::operations::run(core.clone())) => match never {},
             never = crate::tasks::volume_move::run(core.clone()) => match never {},
             () = wait_for_clone_marker(layout.node_dir().join(CLONE_MARKER)) => Err(RunError::Cloned),
@@ -131,6 +132,7 @@ impl Control {
             never = Box::pin(images::run(core.clone())) => match never {},
             never = Box::pin(image_restores::run(core.clone())) => match never {},
             never = run_unless_rehearsal(&core, Box::pin(gitops::run(core.clone()))) => match never {},
+            never = run_unless_rehearsal(&core, Box::pin(crate::webhook::status::run(core.clone()))) => match never {},
             never = renew_periodically(core.clone(), api_listener.clone(), layout, names) => match never {},
         };
 

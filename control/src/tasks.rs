@@ -2,6 +2,7 @@
 
 pub mod acme;
 pub mod backup;
+pub(crate) mod deploys;
 pub(crate) mod gitops;
 pub(crate) mod image_restores;
 pub(crate) mod images;

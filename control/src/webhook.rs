@@ -5,6 +5,7 @@ pub(crate) mod confirmation;
 pub(crate) mod delivery;
 pub(crate) mod edit;
 mod manage;
+pub(crate) mod status;
 pub(crate) mod sync;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -7,11 +7,13 @@
 mod compiled;
 mod config;
 pub mod drain;
+pub mod egress;
 mod handle;
 pub mod l4;
 mod listeners;
 pub mod mesh;
 pub mod netlink;
+mod nftables;
 mod proxy;
 mod services;
 pub mod splice;

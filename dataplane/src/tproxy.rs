@@ -9,13 +9,11 @@
 //! The rules change no packet and bypass no firewall. They have no effect unless a socket with `IP_TRANSPARENT` is bound to
 //! the listener's address, so a table that outlives Orca is harmless.
 
-mod message;
-
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
-use self::message::{Message, Operation};
+use crate::nftables::{self, Message};
 
 /// With `br_netfilter`, the prerouting chains run in the bridge, and the kernel then discards the socket that they chose.
 /// Only a chain with the lowest priority that is newer than the hook of `br_netfilter` runs a second time. Without
@@ -35,9 +33,7 @@ impl TproxyTable {
 
     /// Creates the table, or replaces it atomically. It must be repeated after `br_netfilter` has been activated.
     pub fn install(&self, destinations: &RangeInclusive<Ipv4Addr>, listener: SocketAddrV4) -> io::Result<()> {
-        // Deleting a missing table would fail the transaction.
-        let reset = [Operation::NewTable, Operation::DeleteTable, Operation::NewTable];
-        let mut messages = Vec::from(reset.map(|operation| Message::table(operation, &self.name)));
+        let mut messages = Message::empty_table(&self.name);
 
         for (chain, priority) in CHAINS {
             messages.push(Message::prerouting_chain(&self.name, chain, priority));
@@ -46,20 +42,16 @@ impl TproxyTable {
             }
         }
 
-        message::commit(&messages)
+        nftables::commit(&messages)
     }
 
     /// Also false if this process cannot use nftables.
     pub fn exists(&self) -> bool {
-        Message::table(Operation::GetTable, &self.name).query().is_ok()
+        nftables::has_table(&self.name)
     }
 
     /// Removes the table if it exists.
     pub fn remove(&self) -> io::Result<()> {
-        if !self.exists() {
-            return Ok(());
-        }
-
-        message::commit(&[Message::table(Operation::DeleteTable, &self.name)])
+        nftables::remove_table(&self.name)
     }
 }

@@ -51,6 +51,15 @@ impl Files for Input {
         None
     }
 
+    fn digest_files(
+        &self,
+        _: &str,
+        _: u64,
+        _: orca_compose::EntryFilter<'_>,
+    ) -> Option<std::collections::BTreeMap<String, orca_compose::FileDigest>> {
+        None
+    }
+
     fn absolute(&self, path: &str) -> String {
         format!("/srv/{path}")
     }
@@ -90,8 +99,8 @@ fn read_toml(input: &Input) -> Result<(), Vec<Problem>> {
 }
 
 fn read_compose(input: &Input) -> Result<(), Vec<Problem>> {
-    let request = Request { sources: vec![input.source_file()], profiles: Vec::new(), default_name: "fuzz".to_owned() };
-    let imported = orca_compose::import(request, input)?;
+    let request = Request { sources: vec![input.source_file()], default_name: "fuzz".to_owned(), ..Request::default() };
+    let imported = orca_compose::import(&request, input)?;
 
     let secret_bytes: usize = imported.secrets.values().flatten().map(String::len).sum();
     assert!(imported.text.len() + secret_bytes <= ESCAPED_BYTES_MAX);

@@ -197,7 +197,73 @@ fn a_compose_file_is_deployed_with_its_secrets_and_one_confirmation() {
 
     node.orca(&["deploy", "-y", "--detach", "-f", file]).assert_success();
     assert!(is_api_key_stored(&node));
-    node.orca(&["deploy", "--detach", "-f", file]).assert_success().assert_stderr_contains(&["--update-secrets"]);
+}
+
+#[test]
+fn the_cluster_remembers_a_domain_and_leaves_a_taken_port_closed() {
+    let node = Node::start();
+    let ports = format!("['80:80', '{}:81']", node.control_address().port());
+    let text = format!("name: {}\nservices:\n  web: {{image: a, scale: 0, ports: {ports}}}\n", node.project());
+    let file = write_project_file(&node, "compose.yaml", &text);
+    let deploy = ["deploy", "-f", file.to_str().unwrap()];
+
+    let first = node.orca(&deploy).assert_success().assert_stderr_contains(&["stays closed", "Orca's API"]);
+    assert!(first.stdout.contains(&format!("http://localhost:{}/", node.proxy_address().port())), "{first}");
+    node.orca(&[&deploy[..], &["-p", "second"]].concat())
+        .assert_success()
+        .assert_stderr_contains(&["port 80", &format!("{} uses it", node.qualified_name("web"))]);
+
+    node.orca(&[&deploy[..], &["--domain", "shop.test"]].concat()).assert_success();
+    let repeated = node.orca(&deploy).assert_success();
+    assert!(repeated.stdout.contains("Nothing to change") && repeated.stdout.contains("//shop.test"), "{repeated}");
+
+    fs::write(&file, text.replace("'80:80'", "'5174:80'")).unwrap();
+    let plan = node.json(&["plan", "-f", deploy[2]]);
+    assert_eq!(plan["opened_ports"], json!({ node.qualified_name("web"): ["5174/tcp"] }), "{plan}");
+}
+
+#[test]
+fn a_changed_password_is_replaced_only_on_request_and_only_its_services_change() {
+    let node = Node::start();
+    let services = "  api: {image: a, scale: 0, environment: {KEY: '${API_KEY}', MODE: '${MODE}'}}\n  \
+                    other: {image: a, scale: 0, environment: {KEY: other-value}}\n";
+    let file = write_project_file(&node, "compose.yaml", &format!("name: {}\nservices:\n{services}", node.project()));
+    let file = file.to_str().unwrap();
+    let deploy = ["deploy", "-y", "-q", "--detach", "-f", file];
+    let dotenv = write_project_file(&node, ".env", "MODE=live\nAPI_KEY=first-value");
+    node.orca(&deploy).assert_success();
+
+    // Neither a new data key nor a value that is set in the cluster is a change in the files.
+    node.orca(&["secrets", "rotate", "--project", node.project()]).assert_success();
+    node.orca_with_input(&["secrets", "set", "API_KEY", "--project", node.project()], "cluster-value").assert_success();
+    let unchanged = node.orca(&deploy).assert_success();
+    assert!(!unchanged.stderr.contains("API_KEY"), "{unchanged}");
+
+    fs::write(&dotenv, "MODE=live\nAPI_KEY=second-value").unwrap();
+    for _ in 0..2 {
+        node.orca(&deploy).assert_success().assert_stderr_contains(&["warning", "API_KEY", "--update-secrets"]);
+    }
+
+    let create = ["token", "create", "viewer", "--role", "viewer", "--project", node.project()];
+    let mut viewer = node.command();
+    viewer.env("ORCA_TOKEN", node.json(&create)["token"].as_str().unwrap());
+    viewer.env("ORCA_ADDRESS", node.control_address().to_string());
+    viewer.args(["plan", "--exit-code", "--update-secrets", "-f", file]);
+    let planned = RunningCommand::start(viewer, b"").wait().assert_success();
+    assert!(!planned.to_string().contains("API_KEY"), "{planned}");
+
+    let planned = node.json(&["plan", "--update-secrets", "-f", file]);
+    let changed = &planned["services"][node.qualified_name("api")]["changed"];
+    assert_eq!(changed["differences"], json!(["secret API_KEY changed"]), "{planned}");
+    assert_eq!(changed["replaces"], true);
+    assert!(planned["services"][node.qualified_name("other")]["unchanged"].is_object(), "{planned}");
+    node.orca(&[&deploy[..], &["--update-secrets", "--replace"]].concat()).assert_success();
+    node.orca(&["plan", "--exit-code", "--update-secrets", "-f", file]).assert_success();
+
+    fs::remove_file(&dotenv).unwrap();
+    let clone = node.orca(&["plan", "--exit-code", "--update-secrets", "-f", file]).assert_success();
+    clone.assert_stderr_contains(&["API_KEY, MODE", "--drop-missing"]);
+    node.orca(&["plan", "--exit-code", "--drop-missing", "-f", file]).assert_exit_code(3);
 }
 
 fn is_api_key_stored(node: &Node) -> bool {

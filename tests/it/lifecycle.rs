@@ -9,6 +9,7 @@
 //! `cargo xtask long recovery` ends with the loss of all machines; see [`recovery`].
 
 mod files;
+mod git;
 mod project;
 mod recovery;
 mod sequence;

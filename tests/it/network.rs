@@ -9,6 +9,7 @@ mod support;
 mod scenario;
 
 mod network {
+    mod egress;
     mod hosts;
     mod lookups;
     mod projects;

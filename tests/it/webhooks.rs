@@ -3,6 +3,10 @@
 
 #![expect(clippy::print_stdout, reason = "how long a push took is worth knowing")]
 
+mod compose;
+mod pipeline;
+mod statuses;
+
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -66,14 +70,23 @@ impl Origin {
 
     /// Commits this file and pushes it. Returns the commits before and after.
     pub fn push(&self, path: &str, content: &[u8]) -> (String, String) {
+        let file = self.working_copy().join(path);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, content).unwrap();
+        self.push_working_copy(&format!("Change {path}"))
+    }
+
+    pub fn working_copy(&self) -> PathBuf {
+        self.directory.join("work")
+    }
+
+    /// Commits all changes and pushes them. Returns the commits before and after.
+    pub fn push_working_copy(&self, message: &str) -> (String, String) {
         let head = || self.git(&["-C", "work", "rev-parse", "--quiet", "--verify", "HEAD"]);
         let is_first = !self.directory.join("work/.git/refs/heads/main").exists();
         let before = if is_first { "0".repeat(40) } else { head() };
-        let file = self.directory.join("work").join(path);
-        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-        std::fs::write(file, content).unwrap();
         self.git(&["-C", "work", "add", "."]);
-        self.git(&["-C", "work", "commit", "--quiet", "--message", &format!("Change {path}")]);
+        self.git(&["-C", "work", "commit", "--quiet", "--message", message]);
         self.git(&["-C", "work", "push", "--quiet", "--force", "../myorg/infra.git", "main"]);
         (before, head())
     }
@@ -96,6 +109,12 @@ fn serve_git_request(mut stream: TcpStream, root: &Path) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let mut body = vec![0; header_value(&head, "content-length").parse().unwrap_or(0)];
     stream.read_exact(&mut body).unwrap();
+    if path.starts_with("/api/") {
+        let status = statuses::handle_request(root, path, &head, &body);
+        let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+        stream.write_all(response.as_bytes()).unwrap();
+        return;
+    }
     if !path.contains(".git/") {
         // Redirect as GitLab does.
         let moved = format!("HTTP/1.1 301 Moved\r\nLocation: {path}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
@@ -151,6 +170,20 @@ fn send_delivery(node: &Node, url: &str, delivery: &str, signature: &str, body: 
     ];
     let response = request(node.control_address(), "POST", path, &fields, body).unwrap();
     (response.status, response.body)
+}
+
+/// Announces a push to `myorg/infra`, given as the commits before and after.
+fn deliver_push(node: &Node, url: &str, (before, after): &(String, String)) {
+    let body = payload("myorg/infra", before, after);
+    let (status, response) = send_delivery(node, url, after, &signature(INFRA_SECRET, &body), &body);
+    assert_eq!(status, 202, "{response}");
+}
+
+/// Announces a push to the only webhook, and returns its result.
+fn run_push(node: &Node, url: &str, push: &(String, String)) -> Value {
+    deliver_push(node, url, push);
+    wait_until("the end of the push", WAIT_TIMEOUT, || are_webhooks_idle(node));
+    node.json(&["webhooks", "list"])["webhooks"][0]["last"].clone()
 }
 
 /// Sends the head of a delivery that is one byte over the size limit. It is refused before any of the body is sent.
@@ -577,7 +610,11 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container_toml("web", "1", "")).assert_success();
-    let add = ["webhooks", "add", "myorg/web", "--previews", node.project()];
+    let origin = Origin::new(&node);
+    allow_hosts(&node, &["127.0.0.1"]);
+    statuses::store_token(&node, "GIT_TOKEN", statuses::WRITER_TOKEN);
+    let repo = origin.url().replace("infra", "web");
+    let add = ["webhooks", "add", &repo, "--previews", node.project(), "--credential", "GIT_TOKEN"];
     node.orca(&add).assert_exit_code(2).assert_stderr_contains(&["would change nothing"]);
     let hook = node.json(&[&add[..], &["--image", "web=orca-test/app:{number}"]].concat());
     let url = hook["url"].as_str().unwrap();
@@ -591,6 +628,7 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
         response.is_ok_and(|response| response.status == 200 && response.body.trim() == "2")
     });
     assert!(serves(&node, "web", "1"));
+    assert_eq!(statuses::wait_for_state(&origin, &"2".repeat(40), "success")["target_url"], "https://pr-2.web.test");
     assert_eq!(send_pull_request_event(&node, url, secret, "closed", 2, 1).0, 202);
     wait_until("the removal", WAIT_TIMEOUT, || preview_count(&node) == 0);
     assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 200, "a replay does not create it again");

@@ -7,6 +7,7 @@ mod compose;
 mod fuzz;
 mod lifecycle;
 mod network;
+mod nfs;
 mod nixpacks;
 mod operations;
 mod postgres_backup;
@@ -72,11 +73,17 @@ pub enum Task {
     Ai,
     /// Build for ARM64, and test the release under qemu-user. Tests the `orca` in ORCA_TEST_ARM64_BINARY if it is set
     Arm64,
-    /// Compare the Compose importer with `docker-compose config`, which is downloaded with micromamba
+    /// Run the projects in tests/compose under Orca and under Docker Compose, which is downloaded with micromamba, and
+    /// compare the importer with `docker-compose config`. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Compose {
+        /// Run only these projects
+        #[arg(long, value_name = "NAME,...", conflicts_with = "corpus")]
+        only: Option<String>,
         /// Instead, measure how many Compose files below these directories pass `orca plan`
         corpus: Vec<PathBuf>,
     },
+    /// Test NFS volumes with Docker and an NFS server in a virtual machine. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    Nfs,
     /// Test builds without a Dockerfile with the real `nixpacks`, which is compiled once with `cargo install`
     Nixpacks,
     /// Fuzz the packet parser, HTTP/1 framing, wire frames and configuration files. Needs the Debian packages libfuzzer-14-dev and g++
@@ -124,7 +131,8 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Templates { only } => templates::test(root, only.as_deref()),
         Task::Ai => ai::test(root),
         Task::Arm64 => arm64::test(root),
-        Task::Compose { corpus } => compose::test(root, &corpus),
+        Task::Compose { only, corpus } => compose::test(root, only.as_deref(), &corpus),
+        Task::Nfs => nfs::test(root),
         Task::Nixpacks => nixpacks::test(root),
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),

@@ -23,7 +23,7 @@ use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
 use super::{
     DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
-    LABEL_SERVICE, error, resolv_conf,
+    LABEL_SERVICE, egress, error, nfs, resolv_conf,
 };
 
 /// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
@@ -58,6 +58,9 @@ impl Docker {
         self.check_mounts(container)?;
 
         let mut mounts = self.volume_mounts(desired, container).await?;
+        let file_mounts = Box::pin(self.volume_file_mounts(container, &mounts)).await?;
+        mounts.extend(file_mounts);
+
         let init = match container.init {
             Some(init) => init,
             None => !self.has_own_init(container, image).await?,
@@ -120,7 +123,10 @@ impl Docker {
                     Some(InputMode::Pipe) | None => None,
                 },
                 // On the host network, a container uses the host's DNS servers.
-                dns: network_name.as_ref().and_then(|_| dns_mode.servers()),
+                dns: match options.is_internet_blocked {
+                    true => Some(egress::dns_servers(dns_mode)),
+                    false => network_name.as_ref().and_then(|_| dns_mode.servers()),
+                },
                 dns_search: network_name.as_ref().and_then(|_| dns_mode.search()),
                 dns_options: network_name.as_ref().and_then(|_| dns_mode.options()),
                 ..gpus.add_to(host_config(desired, container, network_name.clone(), mounts, hosts))
@@ -225,6 +231,9 @@ impl Docker {
         ];
         labels.extend(desired.port.map(|port| (LABEL_PORT, port.to_string())));
         labels.extend(dns_mode.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
+        if container.options.is_internet_blocked {
+            labels.push((egress::LABEL_INTERNET, egress::BLOCKED.to_owned()));
+        }
 
         let orca_labels = labels.into_iter().map(|(name, value)| (name.to_owned(), value));
         container.options.labels.clone().into_iter().chain(orca_labels).collect()
@@ -243,6 +252,10 @@ impl Docker {
                     (MountType::VOLUME, self.ensure_volume(desired, volume_name(desired, name)).await?)
                 }
                 (VolumeSource::Host(path), _) => (MountType::BIND, path.clone()),
+                (VolumeSource::Nfs(export), _) => {
+                    mounts.push(nfs::mount(export, volume));
+                    continue;
+                }
             };
 
             if let Some(subpath) = &volume.subpath {
@@ -366,6 +379,7 @@ fn host_config(
         memory_swap: memory,
         nano_cpus: desired.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
         pids_limit: Some(PIDS_MAX),
+        pid_mode: options.host_pid.then(|| "host".to_owned()),
         privileged: Some(container.host.privileged),
         cap_add: Some(options.cap_add.iter().cloned().collect()),
         cap_drop: Some(dropped.into_iter().map(str::to_owned).collect()),

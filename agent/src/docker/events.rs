@@ -28,7 +28,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::oom::{self, OomKills, Termination};
 use super::process::Process;
 use super::records::ContainerRecords;
-use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
+use super::{
+    Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, interruption, is_running, now,
+    timestamp,
+};
 
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
 const QUEUE_CAPACITY: usize = 256;
@@ -135,6 +138,7 @@ impl Docker {
             engine: Engine::Unknown,
             reported_exits: BTreeMap::new(),
             oom: OomKills::default(),
+            stopped_containers: BTreeSet::new(),
             replica_by_container: BTreeMap::new(),
             records: ContainerRecords::new(self),
             unreadable: BTreeSet::new(),
@@ -166,6 +170,8 @@ struct EventWatcher {
     /// The last reported exit of each replica.
     reported_exits: BTreeMap<ReplicaId, ReportedExit>,
     oom: OomKills,
+    /// The IDs of the containers that the engine has asked to stop since their start.
+    stopped_containers: BTreeSet<String>,
     /// The replica of each of Orca's containers, by container ID.
     replica_by_container: BTreeMap<String, ReplicaId>,
     records: ContainerRecords,
@@ -390,11 +396,15 @@ impl EventWatcher {
                 Ok(())
             }
             Some("kill") => {
+                if labels.get("signal").is_some_and(|signal| interruption::is_stop_signal(signal)) {
+                    self.stopped_containers.insert(id.clone());
+                }
                 self.oom.record_signal(id);
                 Ok(())
             }
             Some("start") => {
                 self.oom.forget(&id);
+                self.stopped_containers.remove(&id);
                 self.replica_by_container.insert(id.clone(), replica);
                 self.report_address(id, replica).await
             }
@@ -408,6 +418,7 @@ impl EventWatcher {
             Some("destroy") => {
                 self.unreadable.remove(&id);
                 self.oom.forget(&id);
+                self.stopped_containers.remove(&id);
                 self.replica_by_container.remove(&id);
                 self.reported_exits.remove(&replica);
                 self.records.remove(replica);
@@ -467,8 +478,8 @@ impl EventWatcher {
 
         self.count_oom_kills();
         let out_of_memory = self.oom.attribute_oom_kill(id, exit);
-        self.send_runtime_event(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } })
-            .await
+        let exited = Exited { code, out_of_memory, is_interrupted: self.stopped_containers.remove(id), last_lines };
+        self.send_runtime_event(RuntimeEvent::Exited { replica, exited }).await
     }
 
     async fn inspect_container(&self, id: &str) -> Result<Inspection, StreamEnd> {

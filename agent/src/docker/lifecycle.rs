@@ -25,7 +25,7 @@ use super::network::static_address;
 use super::secrets::{Environment, UnsealSecret, redact_secrets};
 use super::{
     Docker, Error, LABEL_REPLICA, RESPONSE_TIMEOUT, address, error, healthcheck, ip, is_on_host_network,
-    is_on_project_network, is_running, pid, project_endpoint, resolv_conf,
+    is_on_project_network, is_running, nfs, pid, project_endpoint, resolv_conf,
 };
 
 /// The address is normally assigned when the start returns; the retries are for an engine under load.
@@ -83,39 +83,38 @@ impl Docker {
             self.address_owners().begin_start(Owner { replica, service: desired.service.clone(), is_one_off });
 
         let mut assigned = None;
-        if let Some(inspected) = self.inspect(&id).await? {
-            assigned = assigned_address(&inspected, &desired.service);
-            if is_running(&inspected) {
-                pending_start.set_address(ipv4(address(&inspected)));
-                self.inner.processes.track(replica, &inspected);
-                self.announce_start(replica, &desired.service.project, &inspected).await;
+        let existing = self.inspect(&id).await?.map(Box::new);
+        if let Some(inspected) = existing.as_deref() {
+            assigned = assigned_address(inspected, &desired.service);
+            if is_running(inspected) {
+                pending_start.set_address(ipv4(address(inspected)));
+                self.inner.processes.track(replica, inspected);
+                self.announce_start(replica, &desired.service.project, inspected).await;
                 return Ok(ActionResult::Started {
-                    address: address(&inspected),
-                    has_healthcheck: healthcheck::has_healthcheck(&inspected),
+                    address: address(inspected),
+                    has_healthcheck: healthcheck::has_healthcheck(inspected),
                 });
             }
 
             // A previous agent process may have started the container without reporting it.
             if desired.phase == DesiredPhase::RunOnce
                 && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
-                    self.discover_replica(&inspected).await
+                    self.discover_replica(inspected).await
             {
                 return Ok(ActionResult::Ended(exited));
             }
 
-            resolv_conf::restore(replica, &inspected);
-            if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
-                if desired.phase != DesiredPhase::RunOnce && !has_mounts(&inspected, container_spec(desired)?) {
-                    // The container was created before the cluster assigned it the volumes of the replica that it
-                    // replaces.
-                    self.remove_container(replica, &desired.service, true).await?;
-                    return Err(Cause::RemovedExternally);
-                }
-                self.check_command(&id, &inspected).await?;
+            // The check of the command mounts the volumes too.
+            Box::pin(nfs::check_servers(container_spec(desired)?)).await?;
+            resolv_conf::restore(replica, inspected);
+            if is_new(inspected) && !is_one_off && !has_mounts(inspected, container_spec(desired)?) {
+                // The container was created before the cluster assigned it the volumes of the replica that it replaces.
+                self.remove_container(replica, &desired.service, true).await?;
+                return Err(Cause::RemovedExternally);
             }
 
             // The container was disconnected from its network and would be unreachable.
-            if !is_on_host_network(&inspected) && !is_on_project_network(&inspected, &desired.service.project) {
+            if !is_on_host_network(inspected) && !is_on_project_network(inspected, &desired.service.project) {
                 Box::pin(self.reconnect(&id, desired, true)).await?;
             }
         }
@@ -135,16 +134,26 @@ impl Docker {
             self.write_files(replica, &Environment::resolve(desired, spec, unseal)?)?;
         }
 
+        if let Some(inspected) = existing.as_deref() {
+            if !spec.options.merges.is_empty() || !spec.options.volume_files.is_empty() {
+                Box::pin(Docker::update_volumes(spec, inspected, is_new(inspected))).await?;
+            }
+            // The command may be one of the merged files.
+            if is_new(inspected) {
+                self.check_command(&id, inspected).await?;
+            }
+        }
+
         self.wait_for_client(replica, desired).await?;
         pending_start.set_address(assigned);
-        let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
+        let mut started = Box::pin(self.start_container(replica, &id, spec)).await?;
 
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !spec.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
             Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired).await?;
             pending_start.set_address(None);
-            started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
+            started = Box::pin(self.start_container(replica, &id, spec)).await?;
         }
 
         match started {
@@ -156,6 +165,23 @@ impl Docker {
         let (address, has_healthcheck) = self.wait_for_address(replica, &id, desired).await?;
         pending_start.set_address(ipv4(address));
         Ok(ActionResult::Started { address, has_healthcheck })
+    }
+
+    /// Starts a container once its network restrictions are in effect, and returns the engine's response.
+    async fn start_container(
+        &self,
+        replica: ReplicaId,
+        id: &str,
+        spec: &Container,
+    ) -> Result<Result<(), bollard::errors::Error>, Cause> {
+        let restricted_start = self.prepare_egress(replica, spec.options.is_internet_blocked).await?;
+        let started = self.client()?.start_container(id, None::<StartContainerOptions>).await;
+
+        if let Some(restricted_start) = restricted_start {
+            drop(restricted_start);
+            self.refresh_egress_rules().await;
+        }
+        Ok(started)
     }
 
     /// Returns the container's address and whether its image has a health check.
@@ -371,6 +397,11 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
     })
 }
 
+/// Whether the container has never been started.
+fn is_new(inspected: &ContainerInspectResponse) -> bool {
+    inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED)
+}
+
 /// The secrets referenced in a container's command.
 fn command_secrets(desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let Ok(container) = container_spec(desired) else { return Vec::new() };
@@ -405,6 +436,10 @@ fn is_address_unusable(message: &str) -> bool {
 /// Maps the engine's message for a failed start to a known cause.
 fn start_cause(error: &bollard::errors::Error, desired: &DesiredReplica) -> Option<Cause> {
     let reason = error::message(error);
+    if let Some(cause) = container_spec(desired).ok().and_then(|container| nfs::mount_failure(&reason, container)) {
+        return Some(cause);
+    }
+
     // `container is marked for removal and cannot be started`
     if reason.contains("marked for removal") {
         return Some(Cause::RemovedExternally);

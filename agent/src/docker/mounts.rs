@@ -11,7 +11,7 @@ use orca_model::desired::Container;
 use orca_model::report::reason::RefusalReason;
 use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
-use orca_model::spec::host::check_mountable;
+use orca_model::spec::host::{check_mountable, is_monitoring_mount};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -28,7 +28,7 @@ impl Docker {
     pub(super) fn check_mounts(&self, container: &Container) -> Result<(), Cause> {
         container.volumes.iter().try_for_each(|volume| match &volume.source {
             VolumeSource::Host(path) => self.check_host_path(path, volume.read_only),
-            VolumeSource::Named(_) => Ok(()),
+            VolumeSource::Named(_) | VolumeSource::Nfs(_) => Ok(()),
         })
     }
 
@@ -40,7 +40,7 @@ impl Docker {
             VolumeSource::Host(path) => {
                 create_host_directory(path, volume.read_only, &self.config().socket, &self.protected_paths())
             }
-            VolumeSource::Named(_) => Ok(()),
+            VolumeSource::Named(_) | VolumeSource::Nfs(_) => Ok(()),
         })
     }
 
@@ -104,6 +104,11 @@ fn check(path: &str, read_only: bool, socket: &Path, protected: &[PathBuf]) -> R
         let fix = format!("create it on that node: mkdir -p {path}");
         refusal(path, &format!("cannot be mounted: {error}"), Some(fix))
     })?;
+
+    // The policy has granted root access for this path, and `/var/run` is usually a link.
+    if is_monitoring_mount(path, read_only) {
+        return Ok(());
+    }
 
     if let Some((problem, fix)) = mount_conflict(&real_path, read_only, socket, protected) {
         return Err(refusal(path, &format!("cannot be mounted: {problem}"), Some(fix)));
@@ -231,6 +236,11 @@ mod tests {
         {
             assert!(check(Path::new(forbidden)).is_err(), "{forbidden}");
         }
+
+        for monitored in ["/", "/proc", "/sys", "/var/run"] {
+            assert_eq!(super::check(monitored, true, &socket, &[path("state")]), Ok(()), "{monitored}");
+        }
+        assert!(super::check(path("to-root").to_str().unwrap(), true, &socket, &[]).is_err());
 
         // The example from docs/service.toml, on machines where it is a real directory.
         if fs::canonicalize("/etc/ssl/certs").is_ok_and(|real_path| real_path == Path::new("/etc/ssl/certs")) {

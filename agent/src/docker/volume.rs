@@ -89,10 +89,24 @@ impl Docker {
 
     /// Where the files of all of this cluster's volumes are on this machine.
     pub async fn volume_directories(&self) -> Result<Vec<PathBuf>, Error> {
-        let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
+        let labelled = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+        Ok(labelled.into_iter().map(|volume| PathBuf::from(volume.mountpoint)).collect())
+    }
+
+    /// The volumes that the cluster [owns](Docker::owns). No others are requested, because Docker 20 examines the directory
+    /// of each volume that it lists, which blocks while the server of a mounted NFS volume is down.
+    pub(super) async fn owned_volumes(&self) -> Result<Vec<Volume>, Cause> {
+        let mut volumes = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+        volumes.extend(self.list_volumes("name", "^[0-9a-f]{64}$".to_owned()).await?);
+        volumes.retain(|volume| self.owns(volume));
+        Ok(volumes)
+    }
+
+    async fn list_volumes(&self, filter: &str, value: String) -> Result<Vec<Volume>, Cause> {
+        let filters = HashMap::from([(filter, vec![value])]);
         let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
         let listed = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
-        Ok(listed.volumes.into_iter().flatten().map(|volume| PathBuf::from(volume.mountpoint)).collect())
+        Ok(listed.volumes.unwrap_or_default())
     }
 
     /// Fails if a container has the volume, running or not.

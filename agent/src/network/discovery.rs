@@ -169,6 +169,7 @@ impl Discovery {
             Callers::from_docker(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
         let discovery =
             Discovery::start_with_callers(callers, direct, switch, docker.clone(), forwarding, previous, tasks);
+        tasks.spawn(docker.maintain_egress_rules());
         tasks.spawn(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
         discovery
     }
@@ -301,6 +302,7 @@ async fn follow_tables(
                 let (opened, steering_failure) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
                 docker.set_nameserver(network::direct_resolver(range));
+                docker.set_service_range(range);
                 docker.set_dns_mode(match &opened {
                     Ok(_) => DnsMode::Resolver(network::resolver(range)),
                     Err(_) => DnsMode::Aliases,

@@ -376,7 +376,7 @@ impl Backups<'_> {
             locations.push(location);
         }
 
-        let search = postgres::find_missing_directory(self.docker, creation.volumes.clone(), &locations);
+        let search = postgres::find_missing_directory(self.docker, &creation, &locations);
         let missing_directory = self.with_heartbeats(Box::pin(search)).await;
         creation.lacks_database_files = missing_directory.is_some();
 

@@ -97,6 +97,7 @@ impl TestBed {
                 stop_grace: Duration::from_secs(10),
                 auto_promote: None,
                 min_healthy: None,
+                port_wait: None,
             },
         }
     }

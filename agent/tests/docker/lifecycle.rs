@@ -27,7 +27,8 @@ fn container(desired: &mut orca_model::desired::DesiredReplica) -> &mut orca_mod
 /// A replica that mounts the named volume `data`.
 fn with_data_volume(bed: &TestBed) -> orca_model::desired::DesiredReplica {
     let source = VolumeSource::Named(Label::new("data").unwrap());
-    let volume = Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: false };
+    let volume =
+        Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: false, shared: false };
     bed.desired_with(|desired, _| container(desired).volumes.push(volume))
 }
 
@@ -41,6 +42,7 @@ fn with_host_mount(bed: &TestBed, source: &str) -> orca_model::desired::DesiredR
             subpath: None,
             backup: None,
             read_only: true,
+            shared: false,
         });
     })
 }
@@ -71,7 +73,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
     }
     assert!(started_at.elapsed() < STOP_GRACE_PERIOD, "the container exits on SIGTERM");
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
-    let RuntimeEvent::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines }, .. } = exited else {
+    let RuntimeEvent::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines, .. }, .. } = exited else {
         panic!("{exited:?}")
     };
     assert_eq!(last_lines.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
@@ -114,7 +116,7 @@ async fn an_externally_killed_container_is_reported_with_its_last_log_lines() {
     run("docker", &["kill", &bed.container(R1)]).unwrap();
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let last_lines = vec!["version 1 listening on http://0.0.0.0:8080".to_owned()];
-    let killed = Exited { code: 137, out_of_memory: false, last_lines };
+    let killed = Exited { code: 137, last_lines, ..Exited::default() };
     assert_eq!(exited, RuntimeEvent::Exited { replica: R1, exited: killed });
 
     // After a restart, the container writes the same logs, and none of the old lines is reported again.
@@ -136,7 +138,7 @@ async fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
 
     let _interrupted_response = get(address, "/eat").await;
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
-    let RuntimeEvent::Exited { exited: Exited { code: 137, out_of_memory: true, last_lines }, .. } = exited else {
+    let RuntimeEvent::Exited { exited: Exited { code: 137, out_of_memory: true, last_lines, .. }, .. } = exited else {
         panic!("{exited:?}")
     };
     assert_eq!(last_lines.last().map(String::as_str), Some("told to eat memory"));
@@ -191,7 +193,7 @@ async fn a_new_client_discovers_all_existing_replicas() {
         matches!(running.condition, Condition::Running { address: Some(at), since, .. } if at == address && since.0 > 0)
     );
     let last_lines = vec!["fatal: told to exit with 4 at start".to_owned()];
-    assert_eq!(exited.condition, Condition::Exited(Exited { code: 4, out_of_memory: false, last_lines }));
+    assert_eq!(exited.condition, Condition::Exited(Exited { code: 4, last_lines, ..Exited::default() }));
     assert_eq!(created.condition, Condition::Created);
 
     // The exit was in the list, so the replayed events do not report it again.

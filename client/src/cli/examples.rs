@@ -94,6 +94,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     ("webhooks confirm", &["orca webhooks confirm shop/api"]),
+    ("webhooks statuses", &["orca webhooks statuses infra --credential STATUS_TOKEN"]),
     ("webhooks list", &["orca webhooks list"]),
     ("webhooks rm", &["orca webhooks rm infra"]),
     ("webhooks test", &["orca webhooks test infra", "orca webhooks test infra --deploy"]),

@@ -5,6 +5,7 @@ pub mod exec;
 pub mod job;
 pub mod logs;
 pub mod maintenance;
+mod project_rollback;
 pub mod proxy;
 mod redeploy_warnings;
 pub mod status;

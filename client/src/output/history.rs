@@ -43,7 +43,7 @@ pub fn render_revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &
             Text::styled(style, mark).append(TextStyle::Plain, format!(" {}", info.revision)),
             Text::styled(TextStyle::Dim, time::format_date_time(info.at, &screen.zone)),
             Text::plain(info.by.clone()),
-            Text::plain(info.note.clone()),
+            Text::plain(describe_revision(info)),
             Text::plain(short_source(&info.source)),
             Text::styled(TextStyle::Dim, format!("x{}", info.replicas)),
         ]
@@ -61,6 +61,14 @@ pub fn render_revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &
         }
     }
     lines
+}
+
+/// The cause of a revision and its commit, unless its author already names that, as after a push.
+fn describe_revision(info: &RevisionInfo) -> String {
+    match info.commit.as_ref().map(ToString::to_string).filter(|commit| !info.by.contains(commit.as_str())) {
+        Some(commit) => format!("{} ({commit})", info.note),
+        None => info.note.clone(),
+    }
 }
 
 /// `done in 11.6s, 3 replicas replaced, 2h ago`.
@@ -241,6 +249,7 @@ mod tests {
             is_target,
             is_settled: is_target,
             rescale_of: None,
+            commit: None,
         }
     }
 

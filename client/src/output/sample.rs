@@ -76,6 +76,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         digest: None,
         strategy: Strategy::Rolling,
         desired_replicas: 1,
+        completed_replicas: 0,
         ready: 1,
         replicas: Vec::new(),
         routes: Vec::new(),

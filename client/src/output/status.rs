@@ -194,6 +194,7 @@ fn max_width(lines: &[Text]) -> usize {
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
+        ServiceState::Running if service.is_completed() => (TextStyle::Dim, "○", "completed"),
         other => state_appearance(other),
     };
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
@@ -201,7 +202,7 @@ fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -
     let mut row = vec![
         Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name.service)),
         Text::styled(style, word),
-        match service.job {
+        match service.job || service.is_completed() {
             true => Text::new(),
             false => Text::styled(ready_style, ready_count(service)),
         },
@@ -287,10 +288,11 @@ pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'stat
 
 /// The URLs at which a browser reaches the service's routes.
 pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
-    service.routes.iter().map(|route| route_url(route, service.https_routes.contains(route), nodes)).collect()
+    service.routes.iter().map(|route| route_url_at(route, service.https_routes.contains(route), nodes, None)).collect()
 }
 
-fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
+/// `node_host` is the host for a route that matches all hosts. The default is the address of a node.
+pub fn route_url_at(route: &str, is_https: bool, nodes: &[NodeStatus], node_host: Option<&str>) -> String {
     let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.http_addresses.first()?)));
     let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first()).filter(|_| is_https);
 
@@ -302,8 +304,8 @@ fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
 
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
     let host = match (host, proxy) {
-        ("", Some((node, proxy))) => proxy_host(node, proxy),
-        ("", None) => "*".to_owned(),
+        ("", Some((node, proxy))) if node_host.is_none() || !proxy.ip().is_unspecified() => proxy_host(node, proxy),
+        ("", _) => node_host.unwrap_or("*").to_owned(),
         (name, _) => name.to_owned(),
     };
     let path = match path.strip_suffix("/*") {

@@ -6,7 +6,9 @@
 //! client or from a Git checkout.
 
 mod checkout;
+mod name;
 mod node;
+pub mod repository;
 mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,9 +17,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
-use orca_cluster::image::has_service_with_image;
-use orca_model::build::{Manifest, image_name, is_built_for, is_built_image};
+use orca_cluster::image::{has_service_with_image, running_service};
+use orca_model::build::{Manifest, is_built_for, is_built_image};
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::command::requirement::BUILDS;
@@ -25,8 +26,8 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::image::LocalImage;
 use orca_model::spec::registry::RegistryLogin;
-use orca_model::spec::{BuildSpec, Service, Source};
-use orca_model::state::{RevisionRecord, State};
+use orca_model::spec::{Service, Settings, Source};
+use orca_model::state::{DeployedService, RevisionRecord, State};
 use orca_model::version::ClusterVersion;
 use orca_source::Context;
 use orca_wire::Stream;
@@ -36,12 +37,13 @@ use orca_wire::message::build::{
 };
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::stream::StreamError;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 use tracing::instrument;
 
 pub use self::checkout::{Checkout, CommitSelector};
+use self::name::{ImageNames, needs_build};
 use self::node::Candidate;
 pub use self::webhook::authorize_settings;
 use super::{image, secret};
@@ -70,6 +72,15 @@ pub struct Build<'a> {
     request: BuildRequest,
     /// Receives the output. `None` for a webhook and for the HTTP API.
     client: Option<&'a mut Stream>,
+}
+
+/// Whether the cluster has an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Usable,
+    /// The service cannot run on the architecture of the image.
+    OtherArchitecture,
+    Absent,
 }
 
 /// The failure of a build that has started on a node.
@@ -102,7 +113,7 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
     let building = Box::pin(async {
         let mut build = Build::new(core, caller, request, Some(&mut client)).await?;
         match build.request.manifest.take() {
-            Some(manifest) => build.build_context(manifest, None).await,
+            Some(manifest) => build.build_context(&manifest, None).await,
             None => build.build_repository().await,
         }
     });
@@ -115,7 +126,14 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
 }
 
 /// Ensures that the cluster has the image of every service with a build. Only a repository can be built here.
-pub async fn build_missing_images(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
+/// `settings` are those of the same deploy. Returns the warnings of the builds.
+pub async fn build_missing_images(
+    core: &Core,
+    caller: &Caller,
+    put: &mut PutServices,
+    settings: Option<&Settings>,
+) -> Result<Vec<String>, Refused> {
+    let mut warnings = BTreeSet::new();
     for service in put.services.values_mut() {
         let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
         let state = core.raft.state();
@@ -128,7 +146,7 @@ pub async fn build_missing_images(core: &Core, caller: &Caller, put: &mut PutSer
             let is_deployed = record.is_some_and(|record| record.local_image.is_some());
             let deployed_build = record.and_then(|record| record.spec.build.as_deref());
             let is_stale = deployed_build.is_some_and(|old| needs_build(old, &build.request.spec));
-            if !is_stale && (is_deployed || build.is_available(image).await?) {
+            if !is_stale && (is_deployed || build.find_image(image).await? == Presence::Usable) {
                 continue;
             }
         }
@@ -140,9 +158,13 @@ pub async fn build_missing_images(core: &Core, caller: &Caller, put: &mut PutSer
                 Some("run `orca deploy` in that directory, or set `repo` in its build"),
             ));
         }
-        service.source = Source::Image(Box::pin(build.build_repository()).await?.image);
+
+        build.use_settings(settings);
+        let built = Box::pin(build.build_repository()).await?;
+        warnings.extend(built.warnings);
+        service.source = Source::Image(built.image);
     }
-    Ok(())
+    Ok(warnings.into_iter().collect())
 }
 
 /// Refuses another project's built image, which contains its source code, to a caller who is limited to a project,
@@ -161,23 +183,6 @@ pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result
         }
     }
     Ok(())
-}
-
-/// Identifies everything that determines the image. As in BuildKit's cache, the values of secrets are not included. Stored
-/// revisions contain the fingerprint, so a change of the encoding would rebuild every service.
-fn fingerprint(spec: &BuildSpec, manifest: &Manifest) -> String {
-    let BuildSpec { path: _, repo: _, dockerfile: _, target, args, secrets, timeout: _ } = spec;
-    let encoded = serde_json::to_vec(&(manifest, target, args, secrets)).expect("the keys of these maps are strings");
-    let hash = digest(&SHA256, &encoded);
-    hex::encode(&hash.as_ref()[..16])
-}
-
-/// Whether the image of the old build cannot be assumed to be the result of the new one. Only the client knows whether
-/// another local directory has other files.
-fn needs_build(old: &BuildSpec, new: &BuildSpec) -> bool {
-    let BuildSpec { path, repo, dockerfile, target, args, secrets, timeout: _ } = new;
-    let has_other_source = (path, repo, dockerfile) != (&old.path, &old.repo, &old.dockerfile);
-    (target, args, secrets) != (&old.target, &old.args, &old.secrets) || (repo.is_some() && has_other_source)
 }
 
 /// The service's current revision, if it has this image.
@@ -203,6 +208,7 @@ impl<'a> Build<'a> {
             manifest: None,
             dry_run,
             rebuild: false,
+            allow_hosts: BTreeSet::new(),
         };
         Build::new(core, caller, request, None).await.map(Some)
     }
@@ -223,6 +229,12 @@ impl<'a> Build<'a> {
         Ok(Build { core, caller, request, client })
     }
 
+    /// Also fetches from the Git hosts that these settings allow, because they are deployed with the image.
+    pub fn use_settings(&mut self, settings: Option<&Settings>) {
+        let gitops = settings.and_then(|settings| settings.gitops.as_ref());
+        self.request.allow_hosts = gitops.map(|gitops| gitops.allow_hosts.clone()).unwrap_or_default();
+    }
+
     /// Builds the head of the repository's branch.
     pub async fn build_repository(&mut self) -> Result<BuildResult, Refused> {
         let checkout = Box::pin(self.check_out(CommitSelector::default())).await?;
@@ -231,11 +243,16 @@ impl<'a> Build<'a> {
 
     /// Fetches a commit of the repository's branch, or its head.
     pub async fn check_out(&self, selector: CommitSelector<'_>) -> Result<Checkout, Refused> {
-        let BuildRequest { service, spec, .. } = &self.request;
+        let BuildRequest { service, spec, allow_hosts, .. } = &self.request;
         let Some(repo) = &spec.repo else {
             return Err(invalid_request(format!("{service} is built from a directory, not from a repository"), None));
         };
-        Box::pin(Checkout::fetch(self.core, &service.project, repo, selector, self.may_reach_host())).await
+
+        let mut rules = self.core.read().await?.settings.gitops.clone().unwrap_or_default();
+        if auth::authorize(self.caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
+            rules.allow_hosts.extend(allow_hosts.iter().cloned());
+        }
+        Box::pin(Checkout::fetch(self.core, &service.project, repo, &rules, selector, self.may_reach_host())).await
     }
 
     /// Builds a commit that is checked out.
@@ -249,13 +266,33 @@ impl<'a> Build<'a> {
     pub async fn build_directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<BuildResult, Refused> {
         let service = self.request.service.clone();
         let spec = self.request.spec.clone();
+        let context_path = directory.join(&spec.path);
         let reading = self.core.checkout_reader.read_build_context(tree.clone(), directory, service.clone(), spec);
 
-        let context = Arc::new(reading.await.map_err(|error| match error {
-            ReadError::Invalid(invalid) => invalid_request(format!("{service}: {invalid}"), invalid.fix.as_deref()),
-            error => operation_failed(format!("{service}: {}", error_chain(&error))),
-        })?);
-        Box::pin(self.build_context(context.manifest.clone(), Some(&context))).await
+        let context =
+            Arc::new(reading.await.map_err(|error| match (error, tree.find_missing_parent(&context_path)) {
+                (_, Some(missing)) => operation_failed(format!("{service}: {missing}")),
+                (ReadError::Invalid(invalid), None) => {
+                    invalid_request(format!("{service}: {invalid}"), invalid.fix.as_deref())
+                }
+                (error, None) => operation_failed(format!("{service}: {}", error_chain(&error))),
+            })?);
+
+        let mut warnings = context.warnings.clone();
+        if let Some(missing) = tree.missing.iter().find(|missing| context.contains(&missing.absolute_path)) {
+            // An earlier release may have deployed this source without the file. That deploy stays possible.
+            let state = self.core.read().await?;
+            let names = ImageNames::new(&state, &service, &self.request.spec, &context.manifest);
+            let is_deployed = names.usable.iter().any(|image| current_record(&state, &service, image).is_some());
+            if !is_deployed || self.request.rebuild || self.find_usable_image(&names).await?.is_none() {
+                let hint = "if the build does not need it, list it in .dockerignore";
+                return Err(new_refusal(Reason::Failed, format!("{service}: {missing}"), Some(hint)));
+            }
+            warnings.push(format!("the image of {service} is incomplete: {missing}"));
+        }
+
+        let built = Box::pin(self.build_context(&context.manifest, Some(&context))).await?;
+        Ok(BuildResult { warnings, ..built })
     }
 
     /// Builds a context, unless the cluster has its image. If `files` is `None`, the client uploads them. The name is
@@ -263,15 +300,25 @@ impl<'a> Build<'a> {
     #[instrument(name = "operation", skip_all, fields(kind = "build", service = %self.request.service))]
     async fn build_context(
         &mut self,
-        manifest: Manifest,
+        manifest: &Manifest,
         files: Option<&Arc<Context>>,
     ) -> Result<BuildResult, Refused> {
         manifest.check().map_err(|reason| invalid_request(format!("{}: {reason}", self.request.service), None))?;
-        let image = image_name(&self.request.service, &fingerprint(&self.request.spec, &manifest));
+        let state = self.core.read().await?;
+        let names = ImageNames::new(&state, &self.request.service, &self.request.spec, manifest);
+        let _guard = if self.request.dry_run { None } else { Some(self.lock_image(&names.shared).await?) };
 
-        let outcome = if !self.request.rebuild && self.is_available(&image).await? {
-            BuildOutcome::Unchanged
-        } else if self.request.dry_run {
+        if !self.request.rebuild
+            && let Some(image) = self.find_usable_image(&names).await?
+        {
+            return Ok(BuildResult { image, outcome: BuildOutcome::Unchanged, commit: None, warnings: Vec::new() });
+        }
+
+        let image = match self.find_image(&names.shared).await? {
+            Presence::OtherArchitecture => names.separate,
+            Presence::Usable | Presence::Absent => names.shared,
+        };
+        let outcome = if self.request.dry_run {
             // A client's plan may come from a viewer, and does not show the rights with which it will be deployed.
             if let Some(files) = files.filter(|_| self.client.is_none()) {
                 self.check_dockerfile(Arc::clone(files)).await?;
@@ -282,26 +329,55 @@ impl<'a> Build<'a> {
             for line in files.and_then(|files| files.generated.as_deref()).unwrap_or_default().lines() {
                 self.log(line.replace(char::is_control, " ")).await?;
             }
-            Box::pin(self.run(image.clone(), manifest, files)).await?;
+            Box::pin(self.run(image.clone(), names.manifest, files)).await?;
             BuildOutcome::Built
         };
-        Ok(BuildResult { image, outcome, commit: None })
+        Ok(BuildResult { image, outcome, commit: None, warnings: Vec::new() })
     }
 
-    /// Whether a node has the image, for an architecture that the service can use.
-    async fn is_available(&self, image: &str) -> Result<bool, Refused> {
+    async fn lock_image(&mut self, image: &str) -> Result<OwnedMutexGuard<()>, Refused> {
+        let lock = self.core.build_locks.get(image);
+        if let Ok(guard) = Arc::clone(&lock).try_lock_owned() {
+            return Ok(guard);
+        }
+
+        self.log("Waiting for another build of the same source".to_owned()).await?;
+        Ok(lock.lock_owned().await)
+    }
+
+    async fn find_usable_image(&self, names: &ImageNames) -> Result<Option<String>, Refused> {
+        for image in &names.usable {
+            if self.find_image(image).await? == Presence::Usable {
+                return Ok(Some(image.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn find_image(&self, image: &str) -> Result<Presence, Refused> {
         let (state, candidates) = self.candidates().await?;
-        let node_images = image::look_up(self.core, &state, &BTreeSet::from([image.to_owned()])).await;
+        Ok(match Box::pin(self.find_architecture(&state, image)).await {
+            Some(architecture) if node::accepts(&candidates, &architecture) => Presence::Usable,
+            Some(_) => Presence::OtherArchitecture,
+            None => Presence::Absent,
+        })
+    }
+
+    /// The architecture of the image, if a node has it.
+    async fn find_architecture(&self, state: &State, image: &str) -> Option<String> {
+        let node_images = image::look_up(self.core, state, &BTreeSet::from([image.to_owned()])).await;
         let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(image)).collect();
         if let Some(copy) = newest(&copies).filter(|copy| copy.content.is_some()) {
-            return Ok(node::accepts(&candidates, copy.architecture.as_deref().unwrap_or_default()));
+            return Some(copy.architecture.clone().unwrap_or_default());
         }
 
         // Only the node that built an image has its name. The copies are found by their content.
-        let record = current_record(&state, &self.request.service, image);
-        let Some(local) = record.and_then(|record| record.local_image.as_ref()) else { return Ok(false) };
-        let holders = self.core.sessions.find_holders(&state, &local.content, 1).await;
-        Ok(node::accepts(&candidates, &local.architecture) && holders.is_ok_and(|holders| !holders.is_empty()))
+        let service = &self.request.service;
+        let running = running_service(state, &service.project, &service.project, image);
+        let record = current_record(state, service, image).or(running.map(DeployedService::target_record))?;
+        let local = record.local_image.as_ref()?;
+        let holders = self.core.sessions.find_holders(state, &local.content, 1).await.ok()?;
+        (!holders.is_empty()).then(|| local.architecture.clone())
     }
 
     async fn candidates(&self) -> Result<(Arc<State>, Vec<Candidate>), Refused> {
@@ -494,59 +570,4 @@ fn read_chunks(context: &Context, paths: &[String], sender: &mpsc::Sender<Vec<u8
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use orca_model::build::Entry;
-    use orca_model::spec::build::BuildRepo;
-
-    use super::*;
-
-    fn remote_build_spec(branch: &str) -> BuildSpec {
-        let url = "https://example.com/shop/api".parse().unwrap();
-        BuildSpec {
-            repo: Some(BuildRepo { url, branch: branch.parse().unwrap(), credential: None }),
-            ..BuildSpec::default()
-        }
-    }
-
-    fn manifest(mode: u32) -> Manifest {
-        let file = Entry::File { mode, size: 1, sha256: "0".repeat(64) };
-        Manifest { dockerfile: "Dockerfile".to_owned(), entries: [("Dockerfile".to_owned(), file)].into() }
-    }
-
-    #[test]
-    fn a_changed_build_does_not_keep_its_image() {
-        let local = BuildSpec::default;
-
-        assert!(needs_build(&local(), &BuildSpec { target: Some("test".to_owned()), ..local() }));
-        assert!(needs_build(&remote_build_spec("main"), &remote_build_spec("next")));
-        assert!(!needs_build(
-            &remote_build_spec("main"),
-            &BuildSpec { timeout: Duration::ZERO, ..remote_build_spec("main") }
-        ));
-        assert!(!needs_build(&local(), &BuildSpec { path: "moved".to_owned(), ..local() }));
-    }
-
-    #[test]
-    fn the_fingerprint_depends_only_on_the_inputs_of_the_image() {
-        let fingerprint_of = |spec: BuildSpec| fingerprint(&spec, &manifest(0o644));
-        let base = BuildSpec::default;
-        let pair = || BTreeMap::from([("a".to_owned(), "B".to_owned())]);
-
-        assert_eq!(
-            fingerprint_of(base()),
-            fingerprint_of(BuildSpec { path: "api".to_owned(), timeout: Duration::ZERO, ..base() })
-        );
-
-        let different = BTreeSet::from([
-            fingerprint_of(base()),
-            fingerprint_of(BuildSpec { target: Some("test".to_owned()), ..base() }),
-            fingerprint_of(BuildSpec { args: pair(), ..base() }),
-            fingerprint_of(BuildSpec { secrets: pair(), ..base() }),
-            fingerprint(&base(), &manifest(0o755)),
-        ]);
-        assert_eq!(different.len(), 5);
-    }
 }

@@ -3,15 +3,14 @@
 
 pub mod ownership;
 pub mod replication;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
-use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::Restriction;
-use orca_cluster::host_inputs::warning::unprotected_input_warnings;
 use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
@@ -21,14 +20,16 @@ use orca_model::spec::{Allowance, Host, Service, Settings, Source, change, check
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
-use orca_wire::message::client::{Deploy, Reason, Refused, Response};
+use orca_wire::message::client::{Deploy, DeployContext, Reason, Refused, Response};
 use tracing::warn;
 
-use super::volume::{guard, image_warnings};
-use super::{build, certificate, host_access, image, secret};
+use self::warnings::CheckedDeploy;
+use super::volume::guard;
+use super::{build, certificate, host_access, image, project, secret_inputs};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
+use crate::operation::deploy::{describe_start, with_record};
 use crate::refusal::{blob_refusal, invalid_request, not_found, operation_failed, refusal_to_error};
 use crate::store::blob::{Upload, referenced_modules};
 
@@ -38,13 +39,15 @@ const DIGESTS_MAX: usize = 1_000;
 /// The number of attempts for a deploy that is valid only for the state in which it was authorized.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
-pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
+pub async fn plan(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
     let has_selection = !deploy.only.is_empty();
     version::require(core, deploy.requirement()).await?;
 
     let allow_host = deploy.allow_host.clone();
     let intent = guard::deploy_intent(&deploy);
+    let inputs = project::take_inputs(&mut deploy);
+    let build_warnings = std::mem::take(&mut deploy.context.planned_warnings);
     let mut put = build_command(deploy)?;
 
     let state = core.read().await?;
@@ -55,36 +58,26 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     let has_settings = put.settings.is_some();
     let settings = add_allowed_hosts(&state, put.settings.take().map(|settings| *settings), &allow_host);
     put.settings = changed_settings(core, caller, &state, settings)?.map(Box::new);
+    let secret_report = secret_inputs::add_to_command(core, caller, &state, inputs.as_ref(), &mut put)?;
+    let claim_warnings = ownership::omit_unavailable(core, &caller.rights(), &state, &mut put, inputs.as_ref());
     let selection_warnings = resolve_node_images(core, &state, &mut put, None).await?;
 
     let dry_run_result = dry_run(&state, &put, &caller.rights());
     let mut outcome = authorize_put(core, caller, &state, &put, dry_run_result)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
 
-    outcome.warnings = guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await?;
-    outcome.warnings.extend(selection_warnings);
-    outcome.warnings.extend(image_warnings::for_planned_deploy(core, &state, &put).await);
-    outcome.warnings.extend(warning::service_warnings(&state, &put, &caller.rights(), !has_selection));
-    outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
-    outcome.warnings.extend(secret_warning::url_encoding_warnings(&put, |name, part| {
-        secret::is_invalid_in_url(core, &state, &put.project, name, part)
-    }));
-    let outdated = secret_warning::outdated_secret_warnings(&state, &outcome);
-    outcome.warnings.extend(outdated);
-    outcome.warnings.extend(unprotected_input_warnings(&state, &put));
-    outcome.warnings.extend(warning::ineffective::service_warnings(&state, &put));
-    outcome.warnings.extend(warning::forward_auth::warnings(&state, &put, &caller.rights()));
-    outcome.warnings.extend(ownership::port_warnings(core, &caller.rights(), &state, &put));
-    outcome.warnings.extend(warning::capacity::address_warning(&state, &put));
-    if has_settings {
-        let settings = put.settings.as_deref().unwrap_or(&state.settings);
-        outcome.warnings.extend(warning::ineffective::settings_warnings(settings));
-        outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
-    }
+    let mut found = guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await?;
+    found.extend(inputs.iter().flat_map(|inputs| inputs.warnings.clone()));
+    secret_report.add_to(&mut outcome);
+    found.append(&mut outcome.warnings);
+    found.extend(claim_warnings);
+    found.extend(build_warnings);
+    found.extend(selection_warnings);
+    let checked = CheckedDeploy { state: &state, put: &put, outcome: &outcome, has_selection, has_settings };
+    outcome.warnings = Box::pin(warnings::collect(core, caller, checked, found)).await?;
 
     let overview = core.overview().await?;
     let view = overview.view(monotonic_now());
-    outcome.warnings.extend(warning::unshared_data_warnings(view, &put));
     if view.has_initial_reports() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }
@@ -104,17 +97,21 @@ fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcom
     core.check_limits(state, &Command::PutServices(put)).map_err(refusal_to_error)
 }
 
-pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
+pub async fn deploy(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult {
     core.authorize(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
 
     let has_selection = !deploy.only.is_empty();
     let allow_host = deploy.allow_host.clone();
     let intent = Intent { is_partial: has_selection && deploy.omitted.is_none(), ..guard::deploy_intent(&deploy) };
+    let inputs = project::take_inputs(&mut deploy);
+    let mut context = take_context(&mut deploy)?;
     let mut put = build_command(deploy)?;
     let settings = put.settings.take().map(|settings| *settings);
+    let has_settings = settings.is_some();
 
     check_modules(core, &put.services)?;
-    Box::pin(build::build_missing_images(core, caller, &mut put)).await?;
+    let build_warnings = Box::pin(build::build_missing_images(core, caller, &mut put, settings.as_ref())).await?;
+    context.planned_warnings.extend(build_warnings);
 
     // Modules that a revision already references were replicated before it was acknowledged.
     let new_modules = {
@@ -126,6 +123,8 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     replication::replicate_to_majority(core, &new_modules).await?;
 
     let mut attempts = 0;
+    // A claim that one attempt omits stays omitted in the next.
+    let mut claim_warnings = Vec::new();
     let (outcome, changed) = loop {
         attempts += 1;
         let state = core.read().await?;
@@ -135,22 +134,37 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
 
         let desired = add_allowed_hosts(&state, settings.clone(), &allow_host);
         put.settings = changed_settings(core, caller, &state, desired)?.map(Box::new);
-        resolve_node_images(core, &state, &mut put, None).await?;
+        let secret_report = secret_inputs::add_to_command(core, caller, &state, inputs.as_ref(), &mut put)?;
+        claim_warnings.extend(ownership::omit_unavailable(core, &caller.rights(), &state, &mut put, inputs.as_ref()));
+        let selection_warnings = resolve_node_images(core, &state, &mut put, None).await?;
 
         let dry_run_result = dry_run(&state, &put, &caller.rights());
-        let (outcome, has_host_access) = authorize_put(core, caller, &state, &put, dry_run_result)?;
+        let (mut outcome, has_host_access) = authorize_put(core, caller, &state, &put, dry_run_result)?;
         certificate::check_services(core, &state, &put.project, &put.services)?;
-        if !outcome.changes_anything() {
+
+        // The guard refuses a deploy below, and only if it changes something.
+        let mut found = context.planned_warnings.clone();
+        found.extend(guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await.unwrap_or_default());
+        found.extend(inputs.iter().flat_map(|inputs| inputs.warnings.clone()));
+        secret_report.add_to(&mut outcome);
+        found.append(&mut outcome.warnings);
+        found.extend_from_slice(&claim_warnings);
+        found.extend(selection_warnings);
+        let checked = CheckedDeploy { state: &state, put: &put, outcome: &outcome, has_selection, has_settings };
+        outcome.warnings = Box::pin(warnings::collect(core, caller, checked, found)).await?;
+
+        if !outcome.changes_anything() && put.record.is_none() {
             return Ok(Response::Deployed {
                 generation: state.generation,
                 outcome: keep_selected_services(outcome, has_selection),
+                result: None,
             });
         }
 
         let mut guarded_put = put.clone();
         let has_routes = put.services.values().any(|service| !service.routes.is_empty());
         let is_scoped_with_routes = caller.rights().is_limited() && has_routes;
-        if has_host_access || is_scoped_with_routes || !allow_host.is_empty() {
+        if has_host_access || is_scoped_with_routes || !allow_host.is_empty() || put.secrets.is_some() {
             // The authorization holds only for this generation of the state.
             guarded_put.if_generation = Some(state.generation);
         }
@@ -158,7 +172,8 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
 
         let command = Command::PutServices(guarded_put);
         let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;
-        match core.propose(caller, command).await {
+        let start = describe_start(caller, &put.project, &context, &outcome.warnings);
+        match core.propose(caller, with_record(&state, start, command)).await {
             Ok(changed) => break (outcome, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
             Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < CONFLICT_ATTEMPTS_MAX => {}
@@ -167,14 +182,24 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     };
 
     let outcome = match changed.detail {
-        Some(CommandDetail::Put(outcome)) => outcome,
+        Some(CommandDetail::Put(applied)) => PutOutcome { warnings: outcome.warnings, ..*applied },
         // Another caller deployed the same change between the read and the proposal.
         None => mark_unchanged(outcome),
         Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_)) => {
             return Err(operation_failed("the deploy returned an unexpected result; this is a bug in Orca".to_owned()));
         }
     };
-    Ok(Response::Deployed { generation: changed.generation, outcome: keep_selected_services(outcome, has_selection) })
+    let outcome = keep_selected_services(outcome, has_selection);
+    Ok(Response::Deployed { generation: changed.generation, outcome, result: None })
+}
+
+fn take_context(deploy: &mut Deploy) -> Result<Box<DeployContext>, Refused> {
+    let context = std::mem::take(&mut deploy.context);
+    if context.commit.as_ref().is_some_and(|commit| !commit.is_valid()) {
+        let hint = "specify 7 to 64 hexadecimal digits, as `git rev-parse HEAD` prints them";
+        return Err(invalid_request("`commit` is not the ID of a commit".to_owned(), Some(hint)));
+    }
+    Ok(context)
 }
 
 /// The requested settings, or else the current ones, with these additions to `[policy] allow_host`.
@@ -211,10 +236,13 @@ fn mark_unchanged(mut outcome: PutOutcome) -> PutOutcome {
         unlisted,
         revoked_host_access: _,
         untrusted: _,
+        opened_ports: _,
         unplaced: _,
-        warnings: _,
+        changed_secrets: _,
+        warnings,
+        operation: _,
     } = outcome;
-    PutOutcome { services: services.collect(), unlisted, ..PutOutcome::default() }
+    PutOutcome { services: services.collect(), unlisted, warnings, ..PutOutcome::default() }
 }
 
 /// Converts a deploy to its command. Its services were validated individually when they were decoded.
@@ -229,6 +257,8 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         allow_host: _,
         allow_empty_volumes: _,
         omitted: _,
+        inputs: _,
+        context: _,
     } = deploy;
     if prune && !only.is_empty() {
         let message =
@@ -252,6 +282,8 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         settings: settings.map(Box::new),
         cancels_removal: true,
         allocates_addresses: true,
+        record: None,
+        secrets: None,
         images: BTreeMap::new(),
         built_images: BTreeMap::new(),
         resolved_images: BTreeMap::new(),

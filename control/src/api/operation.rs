@@ -12,12 +12,12 @@ use orca_wire::message::client::{Refused, Response};
 use super::audit;
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::core::{ApiResult, Core, ItemStream};
-use crate::operation::status;
+use crate::operation::status::{self, Audience};
 use crate::operation::table::no_operation;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let mut operations = status::list(core).await?;
+    let mut operations = status::list(core, audience(caller)).await?;
 
     let state = core.raft.state();
     operations.retain(|operation| is_visible(&state, caller, operation));
@@ -33,7 +33,7 @@ pub async fn watch(
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     find_visible(core, caller, id).await?;
 
-    Ok(status::watch(core, id))
+    Ok(status::watch(core, id, audience(caller)))
 }
 
 pub async fn cancel(core: &Core, caller: &Caller, id: OperationId) -> ApiResult {
@@ -49,7 +49,7 @@ pub async fn cancel(core: &Core, caller: &Caller, id: OperationId) -> ApiResult 
 
 async fn find_visible(core: &Core, caller: &Caller, id: OperationId) -> Result<OperationSummary, Refused> {
     let state = core.read().await?;
-    let operation = status::get(core, id)?;
+    let operation = status::get(core, id, audience(caller))?;
     if is_visible(&state, caller, &operation) { Ok(operation) } else { Err(no_operation(id)) }
 }
 
@@ -58,4 +58,8 @@ fn is_visible(state: &State, caller: &Caller, operation: &OperationSummary) -> b
         Some(project) => caller.can_see(state.owner(project)),
         None => caller.project.is_none(),
     }
+}
+
+fn audience(caller: &Caller) -> Audience {
+    if caller.project.is_some() { Audience::Project } else { Audience::Cluster }
 }

@@ -134,6 +134,8 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         settings: None,
         cancels_removal: true,
         allocates_addresses: true,
+        record: None,
+        secrets: None,
         images: BTreeMap::new(),
         built_images: BTreeMap::new(),
         resolved_images: BTreeMap::new(),
@@ -191,7 +193,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
     let params = &request.params;
     notes.extend(copies.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
     let outcome = match changed.detail {
-        Some(CommandDetail::Put(outcome)) => outcome,
+        Some(CommandDetail::Put(outcome)) => *outcome,
         Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_))
         | None => planned,
     };
@@ -219,7 +221,7 @@ fn state_with_preview(state: &State, project: &Label, params: &PreviewParams) ->
     preview_state
 }
 
-fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
+pub fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
     let services = || state.services.iter().filter(|(name, _)| name.project == *project);
     let routes = services().flat_map(|(_, deployed)| deployed.spec().served_routes());
     let mut hosts: Vec<String> =

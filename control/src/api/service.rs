@@ -203,7 +203,7 @@ pub async fn rollback(
 }
 
 /// Authorizes a rollback in this state, and returns its command.
-fn plan_rollback(
+pub(super) fn plan_rollback(
     core: &Core,
     caller: &Caller,
     state: &State,

@@ -116,6 +116,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
         is_target: deployed.target == *revision,
         is_settled: deployed.settled == Some(*revision),
         rescale_of: trace::rescale_of(deployed, *revision),
+        commit: record.commit.clone(),
     });
 
     let revisions = revisions.collect();

@@ -15,6 +15,7 @@ use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::{Deletion, VolumeUpdate};
 use orca_model::id::Label;
+use orca_model::status::volume::ListedVolume;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::volume::MoveStep;
 use tokio::sync::mpsc;
@@ -27,13 +28,17 @@ use crate::refusal::{conflict, not_found};
 use crate::volume::{mover, plan};
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
+    Ok(Response::Volumes { volumes: list_visible(core, caller).await? })
+}
+
+pub async fn list_visible(core: &Core, caller: &Caller) -> Result<Vec<ListedVolume>, Refused> {
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     // Refuse on an old cluster version, where an empty list would wrongly suggest that there is no data.
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let mut volumes = copies::list(core, &state).await?;
     volumes.retain(|volume| caller.can_see(state.owner(&volume.name.project)));
-    Ok(Response::Volumes { volumes })
+    Ok(volumes)
 }
 
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {

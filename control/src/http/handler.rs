@@ -2,6 +2,7 @@
 
 pub mod job;
 pub mod operation;
+pub mod project;
 pub mod storage;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use orca_config::toml::SourceFile;
 use orca_diagnose::why::hung_disk_diagnosis;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
+use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Project, Settings};
 use orca_model::state::Availability;
@@ -27,8 +29,8 @@ use orca_model::state::preview::{LIFETIME, PreviewParams};
 use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::client::{
-    Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress, Refused,
-    Response as Message, SetSecret,
+    Ask, CreateToken, Deploy, DeployContext, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress,
+    Refused, Response as Message, SetSecret,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -417,6 +419,11 @@ pub struct DeployQuery {
     dry_run: bool,
     #[serde(default)]
     allow_empty_volumes: bool,
+    #[serde(default)]
+    wait: bool,
+    commit: Option<String>,
+    #[serde(default)]
+    dirty: bool,
 }
 
 pub async fn deploy_project(
@@ -427,7 +434,7 @@ pub async fn deploy_project(
     headers: HeaderMap,
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
-    let DeployQuery { only, prune, replace, if_generation, dry_run, allow_empty_volumes } = query;
+    let DeployQuery { only, prune, replace, if_generation, dry_run, allow_empty_volumes, wait, commit, dirty } = query;
     let (project, source): (Project, Option<SourceFile>) = match is_json(&headers) {
         true => (json(&body)?, None),
         false => {
@@ -441,7 +448,9 @@ pub async fn deploy_project(
     }
 
     let only = only.map_or(Ok(Vec::new()), |names| parse_service_list(&names))?;
+    let commit = commit.map(|id| SourceCommit { id, is_dirty: dirty });
     let deploy = Deploy {
+        context: Box::new(DeployContext { origin: DeployOrigin::Http, commit, planned_warnings: Vec::new() }),
         project: project.clone(),
         only,
         prune,
@@ -451,12 +460,15 @@ pub async fn deploy_project(
         allow_host: Default::default(),
         allow_empty_volumes,
         omitted: Some(Default::default()),
+        inputs: None,
     };
 
-    let result = json_response(match dry_run {
+    let response = match dry_run {
         true => deploy::plan(&core, &caller, deploy).await,
         false => deploy::deploy(&core, &caller, deploy).await,
-    });
+    };
+    let result =
+        json_response(if wait { Box::pin(project::add_result(&core, label, response)).await } else { response });
     match source {
         Some(file) => result.map_err(|problem| problem.with_conflict_locations(&file, &project)),
         None => result,

@@ -117,6 +117,13 @@ pub fn routes() -> Vec<Route> {
         ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
         ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
         ("dry_run", "boolean", "show the changes without applying them"),
+        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
+        ("commit", "string", "the Git commit of the file, for the history"),
+        ("dirty", "boolean", "the file differs from that commit"),
+    ];
+    const PROJECT_ROLLBACK: &[(&str, &str, &str)] = &[
+        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
+        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
     ];
     const PROJECT: &[(&str, &str, &str)] =
         &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
@@ -211,6 +218,13 @@ pub fn routes() -> Vec<Route> {
             .query(DEPLOY)
             .accepts("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
             .returns("Deployed"),
+        Route::post(
+            "/api/v1/projects/{project}/rollback",
+            "Undo the project's last deploy.",
+            handler::project::roll_back,
+        )
+        .query(PROJECT_ROLLBACK)
+        .returns("Deployed"),
         Route::get("/api/v1/previews", "List preview environments.", handler::previews).returns("Previews"),
         Route::post(
             "/api/v1/projects/{project}/previews",

@@ -1,13 +1,15 @@
 //! Lists, watches and cancels operations. The caller of these functions checks permissions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::operation::{self as machine, check_cancellable};
 use orca_model::event::Actor;
 use orca_model::id::OperationId;
-use orca_model::operation::{Operation, OperationStatus};
-use orca_model::status::operation::OperationSummary;
+use orca_model::operation::deploy::{DeployRecord, DeployStart, DeployStatus};
+use orca_model::operation::{Operation, OperationError, OperationStatus};
+use orca_model::status::operation::{DeploySummary, OperationSummary};
 use orca_wire::message::client::Refused;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -19,25 +21,39 @@ use crate::refusal::{conflict, no_quorum};
 /// The shortest time between two updates for a client.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The active operations and the most recent finished ones, oldest first.
-pub async fn list(core: &Core) -> Result<Vec<OperationSummary>, Refused> {
-    core.read().await?;
-    let table = Table::read(core);
-    Ok(table.operations.records.values().map(|operation| summarize(core, &table, operation)).collect())
+/// The projects that the recipient of a summary may see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    Cluster,
+    Project,
 }
 
-pub fn get(core: &Core, id: OperationId) -> Result<OperationSummary, Refused> {
+/// The active operations and the most recent finished ones, oldest first.
+pub async fn list(core: &Core, audience: Audience) -> Result<Vec<OperationSummary>, Refused> {
+    core.read().await?;
     let table = Table::read(core);
+    let mut summaries = BTreeMap::new();
+    summaries
+        .extend(table.state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, audience))));
+    summaries.extend(table.operations.records.iter().map(|(id, operation)| (*id, summarize(core, &table, operation))));
+    Ok(summaries.into_values().collect())
+}
+
+pub fn get(core: &Core, id: OperationId, audience: Audience) -> Result<OperationSummary, Refused> {
+    let table = Table::read(core);
+    if let Some(record) = table.find_deploy(id) {
+        return Ok(summarize_deploy(record, audience));
+    }
     Ok(summarize(core, &table, &table.find(core, id)?))
 }
 
 /// Sends the operation whenever it changes. The last item is the finished operation, or an error.
-pub fn watch(core: &Arc<Core>, id: OperationId) -> ItemStream<OperationSummary> {
+pub fn watch(core: &Arc<Core>, id: OperationId, audience: Audience) -> ItemStream<OperationSummary> {
     let (sender, items) = mpsc::channel(1);
     let core = core.clone();
     tokio::spawn(async move {
         let result = tokio::select! {
-            result = send_changes(&core, id, &sender) => result,
+            result = send_changes(&core, id, audience, &sender) => result,
             () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
             () = sender.closed() => Ok(()),
         };
@@ -52,6 +68,15 @@ pub fn watch(core: &Arc<Core>, id: OperationId) -> ItemStream<OperationSummary> 
 /// Starts the cancellation. The operation then stops its step and cleans up.
 pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<OperationSummary, Refused> {
     core.read().await?;
+    if let Some(record) = Table::read(core).find_deploy(id) {
+        let DeployStart { project, is_rollback, .. } = &record.start;
+        let hint = match is_rollback {
+            true => "`orca deploy` deploys the project again".to_owned(),
+            false => format!("`orca rollback {project}/` undoes the project's last deploy"),
+        };
+        return Err(conflict(format!("{id} cannot be cancelled: {} is already applied", record.start), &hint));
+    }
+
     let reason = format!("by {caller}");
     let cancelled = table::update(core, id, &|_, operation| {
         machine::cancel(operation, &reason).map_err(|error| {
@@ -69,12 +94,13 @@ pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<Oper
 async fn send_changes(
     core: &Core,
     id: OperationId,
+    audience: Audience,
     sender: &mpsc::Sender<Result<OperationSummary, Refused>>,
 ) -> Result<(), Refused> {
     let mut changes = Changes::subscribe(core);
     let mut previous = None;
     loop {
-        let summary = get(core, id)?;
+        let summary = get(core, id, audience)?;
         let is_finished = summary.status.is_finished();
         if previous.as_ref() != Some(&summary) {
             // The caller notices a client that has disconnected.
@@ -111,5 +137,50 @@ fn summarize(core: &Core, table: &Table, operation: &Operation) -> OperationSumm
         started_at: operation.started_at,
         finished_at: operation.finished_at,
         error: operation.error.clone(),
+        deploy: None,
+    }
+}
+
+fn summarize_deploy(record: &DeployRecord, audience: Audience) -> OperationSummary {
+    let result = record.result.as_ref();
+    let status = match result.map(|result| result.status) {
+        None => OperationStatus::Running,
+        Some(DeployStatus::Succeeded) => OperationStatus::Succeeded,
+        Some(DeployStatus::Failed) => OperationStatus::Failed,
+        Some(DeployStatus::Superseded) => OperationStatus::Cancelled,
+    };
+    let error =
+        result.and_then(|result| Some(OperationError { message: result.cause.clone()?, hint: result.hint.clone() }));
+
+    let mut warnings: Vec<String> = record.warnings().cloned().collect();
+    if audience == Audience::Project && record.start.has_cluster_warnings && !warnings.is_empty() {
+        warnings =
+            vec!["the warnings of this deploy need a token for all projects; `orca plan` shows yours".to_owned()];
+    }
+    let deploy = DeploySummary {
+        origin: record.start.origin,
+        commit: record.start.commit.clone(),
+        services: record.changed_services().cloned().collect(),
+        warnings,
+        result: result.map(|result| result.status),
+    };
+
+    OperationSummary {
+        id: record.id,
+        kind: record.start.kind_name().to_owned(),
+        description: record.start.to_string(),
+        project: Some(record.start.project.clone()),
+        caller: record.caller.to_string(),
+        status,
+        step: result.is_none().then(|| "waiting for rollouts and jobs".to_owned()),
+        volumes: BTreeSet::new(),
+        progress: None,
+        waiting_for: None,
+        is_cancellable: false,
+        created_at: record.created_at,
+        started_at: Some(record.created_at),
+        finished_at: record.finished_at,
+        error,
+        deploy: Some(Box::new(deploy)),
     }
 }

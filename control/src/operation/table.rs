@@ -9,6 +9,7 @@ use orca_cluster::operation::OperationPlanner;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::OperationId;
+use orca_model::operation::deploy::DeployRecord;
 use orca_model::operation::{Operation, OperationUpdate, Operations};
 use orca_model::state::State;
 use orca_model::status::operation::OperationProgress;
@@ -61,7 +62,7 @@ impl Table {
         let unstored = core.operations.unstored.borrow().clone();
 
         // All active operations must be in one table, so it stays in memory after an upgrade until they have finished.
-        let is_upgrading = state.operations.is_empty() && unstored.active().next().is_some();
+        let is_upgrading = state.operations.revision == 0 && unstored.active().next().is_some();
         let is_stored = state.version >= ClusterVersion::V3 && !is_upgrading;
         let operations = if is_stored { state.operations.clone() } else { unstored };
         Table { state, operations, is_stored }
@@ -78,6 +79,11 @@ impl Table {
             core.operations.unstored.borrow().records.get(&id).filter(|record| record.status.is_finished()).cloned()
         });
         found.ok_or_else(|| no_operation(id))
+    }
+
+    /// Deploys are always in the cluster state, even while the other operations are still in memory.
+    pub fn find_deploy(&self, id: OperationId) -> Option<&DeployRecord> {
+        self.state.operations.deploys.get(&id).filter(|_| !self.operations.records.contains_key(&id))
     }
 
     /// In memory, IDs start at the state's generation, so that a new leader is unlikely to reuse one.

@@ -17,6 +17,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use aes_gcm::{AeadInPlace as _, Aes256Gcm, KeyInit as _};
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use orca_model::id::ClusterId;
@@ -338,6 +339,15 @@ impl Vault {
 
         let opened = self.data_key(key)?.open(&self.value_associated_data(context, &key.id), &sealed.value);
         opened.map(Secret).ok_or_else(|| VaultError::Value { description: context.to_string() })
+    }
+
+    /// A digest of a value of this secret, which cannot be computed without the root key. That key outlives the rotation
+    /// of data keys and a recovery.
+    pub fn digest(&self, name: &SecretName, value: &[u8]) -> OpaqueBytes {
+        let root = hmac::Key::new(hmac::HMAC_SHA256, &*self.root.0);
+        let derived = hmac::sign(&root, format!("orca.v1|input-digest|{name}").as_bytes());
+        let key = hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref());
+        OpaqueBytes(hmac::sign(&key, value).as_ref().to_vec())
     }
 
     /// Re-encrypts one secret's value from its old data key to a new one.

@@ -1,11 +1,15 @@
 //! The jobs of the reader, which run in the child process. A result is one line of JSON, followed by the bytes of the
 //! Wasm modules that it lists.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions};
-use orca_model::id::ServiceName;
+use orca_compose::SeedSource;
+use orca_compose::checkout::{CheckoutError, CheckoutProject, ConvertedCheckout};
+use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions, summarize_problems};
+use orca_model::id::{Label, ServiceName};
+use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{BuildSpec, Project, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +21,8 @@ const PROBLEMS_MAX: usize = 3;
 pub(super) enum Job {
     /// The result is a [`ConfigSummary`]. `path` is the directory with the projects.
     Config { root: PathBuf, path: Option<String> },
+    /// The result is a [`ComposeSummary`].
+    Compose { root: PathBuf, path: Option<String>, deployed: Box<DeployedProject> },
     /// The result is a [`Context`](orca_source::Context). The `path` of the build is relative to `directory`.
     BuildContext { root: PathBuf, directory: PathBuf, service: ServiceName, build: Box<BuildSpec> },
 }
@@ -28,6 +34,21 @@ pub(super) struct ConfigSummary {
     pub settings: Option<Settings>,
     /// The digest and size of each module that follows.
     pub modules: Vec<(String, usize)>,
+    pub compose_project_name: Option<Label>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ComposeSummary {
+    pub project: Project,
+    /// The directory to which the paths of its builds are relative.
+    pub directory: PathBuf,
+    pub inputs: DeployInputs,
+    pub seeds: BTreeMap<String, SeedSource>,
+}
+
+struct FoundConfig {
+    config: LoadedConfig,
+    compose_project_name: Option<Label>,
 }
 
 /// A mistake in the files of a repository, with paths relative to its root.
@@ -45,6 +66,10 @@ impl Job {
                 Ok(config) => write_config(config, output),
                 Err(error) => write_error(root, &format_load_error(&error), None, output),
             },
+            Job::Compose { root, path, deployed } => match convert_compose(root, path.as_deref(), deployed) {
+                Ok(summary) => write_result(Ok(summary), output),
+                Err(error) => write_error(root, &format_load_error(&error), None, output),
+            },
             Job::BuildContext { root, directory, service, build } => {
                 let checkout_root = Some(root.as_path());
                 match orca_source::read(orca_source::Request { service, build, directory, checkout_root }) {
@@ -59,13 +84,15 @@ impl Job {
     }
 }
 
-fn write_config(config: LoadedConfig, output: &mut impl Write) -> io::Result<()> {
-    let LoadedConfig { projects, settings, modules, sources } = config;
+fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
+    let FoundConfig { config, compose_project_name } = found;
+    let LoadedConfig { projects, settings, modules, sources, referenced_files: _ } = config;
     let summary = ConfigSummary {
         projects,
         service_files: sources.into_iter().map(|source| PathBuf::from(source.name)).collect(),
         settings,
         modules: modules.iter().map(|(digest, bytes)| (digest.clone(), bytes.len())).collect(),
+        compose_project_name,
     };
 
     write_result(Ok(summary), output)?;
@@ -82,21 +109,56 @@ fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl 
     output.write_all(b"\n")
 }
 
-/// Loads the configuration in this directory of the repository, or in its root.
-fn read_files(root: &Path, path: Option<&str>) -> Result<LoadedConfig, ConfigLoadError> {
+/// Loads the configuration in this directory of the repository, or in its root. A service.toml takes precedence over a
+/// Compose project, of which only the name is read.
+fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoadError> {
+    let found = orca_config::files::find_in_directory(&config_directory(root, path)?)?;
+
+    let mut compose_project_name = None;
+    if found.services.is_empty() {
+        let name = find_compose(root, path)?.name().map_err(compose_load_error)?;
+        compose_project_name = Some(Label::new(&name).map_err(|error| load_error(error.to_string()))?);
+    }
+
+    let config = orca_config::files::read(&found, ReadOptions { root: Some(root), describe_invalid_module })?;
+    Ok(FoundConfig { config, compose_project_name })
+}
+
+fn config_directory(root: &Path, path: Option<&str>) -> Result<PathBuf, ConfigLoadError> {
     let directory = path.map_or_else(|| root.to_owned(), |path| root.join(path));
     if let Some(path) = path.filter(|_| !directory.is_dir()) {
         return Err(load_error(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
     }
+    Ok(directory)
+}
 
-    let found = orca_config::files::find_in_directory(&directory)?;
-    if found.services.is_empty() {
+fn find_compose(root: &Path, path: Option<&str>) -> Result<CheckoutProject, ConfigLoadError> {
+    CheckoutProject::find(root, &config_directory(root, path)?).map_err(compose_load_error)?.ok_or_else(|| {
         let location = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
-        let message = format!("there is no service.toml or services/*/service.toml in {location}; nothing was changed");
-        return Err(load_error(message));
-    }
+        load_error(format!(
+            "there is no service.toml, services/*/service.toml or compose.yaml in {location}; nothing was changed"
+        ))
+    })
+}
 
-    orca_config::files::read(&found, ReadOptions { root: Some(root), describe_invalid_module })
+fn convert_compose(
+    root: &Path,
+    path: Option<&str>,
+    deployed: &DeployedProject,
+) -> Result<ComposeSummary, ConfigLoadError> {
+    let found = find_compose(root, path)?;
+    let directory = found.directory().to_owned();
+    let ConvertedCheckout { project, imported } = found.convert(deployed.clone()).map_err(compose_load_error)?;
+    Ok(ComposeSummary { project, directory, inputs: imported.deploy_inputs(), seeds: imported.seeds })
+}
+
+fn compose_load_error(error: CheckoutError) -> ConfigLoadError {
+    let CheckoutError::Invalid(problems) = error else { return load_error(error.to_string()) };
+
+    // The hints of a Compose project name the setting that resolves a refusal.
+    let why = problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
+    let problems: Vec<_> = problems.into_iter().map(|problem| (problem, "".into())).collect();
+    ConfigLoadError { why, ..load_error(summarize_problems(&problems)) }
 }
 
 fn load_error(message: String) -> ConfigLoadError {

@@ -141,6 +141,7 @@ impl Control {
             refusals,
             disk: disk::DiskMonitor::new(&config.data_dir),
             checkout_reader: CheckoutReader::new(config.reader_process.clone()),
+            commit_status_errors: parking_lot::Mutex::default(),
             process_id: config.process_id,
             data_dir: config.data_dir.clone(),
             unseal_key_origin,
@@ -148,6 +149,7 @@ impl Control {
             operations: Default::default(),
             mount_change_lock: tokio::sync::Mutex::default(),
             forwarding_event_lock: tokio::sync::Mutex::default(),
+            build_locks: Default::default(),
             in_flight_requests: TaskTracker::new(),
         });
 

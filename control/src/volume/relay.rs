@@ -2,9 +2,13 @@
 //! forwards one chunk at a time, so its memory is bounded. Data is copied in passes: each sends what has changed since
 //! the previous one.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use orca_model::id::NodeId;
+use orca_transfer::directory::{PassReader, TreeSender};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
@@ -46,6 +50,8 @@ pub enum TransferError {
     UnexpectedReply { node: String },
     #[error("{node} has only {} MB of free disk space", .free_bytes / 1_000_000)]
     NoSpace { node: String, free_bytes: u64 },
+    #[error("the directory cannot be read")]
+    Unreadable(#[source] io::Error),
 }
 
 impl From<TransferError> for Refused {
@@ -119,36 +125,75 @@ async fn forward(
     bytes_max: u64,
     mut progress: impl FnMut(u64),
 ) -> Result<u64, TransferError> {
-    let Transfer { node: target, stream: Stream { sender, receiver } } = target;
-    let target = target.as_str();
-    sender.set_stall_timeout(idle_timeout);
+    target.stream.sender.set_stall_timeout(idle_timeout);
 
     let mut length = 0;
     loop {
         let item = timeout(idle_timeout, next_item(source, incoming)).await;
         match item.map_err(|_| timeout_error(source, idle_timeout))?? {
-            Item::Bytes(bytes) => {
-                length += bytes.len() as u64;
-                if length > bytes_max {
-                    return Err(TransferError::NoSpace { node: target.to_owned(), free_bytes: bytes_max });
-                }
-                if let Err(error) = sender.send_bytes(&bytes).await {
-                    let reason = timeout(ERROR_REPLY_TIMEOUT, next_item(target, receiver)).await;
-                    return Err(reason.ok().and_then(Result::err).unwrap_or_else(|| interruption_error(target, error)));
-                }
-            }
+            Item::Bytes(bytes) => length = send_chunk(target, &bytes, length, bytes_max).await?,
             Item::Message(TransferReply::Progress { done }) => progress(done),
             Item::Message(TransferReply::PassDone) => break,
             Item::Message(_) => return Err(unexpected_reply(source)),
         }
     }
 
-    match timeout(idle_timeout, next_item(target, receiver))
-        .await
-        .map_err(|_| timeout_error(target, idle_timeout))??
-    {
-        Item::Message(TransferReply::PassDone) => Ok(length),
-        Item::Message(_) | Item::Bytes(_) => Err(unexpected_reply(target)),
+    wait_for_pass(target, idle_timeout).await.map(|()| length)
+}
+
+/// A directory or a file of this server.
+#[derive(Debug)]
+pub struct ServerDirectory {
+    pub path: PathBuf,
+    /// The paths below it that are not copied.
+    pub excluded: BTreeSet<String>,
+}
+
+/// Like [`copy_initial_content`], from a directory of this server.
+pub async fn copy_directory(
+    directory: &ServerDirectory,
+    target: &mut Transfer,
+    bytes_max: u64,
+    mut progress: impl FnMut(u64),
+) -> Result<u64, TransferError> {
+    target.stream.sender.set_stall_timeout(IDLE_TIMEOUT);
+
+    let sender = TreeSender::new(directory.path.clone()).without(&directory.excluded);
+    let mut reader = PassReader::start(vec![sender], true);
+    let mut length = 0;
+    while let Some(item) = reader.next_item().await {
+        match item {
+            Item::Bytes(bytes) => length = send_chunk(target, &bytes, length, bytes_max).await?,
+            Item::Message(TransferReply::Progress { done }) => progress(done),
+            Item::Message(_) => {}
+        }
+    }
+    reader.finish().await.map_err(TransferError::Unreadable)?;
+
+    wait_for_pass(target, IDLE_TIMEOUT).await.map(|()| length)
+}
+
+/// Sends the chunk that follows the first `length` bytes of a pass, and returns the new length.
+async fn send_chunk(target: &mut Transfer, bytes: &[u8], length: u64, bytes_max: u64) -> Result<u64, TransferError> {
+    let Transfer { node, stream: Stream { sender, receiver } } = target;
+    let length = length + bytes.len() as u64;
+    if length > bytes_max {
+        return Err(TransferError::NoSpace { node: node.clone(), free_bytes: bytes_max });
+    }
+
+    if let Err(error) = sender.send_bytes(bytes).await {
+        let reason = timeout(ERROR_REPLY_TIMEOUT, next_item(node, receiver)).await;
+        return Err(reason.ok().and_then(Result::err).unwrap_or_else(|| interruption_error(node, error)));
+    }
+    Ok(length)
+}
+
+/// Waits until the target has verified the pass and written it to disk.
+async fn wait_for_pass(target: &mut Transfer, idle_timeout: Duration) -> Result<(), TransferError> {
+    let (node, receiver) = target.name_and_receiver();
+    match timeout(idle_timeout, next_item(node, receiver)).await.map_err(|_| timeout_error(node, idle_timeout))?? {
+        Item::Message(TransferReply::PassDone) => Ok(()),
+        Item::Message(_) | Item::Bytes(_) => Err(unexpected_reply(node)),
     }
 }
 

@@ -40,7 +40,7 @@ pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: 
     }
 
     // An unchanged credential is checked too, because another repository would receive it.
-    if let Some(name) = &settings.credential {
+    for name in settings.credential.iter().chain(webhook.status_reporting.credential()) {
         check_credential(core, caller, &state, name)?;
     }
     check_role(settings.role)?;

@@ -9,6 +9,7 @@ use orca_model::secret::{Scope, SecretName, TOKEN_ID_LENGTH, TokenId};
 use orca_model::spec::gitops::{check_directory, normalize_directory};
 use orca_model::state::{Role, State};
 use orca_model::webhook::repo::{Repo, Scheme};
+use orca_model::webhook::status::StatusReporting;
 use orca_model::webhook::{POLLED_REPO_NAME, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
@@ -109,6 +110,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         filter,
         secret: sealed.map_err(vault_refusal)?,
         credential,
+        status_reporting: StatusReporting::Automatic,
         role: role.unwrap_or(Role::Deployer),
         project,
         is_confirmed: false,
@@ -210,14 +212,15 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     let state = core.read().await?;
 
     let polled = state.gitops_webhook().filter(|polled| is_visible_to(caller, polled));
-    let polled = polled.map(|polled| webhook_info(sync::gitops_webhook_id(), None, &polled));
+    let polled = polled.map(|polled| webhook_info(core, sync::gitops_webhook_id(), None, &polled));
     let visible = state.webhooks.hooks.iter().filter(|(_, webhook)| is_visible_to(caller, webhook));
-    let visible = visible.map(|(id, webhook)| webhook_info(id.clone(), Some(delivery_url(&state, id)), webhook));
+    let visible = visible.map(|(id, webhook)| webhook_info(core, id.clone(), Some(delivery_url(&state, id)), webhook));
 
     Ok(Response::Webhooks { webhooks: polled.into_iter().chain(visible).collect() })
 }
 
-fn webhook_info(id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookInfo {
+fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookInfo {
+    let status_error = core.commit_status_errors.lock().get(&id).cloned();
     WebhookInfo {
         id,
         name: webhook.name.clone(),
@@ -234,6 +237,8 @@ fn webhook_info(id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookI
         by: actor_name(&webhook.by),
         busy: webhook.progress.pending.is_some(),
         last: webhook.progress.last.clone(),
+        status_credential: webhook.status_credential().cloned(),
+        status_error,
     }
 }
 

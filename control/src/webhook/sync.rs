@@ -2,7 +2,9 @@
 //! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
 //! role. Each kind of deploy has a submodule; this module selects it and records the outcome.
 
+mod compose;
 mod infra;
+mod outcome;
 pub mod preview;
 mod rebuild;
 mod redeploy;
@@ -34,7 +36,6 @@ use self::rebuild::rebuild;
 use self::redeploy::redeploy;
 use super::confirmation::rights_hint;
 use super::webhook_caller;
-use crate::api::volume::image_warnings;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
 use crate::git::{GitError, Mirror, mirrors_directory};
@@ -173,18 +174,18 @@ async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUp
 /// The record of a processed push: its commit, its status and a message for the user.
 fn push_result(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> PushResult {
     // The state machine sets the timestamp.
-    PushResult { at: Timestamp::default(), commit: commit.cloned(), status, summary: outcome }
+    PushResult {
+        at: Timestamp::default(),
+        commit: commit.cloned(),
+        status,
+        failed_after_apply: false,
+        summary: outcome,
+    }
 }
 
 /// Whether Orca builds the image of this service.
 fn has_build(state: &State, name: &ServiceName) -> bool {
     state.services.get(name).is_some_and(|deployed| deployed.spec().build.is_some())
-}
-
-/// Appends the warnings about the new images of the replaced services to the message.
-async fn with_image_warnings(core: &Core, outcome: String, replaced: &[ServiceName]) -> String {
-    let warnings = Box::pin(image_warnings::collect_after_pull(core, replaced)).await;
-    warnings.iter().fold(outcome, |text, warning| format!("{text}; warning: {warning}"))
 }
 
 /// Joins the lines of an error. That of a failed build includes its last lines of output.
@@ -221,7 +222,7 @@ async fn retry_while_unavailable<F: Future<Output = ApiResult>>(attempt: impl Fn
 }
 
 /// Decrypts the secret with which a repository is fetched.
-fn open_credential(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
+pub(super) fn open_credential(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
     let opened = match state.credential(name) {
         Some((full_name, _)) => core.vault.open_secret(state, full_name),
         None => Ok(None),

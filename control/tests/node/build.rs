@@ -18,6 +18,7 @@ async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Res
         manifest: Some(Manifest { dockerfile: path.to_owned(), entries: [(path.to_owned(), file)].into() }),
         dry_run,
         rebuild: false,
+        allow_hosts: Default::default(),
     };
     let mut stream = client.open(Request::Build(Box::new(request))).await;
     match stream.next_with_timeout::<BuildMessage>(WAIT_TIMEOUT).await.unwrap() {

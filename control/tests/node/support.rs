@@ -198,7 +198,9 @@ pub fn deploy_request(text: &str) -> Deploy {
         settings: None,
         allow_host: Default::default(),
         allow_empty_volumes: false,
+        context: Box::default(),
         omitted: None,
+        inputs: None,
     }
 }
 

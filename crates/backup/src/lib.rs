@@ -60,6 +60,7 @@ pub use self::postgres::{BackupModeRequest, BackupModeResult, PostgresDirectorie
 pub use self::process::{ProcessError, RunningJob};
 pub use self::read_only::make_workers_read_only;
 pub use self::repository::check_free_space;
+pub use self::source::is_excluded;
 pub use self::worker::run_worker;
 
 /// The command-line argument that starts the binary as a backup worker.

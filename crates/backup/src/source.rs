@@ -74,8 +74,7 @@ impl ReadSummary {
 impl Volume {
     /// `name` is the name of the volume's directory in the repository.
     pub fn new(root: &Path, name: &str, exclude: &[String]) -> RusticResult<Volume> {
-        let mut excludes = Excludes::default();
-        excludes.globs = exclude.iter().map(|pattern| exclusion_glob(root, pattern)).collect();
+        let excludes = exclusions(root, exclude);
         let save = LocalSourceSaveOptions::default();
         let filter = LocalSourceFilterOptions::default();
         let files = LocalSource::new(save, &excludes, &filter, &[root])?;
@@ -160,6 +159,19 @@ fn extended_attributes(path: &Path) -> io::Result<Metadata> {
 
     // The library does not export the type of an attribute.
     Ok(Metadata { extended_attributes: serde_json::from_value(attributes.into())?, ..Metadata::default() })
+}
+
+/// Whether a backup of the volume at `root` omits this path, or a directory above it.
+pub fn is_excluded(root: &Path, exclude: &[String], path: &Path) -> bool {
+    let Ok(matcher) = exclusions(root, exclude).as_override() else { return false };
+    let mut paths = path.ancestors().take_while(|path| *path != root && path.starts_with(root));
+    paths.any(|path| matcher.matched(path, path.is_dir()).is_ignore())
+}
+
+fn exclusions(root: &Path, exclude: &[String]) -> Excludes {
+    let mut excludes = Excludes::default();
+    excludes.globs = exclude.iter().map(|pattern| exclusion_glob(root, pattern)).collect();
+    excludes
 }
 
 /// Converts an exclude pattern. One with a slash is anchored at the volume's root, as in `.gitignore`.

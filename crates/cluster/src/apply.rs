@@ -7,6 +7,8 @@
 pub mod adopt;
 mod backup;
 mod certificate;
+mod deploy;
+mod finished;
 mod image;
 mod job;
 pub mod limited;
@@ -119,6 +121,8 @@ impl StateChange<'_> {
             Command::Webhook(update) => self.update_webhooks(*update),
             Command::Work(update) => Ok(self.update_work(update)),
             Command::Operation(update) => Ok(self.state.operations.apply(*update).then_some(CommandDetail::None)),
+            Command::StartDeploy { start, commands } => self.start_deploy(*start, commands),
+            Command::FinishDeploy { id, result } => Ok(self.finish_deploy(id, result)),
             Command::PutPreview(preview) => self.put_preview(*preview),
             Command::RemovePreview { project } => self.remove_preview(&project),
             Command::Backup(update) => self.update_backups(*update),

@@ -167,6 +167,7 @@ mod tests {
             awaited_dependencies: Default::default(),
             scaled: false,
             promoted: false,
+            commit: None,
         }
     }
 

@@ -9,6 +9,7 @@ mod loss;
 mod proposal;
 #[cfg(test)]
 mod tests;
+mod versions;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +68,8 @@ impl UnrecordedVolume {
 pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<String>, Hazard> {
     let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(Vec::new()) };
 
-    let conflicts = writer::conflicts(&proposal);
+    let mut conflicts = writer::conflicts(&proposal);
+    conflicts.extend(versions::missing_versions(&proposal));
     if !conflicts.is_empty() {
         return Err(combine(&conflicts));
     }

@@ -11,7 +11,7 @@ pub mod warning;
 use orca_model::backup::VolumeName;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::secret::SecretName;
-use orca_model::spec::{Service, Volume, VolumeSource};
+use orca_model::spec::{Service, Volume};
 use orca_model::state::{DeployedService, State};
 use orca_model::volume::VolumeKind;
 
@@ -242,10 +242,13 @@ fn active_specs<'a>(
 
 /// A named volume in which `writer` can change files that `reader` mounts, if both belong to one project.
 fn written_input<'a>(writer: &'a Service, reader: &Service) -> Option<&'a Label> {
-    let mut written_mounts = writer.volumes.iter().filter(|mount| !mount.read_only);
-    written_mounts.find_map(|mount| match &mount.source {
-        VolumeSource::Named(name) => reader.volumes.iter().any(|input| overlaps(mount, input)).then_some(name),
-        VolumeSource::Host(_) => None,
+    writer.volumes.iter().find_map(|mount| {
+        // A merge writes anywhere in the volume, also if the mount is read-only.
+        let is_merged = writer.container.merges.iter().any(|merge| merge.into == mount.path);
+        let is_written = reader.volumes.iter().any(|input| {
+            if is_merged { mount.source == input.source } else { !mount.read_only && overlaps(mount, input) }
+        });
+        mount.name().filter(|_| is_written)
     })
 }
 

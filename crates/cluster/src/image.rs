@@ -5,6 +5,7 @@
 //! has it under the name of a registry image. The newest of the other copies is selected. Without one, services keep
 //! the image that they run.
 
+pub mod identical;
 #[cfg(test)]
 mod tests;
 

@@ -15,6 +15,7 @@
 pub mod apply;
 pub mod copy_selection;
 pub mod deletion;
+pub mod deploy;
 pub mod guard;
 pub mod host_inputs;
 pub mod image;
@@ -26,6 +27,7 @@ pub mod operation;
 pub mod preview;
 
 pub mod inventory;
+pub mod merge_conflicts;
 pub mod metrics;
 pub mod view;
 

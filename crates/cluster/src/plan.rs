@@ -21,6 +21,7 @@ pub mod route;
 pub mod schedule;
 pub mod seed;
 pub mod version;
+mod versions;
 pub mod volume;
 pub mod volume_copies;
 pub mod volume_move;

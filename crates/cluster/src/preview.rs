@@ -201,6 +201,13 @@ impl PreviewNames<'_> {
             spec.edge.tls = Tls::Auto;
         }
 
+        if spec.edge.tls_passthrough.is_some() {
+            notes.push(format!(
+                "{} has `tls_passthrough`, so HTTPS works only if it has a certificate for the preview's domain",
+                spec.name
+            ));
+        }
+
         let routes = std::mem::take(&mut spec.routes);
         spec.routes = routes.into_iter().filter_map(|route| self.route(spec, route, notes)).collect();
         if had_routes && spec.routes.is_empty() {

@@ -508,6 +508,7 @@ impl Reconciler {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         if matches!(result, ActionResult::Created | ActionResult::Failed(Cause::VolumeMissing { .. }))
             && replica.is_container()
+            || matches!(result, ActionResult::Started { .. }) && replica.has_merges()
         {
             self.scans.invalidate(id);
         } else if matches!(result, ActionResult::Started { .. } | ActionResult::Ended(_) | ActionResult::Removed) {

@@ -236,6 +236,7 @@ pub(crate) mod tests {
             digest: None,
             strategy: Strategy::Rolling,
             desired_replicas: 1,
+            completed_replicas: 0,
             ready: 1,
             replicas: Vec::new(),
             routes: Vec::new(),

@@ -1,16 +1,21 @@
 //! The size limit of a project while it [expands](orca_model::expansion). Variables, aliases, `extends` and files that
 //! several services refer to all multiply their input, and they share one budget.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
 use orca_config::toml::{EXPANDED_BYTES_MAX, Kind, SourceFile};
 use orca_model::expansion::{Budget, BudgetExceeded};
 
 use crate::problem::{ImportError, SourceSpan};
-use crate::{Files, PathKind};
+use crate::{EntryFilter, FileDigest, Files, PathKind};
 
 /// Charges every file that is read, each time it is read.
 pub struct ChargedFiles<'a> {
     pub files: &'a dyn Files,
     pub budget: Budget,
+    /// The display names of the files that were read.
+    pub names: RefCell<BTreeSet<String>>,
 }
 
 impl Files for ChargedFiles<'_> {
@@ -18,6 +23,7 @@ impl Files for ChargedFiles<'_> {
         self.budget.check().map_err(|exceeded| exceeded.to_string())?;
         let source = self.files.read(path)?;
         self.budget.charge(source.text.len()).map_err(|exceeded| exceeded.to_string())?;
+        self.names.borrow_mut().insert(source.name.clone());
         Ok(source)
     }
 
@@ -31,6 +37,15 @@ impl Files for ChargedFiles<'_> {
 
     fn fingerprint(&self, path: &str) -> Option<String> {
         self.files.fingerprint(path)
+    }
+
+    fn digest_files(
+        &self,
+        path: &str,
+        bytes_max: u64,
+        filter: EntryFilter<'_>,
+    ) -> Option<BTreeMap<String, FileDigest>> {
+        self.files.digest_files(path, bytes_max, filter)
     }
 
     fn absolute(&self, path: &str) -> String {

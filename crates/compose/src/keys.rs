@@ -45,6 +45,20 @@ pub fn document() -> String {
         }
     }
 
+    markdown + &document_harmful_uses()
+}
+
+fn document_harmful_uses() -> String {
+    let mut markdown = "\n### Keys that need an acknowledgement\n\n| Compose key | Values |\n|---|---|\n".to_owned();
+    for section in Section::ALL {
+        let (_, prefix) = title(section);
+        for key in section.keys() {
+            if let Some(uses) = key.harmful_uses {
+                let _ = writeln!(markdown, "| `{prefix}{}` | {uses} |", key.name);
+            }
+        }
+    }
+
     markdown
 }
 

@@ -7,17 +7,31 @@
 //! [`yaml`] parses a file into a tree with positions, [`variables`] substitutes `${NAME}`, [`load`] and [`merge`]
 //! combine all files into one project, [`project`] and [`service`] convert it to tables, and [`write`] formats them.
 
+mod acknowledge;
 mod budget;
+pub mod checkout;
+pub mod directory;
+mod dropped;
+mod environment;
+mod inputs;
 pub mod keys;
 mod load;
 mod merge;
+mod monitoring;
 mod names;
+mod networks;
+pub mod new_volumes;
+mod nfs;
+mod overrides;
 mod ports;
 mod problem;
 mod project;
 mod proxy;
+mod publish;
 mod reader;
+mod restart;
 mod secret;
+mod selection;
 mod service;
 mod units;
 mod variables;
@@ -26,9 +40,12 @@ mod write;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use orca_config::toml::{Problem, SourceFile};
 use orca_model::id::LABEL_LENGTH_MAX;
+use orca_model::project::inputs::SecretInputs;
+use orca_model::project::{DeployInputs, DeployedProject, ProjectRecord};
 use serde::Serialize;
 
 pub use self::reader::NoteSeverity;
@@ -46,6 +63,12 @@ pub enum PathKind {
     Missing,
 }
 
+/// The SHA-256 digest of a file's type and content.
+pub type FileDigest = [u8; 32];
+/// Decides whether an entry is included, given its relative path and whether it is a directory. It receives a directory
+/// before its entries.
+pub type EntryFilter<'a> = &'a mut dyn FnMut(&str, bool) -> bool;
+
 /// Access to the files that an import refers to. Paths are absolute or relative to the project's directory.
 pub trait Files {
     /// Returns the file with its display name. The error contains only the reason.
@@ -53,8 +76,13 @@ pub trait Files {
     fn kind(&self, path: &str) -> PathKind;
     /// The names in a directory, or `None` if it cannot be read.
     fn list(&self, path: &str) -> Option<Vec<String>>;
-    /// A short digest of a directory's content, or `None` if it is too large to be uploaded after every change.
+    /// The digest in the names of the read-only volumes that were deployed without a record. It depends on the umask.
+    /// `None` if the directory is too large to be uploaded after every change.
     fn fingerprint(&self, path: &str) -> Option<String>;
+    /// The digests of the files and links below a directory, by their relative paths, or that of a file under an empty
+    /// path. Links below the path are not followed. `None` if an entry cannot be read, or a directory exceeds the size.
+    fn digest_files(&self, path: &str, bytes_max: u64, filter: EntryFilter<'_>)
+    -> Option<BTreeMap<String, FileDigest>>;
     /// Converts a path to an absolute one, and expands `~`.
     fn absolute(&self, path: &str) -> String;
     /// The unmodified name of the project's directory, if it is known.
@@ -73,6 +101,15 @@ pub struct Request {
     pub profiles: Vec<String>,
     /// The project's name if the files specify none.
     pub default_name: String,
+    /// A name that takes precedence over the files and the environment, as with `docker compose -p`.
+    pub project_name: Option<String>,
+    /// The files that replace `.env`; later ones take precedence.
+    pub env_files: Vec<String>,
+    /// The value of `--domain`.
+    pub domains: Vec<String>,
+    /// Converts the project without the stored values of inputs that are missing.
+    pub drop_missing_inputs: bool,
+    pub deployed: DeployedProject,
 }
 
 /// The result of an import.
@@ -89,15 +126,34 @@ pub struct ImportResult {
     pub secrets: BTreeMap<String, Option<String>>,
     /// The secrets without a value that Compose would treat as empty.
     pub optional_secrets: BTreeSet<String>,
+    /// The same secrets with their origins, for a cluster that compares them with the stored ones.
+    pub secret_inputs: SecretInputs,
     /// The existing data to copy into each new volume, by volume name. service.toml cannot express this.
     pub seeds: BTreeMap<String, SeedSource>,
+    /// What the next conversion receives in [`Request::deployed`].
+    pub record: ProjectRecord,
+    /// The display names of the files that were read, besides [`Request::sources`].
+    pub files_read: BTreeSet<String>,
+}
+
+impl ImportResult {
+    /// What a deploy of this result sends besides its services.
+    pub fn deploy_inputs(&self) -> DeployInputs {
+        let warnings = self.notes.iter().filter(|note| note.is_deploy_warning());
+        DeployInputs {
+            record: self.record.clone(),
+            secrets: self.secret_inputs.clone(),
+            warnings: warnings.map(Note::to_string).collect(),
+        }
+    }
 }
 
 /// The existing data that a new volume is seeded with.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub enum SeedSource {
-    /// A directory with an absolute path. `is_data` is false if containers only read it.
-    Directory { path: String, is_data: bool },
+    /// A directory or a single file, with an absolute path. `is_data` is false if containers only read it. The
+    /// `excluded` paths below it are not copied.
+    Directory { path: String, is_data: bool, excluded: BTreeSet<String> },
     /// A Docker volume, which need not exist. An empty `subpath` means all of it.
     Docker { name: String, subpath: String },
 }
@@ -115,6 +171,23 @@ pub struct Note {
     pub text: String,
 }
 
+impl Note {
+    /// The notes for these two keys list the host access and the existing data, which a direct deploy handles.
+    pub fn applies_to_deploy(&self) -> bool {
+        !matches!(self.key.as_str(), "services" | "volumes")
+    }
+
+    pub fn is_deploy_warning(&self) -> bool {
+        self.severity == NoteSeverity::ToDo && self.applies_to_deploy()
+    }
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}: {}: {}", self.file, self.line, self.key, self.text)
+    }
+}
+
 /// Strips the byte order mark and normalizes line endings. Positions refer to the resulting text.
 pub fn normalize_text(text: String) -> String {
     match text.strip_prefix('\u{feff}') {
@@ -125,17 +198,25 @@ pub fn normalize_text(text: String) -> String {
 }
 
 /// Converts a Compose project to a service.toml, or returns all its errors.
-pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
+pub fn import(request: &Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     project::import(request, files)
 }
 
+/// The name that [`import`] gives the project, with which the caller looks up [`Request::deployed`].
+pub fn project_name(request: &Request, files: &dyn Files) -> Result<String, Vec<Problem>> {
+    selection::project_name(request, files)
+}
+
 /// The Compose files that `COMPOSE_FILE` lists, in the environment or in the directory's `.env`.
-pub fn listed_files(files: &dyn Files) -> Vec<String> {
-    // An invalid `.env` is ignored here, because the import reports it.
-    let pairs = files.read(".env").ok().and_then(|source| {
+/// `env_files` replace `.env`.
+pub fn listed_files(files: &dyn Files, env_files: &[String]) -> Vec<String> {
+    // An invalid file is ignored here, because the import reports it.
+    let request = Request { env_files: env_files.to_vec(), ..Request::default() };
+    let sources = selection::env_files(&request, files).into_iter().filter_map(|file| files.read(&file.path).ok());
+    let pairs = sources.filter_map(|source| {
         variables::assignments(&source.text, &|name| files.variable(name), &budget::new_budget()).ok()
     });
-    let dotenv: BTreeMap<String, String> = pairs.into_iter().flatten().collect();
+    let dotenv: BTreeMap<String, String> = pairs.flatten().collect();
     let lookup =
         |name: &str| files.variable(name).or_else(|| dotenv.get(name).cloned()).filter(|value| !value.is_empty());
     let separator = lookup("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());

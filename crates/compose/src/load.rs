@@ -27,6 +27,13 @@ pub struct Loader<'a> {
     extended_files: BTreeMap<String, Rc<Node>>,
 }
 
+/// A file with the project's variables.
+pub struct EnvFile {
+    pub path: String,
+    /// The user named the file in this command.
+    pub is_required: bool,
+}
+
 impl<'a> Loader<'a> {
     pub fn new(files: &'a dyn Files, shell: &'a dyn Fn(&str) -> Option<String>, budget: Budget) -> Loader<'a> {
         Loader {
@@ -37,11 +44,41 @@ impl<'a> Loader<'a> {
         }
     }
 
+    /// Loads the project's variables. Later files take precedence, and can refer to the variables of earlier ones.
+    pub fn load_variables(&mut self, env_files: &[EnvFile]) -> Result<(), ImportError> {
+        for EnvFile { path, is_required } in env_files {
+            let is_absent = matches!(self.files.kind(path), PathKind::Missing | PathKind::Directory);
+            if !is_absent || *is_required && !self.has_stored_variables(path) {
+                let pairs = self.read_env_file(path, SourceSpan::default())?;
+                self.variables.add_file(path, pairs);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the file is missing, and the last deploy has recorded variables of it.
+    fn has_stored_variables(&self, path: &str) -> bool {
+        let mut stored = self.variables.stored.values();
+        stored.any(|stored| stored.is_file_missing && stored.record.file.as_deref() == Some(path))
+    }
+
+    /// The top-level `name` of the last file that has one.
+    pub fn declared_name(&mut self, sources: &[SourceFile]) -> Result<Option<String>, ImportError> {
+        for source in sources.iter().rev() {
+            let text = normalize_text(source.text.clone());
+            let file = self.register_file(SourceFile { name: source.name.clone(), text }, "");
+            let documents = yaml::parse(&self.loaded_files[file].source.text, file)?;
+
+            if let Some(mut name) = documents.iter().rev().find_map(|root| root.get("name")).cloned() {
+                self.variables.substitute(&mut name)?;
+                return Ok(name.text().map(yaml::Text::expanded).filter(|name| !name.is_empty()));
+            }
+        }
+        Ok(None)
+    }
+
     /// Merges these files into one project. Later files take precedence.
     pub fn project(&mut self, sources: Vec<SourceFile>) -> Result<Node, ImportError> {
-        if !matches!(self.files.kind(".env"), PathKind::Missing | PathKind::Directory) {
-            self.load_env_file(".env", SourceSpan::default())?;
-        }
         let mut project = Node::new(SourceSpan::default(), Value::Map(Vec::new()));
         for source in sources {
             let root = self.load_file(source, "")?;
@@ -53,14 +90,21 @@ impl<'a> Loader<'a> {
 
     /// Adds the variables of a file. Existing variables take precedence.
     fn load_env_file(&mut self, path: &str, span: SourceSpan) -> Result<(), ImportError> {
+        if !self.has_stored_variables(path) {
+            let mut pairs = self.read_env_file(path, span)?;
+            pairs.retain(|name, _| !self.variables.files.contains_key(name));
+            self.variables.add_file(path, pairs);
+        }
+        Ok(())
+    }
+
+    /// The variables of a file. The last assignment of a name takes precedence.
+    fn read_env_file(&mut self, path: &str, span: SourceSpan) -> Result<BTreeMap<String, String>, ImportError> {
         let source = self.files.read(path).map_err(|reason| unreadable(path, &reason, span))?;
-        match assignments(&source.text, self.variables.shell, &self.variables.budget) {
-            Ok(pairs) => {
-                for (name, value) in pairs {
-                    self.variables.files.entry(name).or_insert(value);
-                }
-                Ok(())
-            }
+        let variables = &self.variables;
+        let lookup = |name: &str| (variables.shell)(name).or_else(|| variables.files.get(name).cloned());
+        match assignments(&source.text, &lookup, &variables.budget) {
+            Ok(pairs) => Ok(pairs.into_iter().collect()),
             Err((line, reason)) => {
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
                 let span = SourceSpan { file: self.register_file(source, ""), start, end: start };

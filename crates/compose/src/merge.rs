@@ -67,6 +67,7 @@ pub fn merge(base: Node, overlay: Node, key: &str) -> Node {
     }
 
     let span = overlay.span;
+    let is_quoted = overlay.is_quoted;
     match (base.value, overlay.value) {
         (Value::Map(mut entries), Value::Map(additions)) => {
             for entry in additions {
@@ -96,8 +97,10 @@ pub fn merge(base: Node, overlay: Node, key: &str) -> Node {
             }
             Node::new(span, Value::List(items))
         }
-        (value @ (Value::Text(_) | Value::List(_) | Value::Map(_)), Value::Null) => Node::new(base.span, value),
-        (_, value) => Node::new(span, value),
+        (value @ (Value::Text(_) | Value::List(_) | Value::Map(_)), Value::Null) => {
+            Node { is_quoted: base.is_quoted, ..Node::new(base.span, value) }
+        }
+        (_, value) => Node { is_quoted, ..Node::new(span, value) },
     }
 }
 

@@ -55,7 +55,8 @@ pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report
         };
         let text =
             format!("the alias `{}` is omitted: {reason}; use `{}` instead", printable(&name), crate::label(&service));
-        report.note(NoteSeverity::ToDo, &key, span, text);
+        let is_public_name = key.ends_with(".hostname") && name.contains('.');
+        report.note(if is_public_name { NoteSeverity::Changed } else { NoteSeverity::ToDo }, &key, span, text);
     }
 
     aliases

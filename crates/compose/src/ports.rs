@@ -1,29 +1,28 @@
-//! Converts published ports. Compose maps host ports to container ports regardless of protocol. Orca routes HTTP
-//! through its proxy by domain and exposes everything else directly, so each port must be classified.
+//! Reads the ports of a service. Compose maps host ports to container ports regardless of protocol, but Orca's proxy
+//! routes only HTTP by domain, so each port is also classified.
 
 use std::collections::BTreeMap;
 
 use orca_config::toml::Kind;
-use orca_model::spec::check::EXPOSED_MAX;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
 use crate::reader::{Fields, NoteSeverity, Report};
-use crate::write::{Item, Table};
 use crate::yaml::{Node, Value};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct PublishedPort {
-    span: SourceSpan,
-    address: Option<String>,
-    host: Option<u16>,
-    container: u16,
-    is_udp: bool,
+pub struct PublishedPort {
+    pub span: SourceSpan,
+    pub address: Option<String>,
+    /// `None` if Compose chooses a random port.
+    pub host: Option<u16>,
+    pub container: u16,
+    pub is_udp: bool,
     /// Derived from `app_protocol`.
     is_http: Option<bool>,
 }
 
-/// Well-known images, each with its port and whether that serves HTTP.
+/// Well-known images, each with its port and whether that serves HTTP. A change would replace deployed replicas.
 const WELL_KNOWN_IMAGES: &[(&str, u16, bool)] = &[
     ("postgres", 5432, false),
     ("postgresql", 5432, false),
@@ -66,16 +65,28 @@ const WELL_KNOWN_IMAGES: &[(&str, u16, bool)] = &[
     ("chrome", 9222, true),
 ];
 
-/// Container ports that serve HTTP by convention. Any other stays a TCP port, which works for every protocol.
+/// Container ports that serve HTTP by convention, and get a local domain. A change would alter deployed routes.
 const HTTP_PORTS: &[u16] = &[80, 3000, 4200, 5000, 5173, 8000, 8080];
+/// Other ports that widely used web applications listen on.
+const APPLICATION_HTTP_PORTS: &[u16] =
+    &[81, 1337, 2283, 2368, 3001, 5601, 5678, 8001, 8008, 8065, 8069, 8081, 8090, 8096, 8888, 9000];
+const HTTPS_PORTS: &[u16] = &[443, 8443, 9443];
+/// The ports of SSH, mail, DNS, databases, brokers and debuggers.
+const NON_HTTP_PORTS: &[u16] = &[
+    21, 22, 25, 53, 110, 143, 389, 465, 587, 636, 993, 995, 1025, 1433, 1883, 2181, 2222, 3306, 4190, 4222, 5044, 5432,
+    5672, 6379, 6543, 9042, 9092, 9229, 11211, 27017,
+];
+pub const HTTP_PORT: u16 = 80;
+pub const HTTPS_PORT: u16 = 443;
 /// The node ports of Orca's proxy.
-const PROXY_PORTS: [u16; 2] = [80, 443];
+const PROXY_PORTS: [u16; 2] = [HTTP_PORT, HTTPS_PORT];
 
 /// How a port is reached from outside.
-enum PortExposure {
-    /// The port is reached through the proxy, by domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortExposure {
+    /// The port is published on all addresses, and serves HTTP by convention.
     Web,
-    /// The port is reached directly on every node.
+    /// Any other port that is published on all addresses.
     Exposed,
     /// The port is published only on the host's loopback address.
     Loopback,
@@ -84,13 +95,36 @@ enum PortExposure {
     SingleAddress,
 }
 
+/// The protocol that a port probably serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortProtocol {
+    Http,
+    Https,
+    Unknown,
+    Other,
+}
+
+impl PortProtocol {
+    /// `well_known_port` is the result of [`image_port`] for the service's image.
+    pub fn of_port(number: u16, well_known_port: Option<(u16, bool)>) -> PortProtocol {
+        match well_known_port {
+            Some((port, true)) if port == number => PortProtocol::Http,
+            Some((port, false)) if port == number => PortProtocol::Other,
+            _ if HTTP_PORTS.contains(&number) || APPLICATION_HTTP_PORTS.contains(&number) => PortProtocol::Http,
+            _ if HTTPS_PORTS.contains(&number) => PortProtocol::Https,
+            _ if NON_HTTP_PORTS.contains(&number) => PortProtocol::Other,
+            _ => PortProtocol::Unknown,
+        }
+    }
+}
+
 impl PublishedPort {
-    fn node_port(&self) -> u16 {
+    pub fn node_port(&self) -> u16 {
         self.host.unwrap_or(self.container)
     }
 
     /// Whether `next` continues the same range of the Compose file.
-    fn is_followed_by(&self, next: &PublishedPort) -> bool {
+    pub fn is_followed_by(&self, next: &PublishedPort) -> bool {
         self.span == next.span && self.node_port().checked_add(1) == Some(next.node_port())
     }
 
@@ -102,7 +136,31 @@ impl PublishedPort {
         })
     }
 
-    fn exposure(&self, well_known_port: Option<(u16, bool)>) -> PortExposure {
+    /// Whether Compose publishes it on all addresses of the host.
+    pub fn is_public(&self) -> bool {
+        matches!(self.address.as_deref(), None | Some("0.0.0.0" | "::"))
+    }
+
+    /// Whether it is published on this TCP port of the host.
+    pub fn is_on_host_port(&self, number: u16) -> bool {
+        !self.is_udp && self.host == Some(number)
+    }
+
+    pub fn is_on_proxy_port(&self) -> bool {
+        PROXY_PORTS.iter().any(|number| self.is_on_host_port(*number))
+    }
+
+    pub fn protocol(&self, well_known_port: Option<(u16, bool)>) -> PortProtocol {
+        match PortProtocol::of_port(self.container, well_known_port) {
+            _ if self.is_udp || self.is_http == Some(false) => PortProtocol::Other,
+            PortProtocol::Https => PortProtocol::Https,
+            PortProtocol::Unknown if self.is_on_host_port(HTTPS_PORT) => PortProtocol::Https,
+            _ if self.is_http == Some(true) || self.is_on_host_port(HTTP_PORT) => PortProtocol::Http,
+            protocol @ (PortProtocol::Http | PortProtocol::Unknown | PortProtocol::Other) => protocol,
+        }
+    }
+
+    pub fn exposure(&self, well_known_port: Option<(u16, bool)>) -> PortExposure {
         match self.address.as_deref() {
             None | Some("0.0.0.0" | "::") if !self.is_udp && self.is_http(well_known_port) => PortExposure::Web,
             None | Some("0.0.0.0" | "::") => PortExposure::Exposed,
@@ -112,20 +170,28 @@ impl PublishedPort {
     }
 }
 
-/// Whether a service has a port that the proxy routes to.
-pub fn is_web(service: &Node) -> bool {
-    let well_known_port = service.get("image").and_then(Node::text).and_then(|image| image_port(&image.expanded()));
-    let ports = service.get("ports").map(|node| read_ports(node, "", &mut Report::default())).unwrap_or_default();
-    ports.iter().any(|port| matches!(port.exposure(well_known_port), PortExposure::Web))
+/// The ports in `ports`. [`check_syntax`] reports those that are invalid.
+pub fn published_ports(service: &Node) -> Vec<PublishedPort> {
+    service.get("ports").map(|node| read_ports(node, "", &mut Report::default())).unwrap_or_default()
 }
 
-/// Whether a service is Traefik or nginx-proxy, and publishes port 80 or 443 on only one address.
+/// The ports in Compose's `expose`, which lists them for other containers only.
+pub fn internal_ports(service: &Node) -> Vec<u16> {
+    let texts = service.get("expose").map(Node::strings).unwrap_or_default();
+    texts.iter().map(String::as_str).filter_map(parse_internal_port).collect()
+}
+
+/// Whether a service is Traefik or nginx-proxy, which read their routes from the other containers.
+pub fn is_container_proxy(service: &Node) -> bool {
+    matches!(image_name(&service.get_string("image").unwrap_or_default()), Some("traefik" | "nginx-proxy"))
+}
+
+/// Whether a service is such a proxy, and publishes port 80 or 443 on only one address.
 pub fn is_private_proxy(service: &Node) -> bool {
-    let image = service.get_string("image").unwrap_or_default();
-    if !matches!(image_name(&image), Some("traefik" | "nginx-proxy")) {
+    if !is_container_proxy(service) {
         return false;
     }
-    let ports = service.get("ports").map(|node| read_ports(node, "", &mut Report::default())).unwrap_or_default();
+    let ports = published_ports(service);
     ports.iter().any(|port| {
         let is_entry_point =
             PROXY_PORTS.contains(&port.container) || port.host.is_some_and(|host| PROXY_PORTS.contains(&host));
@@ -134,7 +200,7 @@ pub fn is_private_proxy(service: &Node) -> bool {
 }
 
 /// The name of an image without its registry, namespace, tag and digest.
-fn image_name(image: &str) -> Option<&str> {
+pub fn image_name(image: &str) -> Option<&str> {
     image.split('@').next()?.rsplit('/').next()?.split(':').next()
 }
 
@@ -144,222 +210,27 @@ pub fn image_port(image: &str) -> Option<(u16, bool)> {
     WELL_KNOWN_IMAGES.iter().find(|(candidate, ..)| *candidate == name).map(|(_, port, is_http)| (*port, *is_http))
 }
 
-/// The inputs besides `ports` that determine a service's ports.
-pub struct PortContext<'a> {
-    /// The service's name in the cluster.
-    pub name: &'a str,
-    pub image: &'a str,
-    /// The port to which other services of the project connect.
-    pub inferred_port: Option<u16>,
-    /// The service's existing hosts, taken from proxy labels.
-    pub domains: Vec<String>,
-    /// The default if `domains` is empty.
-    pub domain: String,
-    /// The port to which Traefik or nginx-proxy connects.
-    pub proxied_port: Option<u16>,
-    pub has_host_network: bool,
-    pub is_job: bool,
-}
-
-/// Writes `port`, `domain` and `expose`, and returns the port.
-pub fn convert(
-    fields: &mut Fields<'_>,
-    context: &PortContext<'_>,
-    table: &mut Table,
-    report: &mut Report,
-) -> Option<u16> {
+/// Consumes `ports` and `expose`, and reports their invalid entries.
+pub fn check_syntax(fields: &mut Fields<'_>, report: &mut Report) {
     let key = fields.key("ports");
-    let mut published = fields.take("ports").map(|entry| read_ports(&entry.node, &key, report)).unwrap_or_default();
-    let internal_ports = read_internal_ports(fields, report);
-    if context.is_job {
-        if let Some(port) = published.first() {
-            report.note(NoteSeverity::ToDo, &key, port.span, "a job cannot have ports: it runs to completion");
-        }
-        return None;
+    if let Some(entry) = fields.take("ports") {
+        read_ports(&entry.node, &key, report);
     }
 
-    if context.has_host_network
-        && let Some(port) = std::mem::take(&mut published).first()
-    {
-        report.note(NoteSeverity::NotNeeded, &key, port.span, "Compose also ignores it on the host's network");
-    }
-
-    let well_known_port = image_port(context.image);
-
-    let mut exposed = Vec::new();
-    let mut web = Vec::new();
-    let mut unexposed = Vec::new();
-    for port in &published {
-        match port.exposure(well_known_port) {
-            PortExposure::Loopback | PortExposure::SingleAddress => unexposed.push(port),
-            PortExposure::Web
-                if context.proxied_port.is_some_and(|proxied| proxied != port.container)
-                    && port.host.is_some_and(|host| !PROXY_PORTS.contains(&host)) =>
-            {
-                exposed.push(port)
-            }
-            PortExposure::Web => web.push(port),
-            PortExposure::Exposed => exposed.push(port),
-        }
-    }
-
-    // TLS ports are the last choice, because Orca's proxy connects without TLS.
-    web.sort_by_key(|port| matches!(port.container, 443 | 8443));
-    let web_port = web.first().map(|port| port.container);
-
-    // Ports to which a proxy or another service is known to connect take precedence.
-    let port = context
-        .proxied_port
-        .or(web_port)
-        .or(context.inferred_port)
-        .or_else(|| first_tcp_port(&exposed).or_else(|| first_tcp_port(&unexposed)))
-        .or_else(|| internal_ports.first().copied())
-        .or_else(|| well_known_port.map(|(port, _)| port))
-        .or_else(|| exposed.first().map(|port| port.container));
-
-    if let Some(port) = port {
-        table.set("port", Item::Integer(port.into()));
-    }
-
-    match (&context.domains[..], web.first()) {
-        ([], None) => {}
-        ([], Some(first)) => {
-            let domain = &context.domain;
-            let comment = match first.host {
-                Some(host) => format!("Compose published this on port {host}. Replace with your own domain."),
-                None => "Replace with your own domain.".to_owned(),
-            };
-            table.set_with_comment("domain", Item::text(domain), comment);
-            let text = "HTTP is routed through Orca's proxy by domain: `domain` is set to a local name; \
-                     replace it with your own";
-            report.note(NoteSeverity::Changed, &key, first.span, text);
-        }
-        ([domain], _) => table.set("domain", Item::text(domain)),
-        (domains, _) => table.set("domains", Item::texts(domains.iter().cloned())),
-    }
-
-    for port in web.iter().skip(1) {
-        if matches!(port.host, Some(443)) || port.container == 443 || port.container == 8443 {
-            let text = "Orca's proxy terminates HTTPS and obtains the certificates: remove TLS from this \
-                     service's configuration";
-            report.note(NoteSeverity::ToDo, &key, port.span, text);
-        } else {
-            let text = format!(
-                "port {} is exposed directly; if it also serves HTTP, move it from `expose` to `port_routes`, \
-                     protect it with a firewall, or use `orca proxy {} {}`",
-                port.container, context.name, port.container
-            );
-            report.note(NoteSeverity::Changed, &key, port.span, text);
-            exposed.push(port);
-        }
-    }
-
-    let entries = exposures(&exposed, &key, report);
-    if !entries.is_empty() {
-        let comment = "Open to all clients on every node, as in Compose. Remove it if only services of this \
-                 project connect.";
-        table.set_with_comment("expose", Item::texts(entries), comment);
-    }
-
-    report_unexposed(unexposed, well_known_port, context.name, &key, report);
-
-    port
-}
-
-fn first_tcp_port(ports: &[&PublishedPort]) -> Option<u16> {
-    ports.iter().find(|port| !port.is_udp).map(|port| port.container)
-}
-
-/// Adds a note for each port or range that Compose published on only one address.
-fn report_unexposed(
-    mut ports: Vec<&PublishedPort>,
-    well_known_port: Option<(u16, bool)>,
-    service: &str,
-    key: &str,
-    report: &mut Report,
-) {
-    // The ports of a range have the same span.
-    ports.dedup_by_key(|port| port.span);
-
-    for port in ports {
-        let proxy = format!("`orca proxy {} {}`", service, port.container);
-        if let PortExposure::SingleAddress = port.exposure(well_known_port)
-            && let Some(address) = &port.address
-        {
-            let text = format!(
-                "published only on {}, so it is not exposed: Orca would open it on all addresses. In service.toml, use \
-                 `expose` with `from`, or `domain` with `allow`; or connect with `orca proxy {} PORT`",
-                printable(address),
-                service
-            );
-            report.note(NoteSeverity::ToDo, key, port.span, text);
-            continue;
-        }
-
-        let text = if port.is_http(well_known_port) {
-            format!(
-                "published only on localhost, so it has no domain: set `domain` to make it \
-                     public, or connect with {proxy}"
-            )
-        } else {
-            format!("published only on localhost, so it is not exposed; to connect: {proxy}")
-        };
-        report.note(NoteSeverity::Changed, key, port.span, text);
-    }
-}
-
-/// The entries of `expose`: one for each port or range of the Compose file.
-fn exposures(ports: &[&PublishedPort], key: &str, report: &mut Report) -> Vec<String> {
-    let mut entries = Vec::new();
-    let mut count = 0;
-    for range in ports.chunk_by(|left, right| left.is_followed_by(right)) {
-        let first = range[0];
-        let last = range[range.len() - 1];
-
-        let node_ports = format_range(first.node_port(), last.node_port());
-        let container_ports = format_range(first.container, last.container);
-        let transport = if first.is_udp { "udp" } else { "tcp" };
-        let entry = if node_ports == container_ports {
-            format!("{node_ports}/{transport}")
-        } else {
-            format!("{node_ports}:{container_ports}/{transport}")
-        };
-
-        if count + range.len() > EXPOSED_MAX {
-            let text =
-                format!("{entry} is not exposed: a service can expose {EXPOSED_MAX} ports; use the host's network");
-            report.note(NoteSeverity::ToDo, key, first.span, text);
-        } else if !entries.contains(&entry) {
-            count += range.len();
-            entries.push(entry);
-        }
-    }
-
-    entries
-}
-
-fn format_range(from: u16, to: u16) -> String {
-    if from == to { from.to_string() } else { format!("{from}-{to}") }
-}
-
-/// Reads Compose's `expose`, which lists ports for other containers only.
-fn read_internal_ports(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16> {
     let key = fields.key("expose");
-    let mut ports = Vec::new();
-    for (text, span) in fields.texts("expose", report) {
+    for (index, (text, span)) in fields.texts("expose", report).into_iter().enumerate() {
         let text = text.expanded();
-        let (numbers, _) = text.split_once('/').unwrap_or((&text, ""));
-        match parse_range(numbers) {
-            Some((first, _)) => ports.push(first),
-            None => report_invalid_port(&text, span, report),
-        }
-        if ports.len() == 2 {
+        if parse_internal_port(&text).is_none() {
+            report_invalid_port(&text, span, report);
+        } else if index == 1 {
             let text = "a service has one `port`; the other services of its project reach all of its ports by name";
             report.note(NoteSeverity::Changed, &key, span, text);
         }
     }
+}
 
-    ports
+fn parse_internal_port(text: &str) -> Option<u16> {
+    parse_range(text.split('/').next()?).map(|(first, _)| first)
 }
 
 fn report_invalid_port(text: &str, span: SourceSpan, report: &mut Report) {

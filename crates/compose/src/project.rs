@@ -1,33 +1,40 @@
 //! Project-level conversion: selects the services, identifies jobs and collects shared definitions.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::{Kind, Problem};
 use orca_model::expansion::BudgetExceeded;
+use orca_model::project::ProjectRecord;
+use orca_model::project::inputs::{SecretInputs, SecretUpdate, SecretValue};
 
 use crate::budget::{ChargedFiles, limit_error, new_budget};
+use crate::environment::{EnvironmentReader, Variable};
+use crate::inputs::{self, UsedInputs};
 use crate::keys::Section;
-use crate::load::Loader;
-use crate::ports::{image_port, infer_ports, is_web};
-use crate::problem::{SourceSpan, line, printable, problem};
-use crate::proxy::Proxy;
+use crate::load::{Loader, join};
+use crate::networks::{Networks, is_enabled, report_separated_services};
+use crate::ports::{image_port, infer_ports};
+use crate::problem::{ImportError, SourceSpan, line, printable, problem};
+use crate::publish::Publisher;
 use crate::reader::{Fields, NoteSeverity, Report};
-use crate::secret::{Secrets, can_keep_env_file};
-use crate::service::{Converter, Variable};
-use crate::variables::{Variables, assignments};
-use crate::volumes::{BindMounts, Mounts};
+use crate::restart::{declared_job, may_infer_job};
+use crate::secret::Secrets;
+use crate::service::Converter;
+use crate::variables::Variables;
+use crate::volumes::{BindMounts, Mounts, Source};
 use crate::write::Item;
-use crate::yaml::{Entry, Node, Text, Value};
-use crate::{Files, ImportResult, Note, PathKind, Request, SeedSource, label};
+use crate::yaml::{Entry, Node, Text};
+use crate::{Files, ImportResult, Note, Request, SeedSource, label, selection};
 
-pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
+pub fn import(request: &Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     let budget = new_budget();
-    let files = &ChargedFiles { files, budget: budget.clone() };
-    let shell = |name: &str| files.variable(name);
+    let files = &ChargedFiles { files, budget: budget.clone(), names: RefCell::default() };
+    let shell = |name: &str| selection::shell_variable(request, files, name);
     let mut loader = Loader::new(files, &shell, budget.clone());
     let mut report = Report::default();
-    let root = match loader.project(request.sources) {
-        Ok(root) => root,
+    let project = match load(&mut loader, request, files) {
+        Ok(project) => project,
         Err(error) => {
             let span = error.span;
             let error = budget.check().err().map_or(error, |exceeded| limit_error(exceeded, span));
@@ -36,14 +43,15 @@ pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<P
     };
     let Loader { loaded_files, variables, .. } = loader;
 
-    let mut profiles = request.profiles;
-    if profiles.is_empty()
+    let selection = selection::selection(request, files);
+    let mut profiles = selection.profiles.clone();
+    if request.profiles.is_empty()
         && let Some(listed) = variables.get("COMPOSE_PROFILES")
     {
-        profiles = listed.split(',').map(|name| name.trim().to_owned()).collect();
+        profiles.extend(listed.split(',').map(|name| name.trim().to_owned()));
     }
 
-    let converted = convert(&root, &variables, files, &loaded_files, &profiles, &request.default_name, &mut report);
+    let converted = convert(&project, &variables, files, &loaded_files, &profiles, request, &mut report);
     // The other problems may result from values that were skipped.
     let converted =
         converted.map_err(|exceeded| vec![problem(&loaded_files, limit_error(exceeded, SourceSpan::default()))])?;
@@ -72,28 +80,54 @@ pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<P
         }
     });
 
-    Ok(ImportResult { notes: notes.collect(), ..converted })
+    let record = ProjectRecord { selection, ..converted.record };
+    Ok(ImportResult { notes: notes.collect(), record, files_read: files.names.take(), ..converted })
+}
+
+/// The merged files of a project.
+struct LoadedProject {
+    root: Node,
+    name: String,
+    compose_name: String,
+}
+
+fn load(loader: &mut Loader<'_>, request: &Request, files: &dyn Files) -> Result<LoadedProject, ImportError> {
+    loader.variables.stored = inputs::stored_variables(request, files);
+    let name = selection::load_name(loader, request, files)?;
+    // The files are registered again below, and the first one must have index 0.
+    loader.loaded_files.clear();
+    loader.variables.missing.clear();
+
+    let compose_name = selection::compose_name(name.as_deref(), request, files);
+    if selection::selection(request, files).defines_project_name {
+        loader.variables.project_name = Some(compose_name.clone());
+    }
+
+    let root = loader.project(request.sources.clone())?;
+    Ok(LoadedProject { root, name: label(name.as_deref().unwrap_or(&request.default_name)), compose_name })
 }
 
 fn convert(
-    root: &Node,
+    LoadedProject { root, name: project, compose_name }: &LoadedProject,
     variables: &Variables<'_>,
     files: &dyn Files,
     loaded_files: &[crate::problem::LoadedFile],
     profiles: &[String],
-    default_name: &str,
+    request: &Request,
     report: &mut Report,
 ) -> Result<ImportResult, BudgetExceeded> {
     let mut top_level = Fields::new(root, Section::File, "", report);
-    let declared_name = top_level.string("name", report);
-    let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(declared_name);
-    let project = label(name.as_deref().unwrap_or(default_name));
+    // `load` has evaluated the name.
+    let _ = top_level.string("name", report);
+    let project = project.clone();
 
     let mut mounts = Mounts {
+        request,
         files,
         loaded_files,
-        project: compose_name(&name.or_else(|| files.directory_name()).unwrap_or_else(|| default_name.to_owned())),
+        project: compose_name.clone(),
         volumes: BTreeMap::new(),
+        nfs_volumes: BTreeMap::new(),
         configs: BTreeMap::new(),
         secrets: BTreeMap::new(),
         required_host_access: BTreeSet::new(),
@@ -109,18 +143,12 @@ fn convert(
     top_level.finish(report);
 
     let names: Vec<&str> = services.iter().map(|entry| entry.key.as_str()).collect();
-    let mut secrets = Secrets::default();
+    let mut reader = EnvironmentReader { request, variables, files, loaded_files, env_files: BTreeMap::new() };
     let mut environments = BTreeMap::new();
-    for Entry { key, node, .. } in &services {
-        let environment = read_environment(node, key, variables, files, loaded_files, report);
-        // Collect all secrets before examining any address with a password.
-        for (name, variable) in &environment {
-            if let Some(text) = &variable.text {
-                secrets.convert_secret_variable(name, text, key);
-            }
-        }
-        environments.insert(key.as_str(), environment);
+    for service in &services {
+        environments.insert(service.key.as_str(), reader.read(&service.node, &service.key, report));
     }
+    let secrets = collect_secrets(request, root, &names, &environments, &mounts);
     variables.budget.check()?;
 
     let values: Vec<String> = environments
@@ -128,32 +156,37 @@ fn convert(
         .flat_map(|environment| environment.values().filter_map(|variable| variable.text.as_ref()).map(Text::expanded))
         .collect();
     let inferred_ports = infer_ports(values.iter().map(String::as_str), &names);
-    let job_names = find_jobs(&services, &values, report);
+    let job_names = find_jobs(&services, &values, request, report);
+    let networks = Networks::new(root, request);
+    let publisher = Publisher::new(request, &project, &services, networks, &job_names, inferred_ports, report);
     let variable = |name: &str| variables.get(name);
-    mounts.record_mounts(&services);
+    mounts.record_mounts(&services, report);
 
     let mut converter = Converter {
-        project: &project,
+        request,
+        record: ProjectRecord::default(),
         variable: &variable,
         budget: &variables.budget,
-        inferred_ports,
         aliases: crate::names::aliases(&services, &job_names, report),
         jobs: job_names,
-        has_one_web_service: services.iter().filter(|service| is_web(&service.node)).count() == 1,
         unselected_services: unselected_names(&all_service_names(root), &names),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         environments: &environments,
-        proxy: Proxy::from_services(&services),
+        networks,
+        publisher,
+        builders: crate::service::build::index_builders(&services, &mounts.project),
         secrets,
         mounts,
         report,
     };
 
+    converter.record.ports = converter.publisher.record.clone();
+
     let mut text = format!("project = {}\n", Item::text(&project));
     let mut service_count = 0;
     let mut job_count = 0;
     let mut used_names: BTreeMap<String, &str> = BTreeMap::new();
-    for Entry { key, key_span, node } in &services {
+    for service @ Entry { key, key_span, node } in services.iter().copied() {
         let orca_name = label(key);
         // Names that differ only in `_` and `-` conflict, because both spellings resolve to the same service.
         if let Some(other) = used_names.insert(orca_name.replace('_', "-"), key) {
@@ -169,24 +202,83 @@ fn convert(
         job_count += usize::from(is_job);
         service_count += usize::from(!is_job);
         text.push('\n');
+        let start = text.len();
         table.write(&mut text, if is_job { "job" } else { "service" }, true);
+        inputs::unrecorded::check_settings(request, service, &text[start..], variables, converter.report);
     }
 
-    let Converter { mounts, secrets, report, .. } = converter;
+    let Converter { mounts, secrets, report, mut record, .. } = converter;
     for (key, span) in &mounts.unused_declarations {
         report.note(NoteSeverity::NotNeeded, key, *span, "no service uses it");
     }
 
     report_manual_steps(root, &mounts, report);
+    report_separated_services(&services, report);
+    crate::dropped::review(&services, networks, &mounts, report);
 
-    let secrets = secrets.into_values();
-    let unset = secrets.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
-    let optional = unset.filter(|name| !variables.required.contains(*name) && !mounts.declares_secret(name));
-    let optional_secrets = optional.cloned().collect();
+    let used = UsedInputs { request, files, variables, env_files: &reader.env_files, secrets: &secrets, text: &text };
+    used.record(&mut record);
+    used.report_missing(report);
+
+    let mut secret_inputs =
+        SecretInputs { values: secrets.inputs, update: SecretUpdate::None, drops_missing: request.drop_missing_inputs };
+    let mut optional_secrets = BTreeSet::new();
+    for (name, input) in secret_inputs.values.iter_mut().filter(|(_, input)| input.value == SecretValue::Unset) {
+        if variables.required.contains(name) || mounts.declares_secret(name) {
+            input.value = SecretValue::External;
+        } else {
+            optional_secrets.insert(name.clone());
+        }
+    }
+
+    let values = secret_inputs.values.iter();
+    let secrets = values.map(|(name, input)| (name.clone(), input.value.text().map(str::to_owned))).collect();
     let seeds = mounts.seeds;
 
     variables.budget.check()?;
-    Ok(ImportResult { project, text, service_count, job_count, notes: Vec::new(), secrets, optional_secrets, seeds })
+    Ok(ImportResult {
+        project,
+        text,
+        service_count,
+        job_count,
+        notes: Vec::new(),
+        secrets,
+        optional_secrets,
+        secret_inputs,
+        seeds,
+        record,
+        files_read: BTreeSet::new(),
+    })
+}
+
+/// Names the secrets of all variables before any address with a password is examined.
+fn collect_secrets(
+    request: &Request,
+    root: &Node,
+    services: &[&str],
+    environments: &BTreeMap<&str, BTreeMap<String, Variable>>,
+    mounts: &Mounts<'_>,
+) -> Secrets {
+    let mut secrets = Secrets::new(&request.deployed, request.drop_missing_inputs);
+    for Entry { key, node, .. } in root.get("secrets").and_then(Node::map).unwrap_or_default() {
+        if let Some(path) = node.get_string("file")
+            && let Some(Source::Secret(name, _)) = mounts.secrets.get(key)
+        {
+            secrets.declared_files.insert(name.clone(), join(mounts.directory(node.span), &path));
+        }
+    }
+
+    // A new service shares the names that the deployed ones have.
+    let mut services = services.to_vec();
+    services.sort_by_key(|service| request.deployed.service(&label(service)).is_none());
+    for service in services {
+        for (name, variable) in &environments[service] {
+            if let Some(text) = &variable.text {
+                secrets.convert_secret_variable(text, variable.location(service, name));
+            }
+        }
+    }
+    secrets
 }
 
 /// Adds notes for the data that must be copied, and for the host access that an admin must allow.
@@ -222,13 +314,6 @@ fn top_level_span(root: &Node, key: &str) -> SourceSpan {
     entry.map_or(root.span, |entry| entry.key_span)
 }
 
-/// The project's name in Compose, which begins the names of its Docker volumes. It can differ from the name in Orca.
-fn compose_name(name: &str) -> String {
-    let mut name = name.to_lowercase();
-    name.retain(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    name.trim_start_matches(['-', '_']).to_owned()
-}
-
 fn all_service_names(root: &Node) -> Vec<&str> {
     let services = root.get("services").and_then(Node::map).unwrap_or_default();
     services.iter().map(|entry| entry.key.as_str()).collect()
@@ -238,7 +323,7 @@ fn unselected_names(names: &[&str], selected: &[&str]) -> BTreeSet<String> {
     names.iter().filter(|name| !selected.contains(name)).map(|name| (*name).to_owned()).collect()
 }
 
-/// Reads the top-level `networks`. Nothing is converted, but some may have been intended for isolation.
+/// Reads the top-level `networks`. [`Networks`] converts their effect on each service.
 fn read_networks(top_level: &mut Fields<'_>, report: &mut Report) {
     let Some(entry) = top_level.take("networks") else { return };
     let key = top_level.key("networks");
@@ -248,10 +333,9 @@ fn read_networks(top_level: &mut Fields<'_>, report: &mut Report) {
     let Some(networks) = entry.node.map() else { return report.expected(&entry.node, "a mapping") };
     for Entry { key: name, node, .. } in networks {
         let mut fields = Fields::new(node, Section::Network, &format!("{key}.{name}"), report);
-        for flag in ["external", "internal"] {
-            if node.get_string(flag).is_some_and(|value| value == "false") {
-                fields.take(flag);
-            }
+        fields.take("internal");
+        if !is_enabled(node, "external") {
+            fields.take("external");
         }
         fields.finish(report);
     }
@@ -298,9 +382,9 @@ fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: 
     selected_services
 }
 
-/// The services that run to completion, because others wait for them to finish or because they look like one-off tasks.
+/// The services that become jobs: by `x-orca`, because others wait for them to finish, or because they look like tasks.
 /// `values` are the values of all variables.
-fn find_jobs(services: &[&Entry], values: &[String], report: &mut Report) -> BTreeSet<String> {
+fn find_jobs(services: &[&Entry], values: &[String], request: &Request, report: &mut Report) -> BTreeSet<String> {
     let mut jobs = BTreeSet::new();
     for service in services {
         if is_awaited_for_completion(services, &service.key) {
@@ -319,12 +403,21 @@ fn find_jobs(services: &[&Entry], values: &[String], report: &mut Report) -> BTr
     let mentioned_hosts: BTreeSet<&str> = words.filter(|word| names.contains(word)).collect();
 
     for service in services {
+        if let Some(is_job) = declared_job(&service.node) {
+            match is_job {
+                true => jobs.insert(service.key.clone()),
+                false => jobs.remove(&service.key),
+            };
+            continue;
+        }
+
         // Another service may connect to this one while it runs.
         let has_dependents = services.iter().any(|other| {
             other.node.get("depends_on").and_then(|dependencies| dependencies.get(&service.key)).is_some()
         });
         let is_needed = mentioned_hosts.contains(service.key.as_str()) || has_dependents && !is_task_name(&service.key);
-        if !is_needed && is_one_shot(service) && jobs.insert(service.key.clone()) {
+        let is_inferred = !is_needed && is_one_shot(service) && may_infer_job(service, &request.deployed);
+        if is_inferred && jobs.insert(service.key.clone()) {
             let text = "this is a job, because it has a command, no ports and is not restarted. It runs once after each \
                         change, for at most an hour; to keep it running, set `restart: always`";
             report.note(NoteSeverity::Changed, &format!("services.{}", service.key), service.key_span, text);
@@ -365,88 +458,4 @@ fn is_one_shot(Entry { key: name, node: service, .. }: &Entry) -> bool {
 fn is_task_name(name: &str) -> bool {
     const TASKS: [&str; 7] = ["bootstrap", "init", "migrate", "migration", "migrations", "seed", "setup"];
     name.split(['-', '_']).any(|part| TASKS.contains(&part))
-}
-
-/// The variables of a service. Those in `environment` override those from `env_file`.
-fn read_environment(
-    service: &Node,
-    name: &str,
-    variables: &Variables<'_>,
-    files: &dyn Files,
-    loaded_files: &[crate::problem::LoadedFile],
-    report: &mut Report,
-) -> BTreeMap<String, Variable> {
-    let mut environment = BTreeMap::new();
-    let mut order = 0;
-    let items = match service.get("env_file").map(|node| &node.value) {
-        Some(Value::List(items)) => items.as_slice(),
-        _ => &[],
-    };
-
-    for item in items {
-        let path = item.text().or_else(|| item.get("path").and_then(Node::text)).map(Text::expanded);
-        let Some(path) = path else { continue };
-        let directory = loaded_files.get(item.span.file).map_or("", |loaded| &loaded.directory);
-        let joined = crate::load::join(directory, &path);
-
-        let source = match files.read(&joined) {
-            Ok(source) => source,
-            // The conversion of `env_file` reports it.
-            Err(_) if files.kind(&joined) == PathKind::Missing => continue,
-            Err(reason) => {
-                report.error(item.span, Kind::Value, format!("{} cannot be read: {reason}", printable(&path)), None);
-                continue;
-            }
-        };
-
-        match assignments(&source.text, &|name| variables.get(name), &variables.budget) {
-            Ok(pairs) => {
-                let is_in_env_file = can_keep_env_file(&source.text, &pairs);
-                for (name, value) in pairs {
-                    order += 1;
-                    environment.insert(name, Variable { text: Some(Text::literal(value)), order, is_in_env_file });
-                }
-            }
-            Err((line, reason)) => {
-                let message = format!("line {line} of {} cannot be read: {reason}", printable(&path));
-                report.error(item.span, Kind::Syntax, message, None);
-            }
-        }
-    }
-
-    let entries = match service.get("environment") {
-        None => &[][..],
-        Some(Node { value: Value::Null, .. }) => &[],
-        Some(node) => node.map().unwrap_or_else(|| {
-            report.expected(node, "a mapping or a list of strings");
-            &[]
-        }),
-    };
-
-    for Entry { key, key_span, node } in entries {
-        let text = match &node.value {
-            Value::Text(text) => Some(text.clone()),
-            // `NAME` without a value takes its value from the shell.
-            Value::Null => {
-                let value = variables.get(key);
-                let is_known = value.is_some() || crate::secret::is_secret(key);
-                is_known.then(|| Text { parts: vec![crate::yaml::Part::Variable { name: key.clone(), value }] })
-            }
-            Value::List(_) | Value::Map(_) => {
-                report.expected(node, "a string");
-                None
-            }
-        };
-
-        if text.is_none() && node.value == Value::Null {
-            let note =
-                format!("`{}` is omitted: it takes its value from your shell, where it is not set", printable(key));
-            report.note(NoteSeverity::ToDo, &format!("services.{name}.environment.{key}"), *key_span, note);
-        }
-
-        order += 1;
-        environment.insert(key.clone(), Variable { text, order, is_in_env_file: false });
-    }
-
-    environment
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::ports::is_private_proxy;
+use crate::ports::{PublishedPort, is_container_proxy, is_private_proxy, published_ports};
 use crate::problem::printable;
 use crate::secret::Secrets;
 use crate::write::{Item, Table};
@@ -38,11 +38,28 @@ pub struct Proxy {
     is_opt_in: bool,
     /// The proxy listens on only one address of its host.
     is_private: bool,
+    /// The project has a proxy that is published on all addresses.
+    is_public: bool,
+    /// A service declares a route, so Orca's proxy takes over the work of the project's.
+    has_routes: bool,
+    /// The lowercase names of the entry points that the proxy publishes on port 80 or 443 of all addresses.
+    published_entry_points: BTreeSet<String>,
+}
+
+/// The Traefik routers that are converted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouterSupport {
+    /// Only those that earlier releases converted, so that a deployed service gains no route.
+    Legacy,
+    /// Also rules without a host, and entry points with any name that are known to be public.
+    Current,
 }
 
 #[derive(Debug, Default)]
 pub struct Route {
     pub domains: Vec<String>,
+    /// The rules name no host, so they match all.
+    pub is_for_any_host: bool,
     paths: Vec<String>,
     is_sticky: bool,
     rules: Rules,
@@ -63,7 +80,7 @@ struct Rules {
 pub struct RouteError(String);
 
 impl RouteError {
-    fn new(reason: &str) -> RouteError {
+    pub fn new(reason: &str) -> RouteError {
         RouteError(reason.to_owned())
     }
 
@@ -95,21 +112,38 @@ impl Proxy {
             proxy.is_opt_in |= mentions(node.get("command"), &["exposedbydefault=false"])
                 || variable.is_some_and(|flag| flag.eq_ignore_ascii_case("false"));
             proxy.is_private |= is_private_proxy(node);
+            proxy.has_routes |= !traefik_objects(node, "routers").is_empty() && !is_container_proxy(node)
+                || nested_string(node, "environment", "VIRTUAL_HOST").is_some();
+            if is_container_proxy(node) {
+                proxy.is_public |= published_ports(node).iter().any(PublishedPort::is_public);
+                proxy.published_entry_points.extend(published_entry_points(node));
+            }
         }
 
         proxy
     }
 
     /// The route of a service, which has no domains if it is not proxied. The error is the reason to withhold it.
-    pub fn route(&self, service: &Node) -> Result<Route, RouteError> {
-        let route = self.convert(service)?;
-        if self.is_private && !route.domains.is_empty() {
+    pub fn route(&self, service: &Node, support: RouterSupport) -> Result<Route, RouteError> {
+        let route = self.convert(service, support)?;
+        if self.is_private && route.has_hosts() {
             return Err(RouteError::new("the project's proxy is published on only one address"));
         }
         Ok(route)
     }
 
-    fn convert(&self, service: &Node) -> Result<Route, RouteError> {
+    /// Whether this service is the project's proxy, and Orca's proxy serves its routes instead.
+    pub fn is_replaced(&self, service: &Node) -> bool {
+        self.has_routes && is_container_proxy(service)
+    }
+
+    fn is_public_entry_point(&self, name: &str, support: RouterSupport) -> bool {
+        let name = name.to_ascii_lowercase();
+        PUBLIC_ENTRY_POINTS.contains(&name.as_str())
+            || support == RouterSupport::Current && self.published_entry_points.contains(&name)
+    }
+
+    fn convert(&self, service: &Node, support: RouterSupport) -> Result<Route, RouteError> {
         let routers = traefik_objects(service, "routers");
         let enable = nested_string(service, "labels", "traefik.enable");
         if routers.is_empty() || enable.as_ref().is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
@@ -143,9 +177,7 @@ impl Proxy {
         for (name, options) in &routers {
             let option = |key: &str| options.get(key).map_or("", String::as_str);
 
-            if split_list(option("entrypoints"))
-                .any(|entry_point| !PUBLIC_ENTRY_POINTS.contains(&entry_point.to_ascii_lowercase().as_str()))
-            {
+            if !split_list(option("entrypoints")).all(|name| self.is_public_entry_point(name, support)) {
                 return Err(RouteError::router(name, "uses an entry point that may be private"));
             }
 
@@ -170,6 +202,13 @@ impl Proxy {
             converted.retain(|(_, rules)| *rules != redirect);
         }
 
+        route.is_for_any_host = support == RouterSupport::Current
+            && self.is_public
+            && !is_container_proxy(service)
+            && converted
+                .iter()
+                .all(|(matchers, rules)| *rules != redirect && matchers.iter().all(|(host, _)| host.is_none()));
+
         let mut pairs = BTreeSet::new();
         for (index, (matchers, rules)) in converted.into_iter().enumerate() {
             let rules = Rules { redirects_to_https: false, ..rules };
@@ -180,11 +219,15 @@ impl Proxy {
             }
             route.rules = rules;
             for (host, path) in matchers {
+                let path = path.unwrap_or_else(|| "/".to_owned());
+                push_unique(&mut route.paths, &path);
+                if route.is_for_any_host {
+                    continue;
+                }
+
                 let host =
                     host.filter(|host| is_host(host)).ok_or_else(|| RouteError::new("a rule has no valid `Host`"))?;
-                let path = path.unwrap_or_else(|| "/".to_owned());
                 push_unique(&mut route.domains, &host);
-                push_unique(&mut route.paths, &path);
                 pairs.insert((host, path));
             }
         }
@@ -282,13 +325,27 @@ impl Proxy {
 }
 
 impl Route {
+    /// Whether the service is behind the proxy.
+    pub fn has_hosts(&self) -> bool {
+        self.is_for_any_host || !self.domains.is_empty()
+    }
+
+    pub fn has_paths(&self) -> bool {
+        self.paths.iter().any(|path| path != "/")
+    }
+
+    /// Whether a proxy must read the requests to apply it.
+    pub fn has_http_rules(&self) -> bool {
+        self.has_paths() || self.is_sticky || self.rules != Rules::default()
+    }
+
     /// Writes the keys other than the domains.
     pub fn write(&self, service: &str, table: &mut Table, secrets: &mut Secrets) {
         if self.is_sticky {
             table.set("sticky", Item::text("cookie"));
         }
 
-        if self.paths.iter().any(|path| path != "/") {
+        if self.has_paths() {
             let routes = self.paths.iter().map(|path| format!("{}/*", path.trim_end_matches('/')));
             table.set("routes", Item::texts(routes));
         }
@@ -300,7 +357,7 @@ impl Route {
 
         if !users.is_empty() {
             let entries = users.iter().map(|(name, hash)| {
-                format!("{name}:{}", secrets.reference(&format!("{}_HASH", name.to_uppercase()), Some(hash), service))
+                format!("{name}:{}", secrets.reference_literal(&format!("{}_HASH", name.to_uppercase()), hash, service))
             });
             table.set("basic_auth", Item::texts(entries));
         }
@@ -322,6 +379,23 @@ pub fn port(service: &Node) -> Option<u16> {
         .parse()
         .ok()
         .filter(|port| *port > 0)
+}
+
+/// The entry points in Traefik's command, such as `--entrypoints.web.address=:80`, that are public on port 80 or 443.
+fn published_entry_points(proxy: &Node) -> Vec<String> {
+    let mut ports = published_ports(proxy);
+    ports.retain(|port| port.is_public() && port.is_on_proxy_port());
+    let command = proxy.get("command").map(Node::strings).unwrap_or_default().join(" ").to_ascii_lowercase();
+
+    let mut names = Vec::new();
+    for (name, number) in
+        command.split_whitespace().filter_map(|word| word.strip_prefix("--entrypoints.")?.split_once(".address=:"))
+    {
+        if ports.iter().any(|port| number.parse() == Ok(port.container)) {
+            names.push(name.to_owned());
+        }
+    }
+    names
 }
 
 fn nested_string(service: &Node, mapping: &str, key: &str) -> Option<String> {

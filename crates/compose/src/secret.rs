@@ -1,11 +1,164 @@
-//! Detects secret values and assigns their names in the cluster. Secret values are never written to service.toml.
+//! Detects secret values and replaces them with references. Secret values are never written to service.toml.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+pub mod file;
+mod names;
+pub mod store;
 
 pub use orca_config::env_file::is_secret_name as is_secret;
+use orca_config::env_file::passwords::password_range;
 
+use self::names::{Origin, SecretUse};
+pub use self::store::Secrets;
 use crate::yaml::{Part, Text};
+
+/// The position of a text in a service.
+#[derive(Debug, Clone, Copy)]
+pub struct Location<'a> {
+    pub service: &'a str,
+    /// The name of the service's variable, if the text is its value.
+    pub variable: Option<&'a str>,
+    /// The `env_file` that contains the variable.
+    pub env_file: Option<&'a str>,
+}
+
+impl<'a> Location<'a> {
+    /// A position outside the service's variables.
+    fn in_service(service: &'a str) -> Location<'a> {
+        Location { service, variable: None, env_file: None }
+    }
+
+    fn secret_use(self, origin: Origin<'a>, name: &'a str) -> SecretUse<'a> {
+        SecretUse { service: self.service, variable: self.variable, origin, name, is_in_address: false }
+    }
+
+    /// The origin of a value that is written at this position.
+    fn literal_origin(self) -> Origin<'a> {
+        match self.env_file {
+            Some(".env") => Origin::Variable,
+            Some(path) => Origin::EnvFile(path),
+            None => Origin::Service,
+        }
+    }
+}
+
+impl Secrets {
+    /// Returns the reference to an entry of the top-level `secrets`.
+    pub fn reference(&mut self, name: &str, value: Option<&str>, service: &str) -> String {
+        let path = self.declared_files.get(name).cloned();
+        let origin = path.as_deref().map_or(Origin::Variable, Origin::DeclaredFile);
+        self.add(&Location::in_service(service).secret_use(origin, name), value)
+    }
+
+    /// Returns the reference to a value that is written in the service.
+    pub fn reference_literal(&mut self, name: &str, value: &str, service: &str) -> String {
+        self.add(&Location::in_service(service).secret_use(Origin::Service, name), Some(value))
+    }
+
+    /// Converts the value of a service's variable to a secret reference, if its name indicates a secret.
+    pub fn convert_secret_variable(&mut self, text: &Text, location: Location<'_>) -> Option<String> {
+        let name = location.variable?;
+        let is_unset = matches!(text.parts[..], [Part::Variable { value: None, .. }]);
+        let expanded = text.expanded();
+        if !is_secret(name) || !(is_unset || is_plausible_secret_value(&expanded)) {
+            return None;
+        }
+
+        // In `prefix-${TOKEN}`, only the variable is secret.
+        if text.parts.iter().any(is_secret_part) {
+            return Some(self.render(text, location, escape_value));
+        }
+
+        text.parts.iter().for_each(|part| self.mark_secret_variable(part));
+        Some(match &text.parts[..] {
+            // Services that share a variable share the secret.
+            [Part::Variable { name, value }] => {
+                self.add(&location.secret_use(Origin::Variable, name), value.as_deref())
+            }
+            _ => self.add(&location.secret_use(location.literal_origin(), name), Some(&expanded)),
+        })
+    }
+
+    /// Converts the value of a variable whose name does not indicate a secret. A password in an address, as in
+    /// `postgres://app:password@db`, becomes a secret reference.
+    pub fn convert_variable(&mut self, text: &Text, location: Location<'_>) -> String {
+        let expanded = text.expanded();
+        let Some(range) = password_range(&expanded) else { return self.render(text, location, escape_value) };
+
+        let mut offset = 0;
+        let mut out = String::new();
+        let mut has_reference = false;
+        for part in &text.parts {
+            let content = part.as_str();
+            let end = offset + content.len();
+
+            // This is the range of the password within this part.
+            let inside = range.start.clamp(offset, end) - offset..range.end.clamp(offset, end) - offset;
+            if inside.is_empty() {
+                out.push_str(&self.render_part(part, location, escape_value));
+            } else {
+                if password_range(content).is_none() {
+                    self.mark_secret_variable(part);
+                }
+
+                out.push_str(&escape_value(&content[..inside.start]));
+                if !has_reference {
+                    out.push_str(&self.reference_address_password(&expanded[range.clone()], part, location));
+                    has_reference = true;
+                }
+
+                out.push_str(&escape_value(&content[inside.end..]));
+            }
+
+            offset = end;
+        }
+
+        out
+    }
+
+    /// Returns the reference to the password of an address. The password starts in `part`.
+    fn reference_address_password(&mut self, password: &str, part: &Part, location: Location<'_>) -> String {
+        let variable = location.variable.unwrap_or_default();
+        let origin = match part {
+            Part::Variable { name, .. } if part.as_str() == password => {
+                return self.add(&location.secret_use(Origin::Variable, name), Some(password));
+            }
+            Part::Variable { name, .. } if password_range(part.as_str()).is_some() => Origin::AddressVariable(name),
+            Part::Variable { .. } | Part::Literal(_) => match location.literal_origin() {
+                Origin::Variable => Origin::AddressVariable(variable),
+                origin => origin,
+            },
+        };
+
+        let stem = ["_URL", "_URI", "_DSN"].iter().find_map(|end| variable.strip_suffix(end));
+        let name = format!("{}_PASSWORD", stem.unwrap_or(variable));
+        self.add(&SecretUse { is_in_address: true, ..location.secret_use(origin, &name) }, Some(password))
+    }
+
+    /// Converts a command argument or file content, in which only secret references are interpreted.
+    pub fn convert_argument(&mut self, text: &Text, service: &str) -> String {
+        self.render(text, Location::in_service(service), |text| text.replace("${secrets.", "$${secrets."))
+    }
+
+    /// Replaces secret variables by references, and escapes all other text.
+    fn render(&mut self, text: &Text, location: Location<'_>, escape: impl Fn(&str) -> String + Copy) -> String {
+        text.parts.iter().map(|part| self.render_part(part, location, escape)).collect()
+    }
+
+    fn render_part(&mut self, part: &Part, location: Location<'_>, escape: impl Fn(&str) -> String) -> String {
+        match part {
+            Part::Variable { name, value } if is_secret_part(part) => {
+                self.add(&location.secret_use(Origin::Variable, name), value.as_deref())
+            }
+            Part::Variable { .. } | Part::Literal(_) => escape(part.as_str()),
+        }
+    }
+
+    fn mark_secret_variable(&mut self, part: &Part) {
+        if let Part::Variable { name, .. } = part {
+            self.secret_variables.insert(name.clone());
+        }
+    }
+}
 
 /// Whether service.toml can refer to an env file instead of copying its variables. `orca deploy` rejects env files with
 /// secrets, and does not expand variable references in them.
@@ -24,139 +177,8 @@ fn may_be_secret(name: &str, value: &str) -> bool {
 }
 
 /// Whether this value can be a secret. Flags and empty strings cannot, regardless of the variable's name.
-fn is_plausible_secret_value(value: &str) -> bool {
+pub fn is_plausible_secret_value(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "" | "yes" | "no" | "true" | "false" | "on" | "off" | "0" | "1")
-}
-
-/// The secrets of the project, by name. A value is absent if the files do not have it.
-#[derive(Debug, Default)]
-pub struct Secrets {
-    values: BTreeMap<String, Option<String>>,
-}
-
-impl Secrets {
-    pub fn into_values(self) -> BTreeMap<String, Option<String>> {
-        self.values
-    }
-
-    /// Records a secret and returns the reference to it. If the name has another value already, it is prefixed with the
-    /// service's name.
-    pub fn reference(&mut self, name: &str, value: Option<&str>, service: &str) -> String {
-        let mut name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        if name.starts_with(|c: char| c.is_ascii_digit()) {
-            name.insert(0, '_');
-        }
-
-        let mut chosen = name.clone();
-        let mut number = 1;
-        while self.conflicts(&chosen, value) {
-            chosen = match number {
-                1 => format!("{}_{name}", upper_snake_case(service)),
-                _ => format!("{}_{name}_{number}", upper_snake_case(service)),
-            };
-            number += 1;
-        }
-
-        let existing = self.values.entry(chosen.clone()).or_default();
-        if existing.is_none() {
-            *existing = value.map(str::to_owned);
-        }
-
-        format!("${{secrets.{chosen}}}")
-    }
-
-    /// Whether a secret of this name exists with a different value.
-    fn conflicts(&self, name: &str, value: Option<&str>) -> bool {
-        match (self.values.get(name), value) {
-            (Some(Some(existing)), Some(value)) => existing != value,
-            _ => false,
-        }
-    }
-
-    fn find_by_value(&self, value: &str) -> Option<&str> {
-        self.values.iter().find(|(_, existing)| existing.as_deref() == Some(value)).map(|(name, _)| name.as_str())
-    }
-
-    /// Converts the value of a service's variable to a secret reference, if its name indicates a secret.
-    pub fn convert_secret_variable(&mut self, name: &str, text: &Text, service: &str) -> Option<String> {
-        let is_unset = matches!(text.parts[..], [Part::Variable { value: None, .. }]);
-        let expanded = text.expanded();
-        if !is_secret(name) || !(is_unset || is_plausible_secret_value(&expanded)) {
-            return None;
-        }
-
-        Some(match &text.parts[..] {
-            // Services that share a variable share the secret.
-            [Part::Variable { name, value }] => self.reference(name, value.as_deref(), service),
-            // In `prefix-${TOKEN}`, only the variable is secret.
-            parts if parts.iter().any(is_secret_part) => self.render(text, service, escape_value),
-            _ => self.reference(name, Some(&expanded), service),
-        })
-    }
-
-    /// Converts the value of a variable whose name does not indicate a secret. A password in an address, as in
-    /// `postgres://app:password@db`, becomes a secret reference.
-    pub fn convert_variable(&mut self, name: &str, text: &Text, service: &str) -> String {
-        let expanded = text.expanded();
-        let Some(range) = password_range(&expanded) else { return self.render(text, service, escape_value) };
-
-        let mut offset = 0;
-        let mut out = String::new();
-        let mut has_reference = false;
-        for part in &text.parts {
-            let content = part.as_str();
-            let end = offset + content.len();
-
-            // This is the range of the password within this part.
-            let inside = range.start.clamp(offset, end) - offset..range.end.clamp(offset, end) - offset;
-            if inside.is_empty() {
-                out.push_str(&self.render_part(part, service, escape_value));
-            } else {
-                out.push_str(&escape_value(&content[..inside.start]));
-                if !has_reference {
-                    let password = &expanded[range.clone()];
-                    let reference = match part {
-                        Part::Variable { name, value } if value.as_deref() == Some(password) => {
-                            self.reference(name, Some(password), service)
-                        }
-                        _ => match self.find_by_value(password) {
-                            Some(existing) => format!("${{secrets.{existing}}}"),
-                            None => {
-                                let stem = ["_URL", "_URI", "_DSN"].iter().find_map(|end| name.strip_suffix(end));
-                                self.reference(&format!("{}_PASSWORD", stem.unwrap_or(name)), Some(password), service)
-                            }
-                        },
-                    };
-                    out.push_str(&reference);
-                    has_reference = true;
-                }
-
-                out.push_str(&escape_value(&content[inside.end..]));
-            }
-
-            offset = end;
-        }
-
-        out
-    }
-
-    /// Converts a command argument or file content, in which only secret references are interpreted.
-    pub fn convert_argument(&mut self, text: &Text, service: &str) -> String {
-        self.render(text, service, |text| text.replace("${secrets.", "$${secrets."))
-    }
-
-    /// Replaces secret variables by references, and escapes all other text.
-    fn render(&mut self, text: &Text, service: &str, escape: impl Fn(&str) -> String + Copy) -> String {
-        text.parts.iter().map(|part| self.render_part(part, service, escape)).collect()
-    }
-
-    fn render_part(&mut self, part: &Part, service: &str, escape: impl Fn(&str) -> String) -> String {
-        match part {
-            Part::Literal(text) => escape(text),
-            Part::Variable { name, value } if is_secret_part(part) => self.reference(name, value.as_deref(), service),
-            Part::Variable { value, .. } => escape(value.as_deref().unwrap_or_default()),
-        }
-    }
 }
 
 pub fn is_secret_part(part: &Part) -> bool {
@@ -166,22 +188,8 @@ pub fn is_secret_part(part: &Part) -> bool {
     }
 }
 
-fn upper_snake_case(text: &str) -> String {
-    text.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect()
-}
-
 fn escape_value(text: &str) -> String {
     text.replace("${", "$${")
-}
-
-/// The position of the password in an address such as `scheme://user:password@host`.
-fn password_range(text: &str) -> Option<Range<usize>> {
-    let start = text.find("://")? + 3;
-    let length = text[start..].find(['/', '?', '#', ' ', '"', '\'']).unwrap_or(text.len() - start);
-    let authority = &text[start..start + length];
-    let (user, _) = authority.rsplit_once('@')?;
-    let (name, password) = user.split_once(':')?;
-    (!password.is_empty()).then(|| start + name.len() + 1..start + user.len())
 }
 
 #[cfg(test)]
@@ -221,20 +229,5 @@ mod tests {
         ] {
             assert!(!is_secret(name), "{name}");
         }
-    }
-
-    #[test]
-    fn a_password_in_an_address_becomes_the_secret_with_that_value() {
-        let mut secrets = Secrets::default();
-        assert_eq!(secrets.reference("DB_PASSWORD", Some("pw"), "db"), "${secrets.DB_PASSWORD}");
-        let mut value = |name: &str, text: &str| secrets.convert_variable(name, &Text::literal(text), "api");
-        assert_eq!(
-            value("DATABASE_URL", "postgres://app:pw@db/${x}"),
-            "postgres://app:${secrets.DB_PASSWORD}@db/$${x}"
-        );
-        assert_eq!(value("REDIS_URL", "redis://:other@redis:6379"), "redis://:${secrets.REDIS_PASSWORD}@redis:6379");
-        assert_eq!(value("SITE", "https://example.com/a:b@c"), "https://example.com/a:b@c");
-        assert_eq!(secrets.values.keys().collect::<Vec<_>>(), ["DB_PASSWORD", "REDIS_PASSWORD"]);
-        assert_eq!(secrets.reference("DB_PASSWORD", Some("third"), "my-db"), "${secrets.MY_DB_DB_PASSWORD}");
     }
 }

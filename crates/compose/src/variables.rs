@@ -1,9 +1,11 @@
 //! Compose variable substitution, such as `${TAG:-latest}`, and the `.env` files that provide the values.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::Kind;
 use orca_model::expansion::{Budget, ENTRY_BYTES};
+use orca_model::project::inputs::RecordedVariable;
 
 use crate::budget::limit_error;
 use crate::problem::{ImportError, SourceSpan, line, printable};
@@ -23,19 +25,115 @@ pub struct Variables<'a> {
     /// Secrets that are not set, and that a `${NAME:?}` requires.
     pub required: BTreeSet<String>,
     pub budget: Budget,
+    /// The default of `COMPOSE_PROJECT_NAME`.
+    pub project_name: Option<String>,
+    /// The files that were loaded.
+    pub loaded_paths: BTreeSet<String>,
+    /// The variables of the last deploy.
+    pub stored: BTreeMap<String, StoredVariable>,
+    /// The variables that occur in the default of a secret.
+    pub secret_defaults: BTreeSet<String>,
+    /// The file of each entry of `files`.
+    origins: BTreeMap<String, String>,
+    /// The result of the first lookup of each variable.
+    lookups: RefCell<BTreeMap<String, Option<Lookup>>>,
+    /// The file and the offset of each value that refers to a variable which is not set.
+    unset_references: BTreeSet<(usize, usize)>,
+}
+
+pub struct StoredVariable {
+    pub record: RecordedVariable,
+    pub is_file_missing: bool,
+}
+
+#[derive(Clone)]
+struct Lookup {
+    variable: RecordedVariable,
+    is_from_record: bool,
 }
 
 impl<'a> Variables<'a> {
     pub fn new(shell: &'a dyn Fn(&str) -> Option<String>, budget: Budget) -> Variables<'a> {
-        Variables { shell, files: BTreeMap::new(), missing: Vec::new(), required: BTreeSet::new(), budget }
+        Variables {
+            shell,
+            files: BTreeMap::new(),
+            missing: Vec::new(),
+            required: BTreeSet::new(),
+            budget,
+            project_name: None,
+            loaded_paths: BTreeSet::new(),
+            stored: BTreeMap::new(),
+            secret_defaults: BTreeSet::new(),
+            origins: BTreeMap::new(),
+            lookups: RefCell::default(),
+            unset_references: BTreeSet::new(),
+        }
+    }
+
+    /// Adds the variables of a file, which replace those of other files.
+    pub fn add_file(&mut self, path: &str, pairs: BTreeMap<String, String>) {
+        self.loaded_paths.insert(path.to_owned());
+        self.origins.extend(pairs.keys().map(|name| (name.clone(), path.to_owned())));
+        self.files.extend(pairs);
     }
 
     /// Copies the value of a variable, and charges it. Once the budget is exceeded, no variable has a value.
     pub fn get(&self, name: &str) -> Option<String> {
         self.budget.check().ok()?;
-        let value = (self.shell)(name).or_else(|| self.files.get(name).cloned())?;
+        let lookup = self.look_up(name);
+        let value = lookup.as_ref().and_then(|lookup| lookup.variable.value.clone());
+        // The project's name selects the record, so it cannot be part of it.
+        if name != "COMPOSE_PROJECT_NAME" {
+            self.lookups.borrow_mut().entry(name.to_owned()).or_insert(lookup);
+        }
+
+        let value = value.or_else(|| self.project_name.clone().filter(|_| name == "COMPOSE_PROJECT_NAME"))?;
         self.budget.charge(value.len()).ok()?;
         Some(value)
+    }
+
+    fn look_up(&self, name: &str) -> Option<Lookup> {
+        if let Some(value) = (self.shell)(name) {
+            return Some(Lookup {
+                variable: RecordedVariable { file: None, value: Some(value) },
+                is_from_record: false,
+            });
+        }
+
+        // A variable that is no longer in its file was removed on purpose. Another file does not replace a missing one.
+        let value = self.files.get(name);
+        let stored = self.stored.get(name).filter(|stored| {
+            let is_file_loaded = stored.record.file.as_ref().is_some_and(|path| self.loaded_paths.contains(path));
+            stored.is_file_missing || value.is_none() && !is_file_loaded
+        });
+        if let Some(stored) = stored {
+            return Some(Lookup { variable: stored.record.clone(), is_from_record: true });
+        }
+
+        let variable = RecordedVariable { file: self.origins.get(name).cloned(), value: Some(value?.clone()) };
+        Some(Lookup { variable, is_from_record: false })
+    }
+
+    /// The variables that were used and had a value.
+    pub fn used(&self) -> BTreeMap<String, RecordedVariable> {
+        self.filter_lookups(|_| true)
+    }
+
+    /// The variables that were used with their values of the last deploy.
+    pub fn used_from_record(&self) -> BTreeMap<String, RecordedVariable> {
+        self.filter_lookups(|lookup| lookup.is_from_record)
+    }
+
+    fn filter_lookups(&self, is_included: impl Fn(&Lookup) -> bool) -> BTreeMap<String, RecordedVariable> {
+        let lookups = self.lookups.borrow();
+        let found = lookups.iter().filter_map(|(name, lookup)| Some((name, lookup.as_ref()?)));
+        let included = found.filter(|(_, lookup)| is_included(lookup));
+        included.map(|(name, lookup)| (name.clone(), lookup.variable.clone())).collect()
+    }
+
+    /// Whether the value at this position refers to a variable that is not set, with or without a default.
+    pub fn has_unset_reference(&self, span: SourceSpan) -> bool {
+        self.unset_references.contains(&(span.file, span.start))
     }
 
     /// Replaces the references in all values below this node.
@@ -126,6 +224,9 @@ impl<'a> Variables<'a> {
     ) -> Result<Option<Vec<Part>>, ImportError> {
         let current = self.get(name);
         self.charge_part(name.len(), span)?;
+        if current.is_none() {
+            self.unset_references.insert((span.file, span.start));
+        }
         let variable = |value| vec![Part::Variable { name: name.to_owned(), value }];
 
         // With a colon, an empty value counts as unset.
@@ -146,8 +247,17 @@ impl<'a> Variables<'a> {
             }
             (Some('-'), None) => {
                 let default = self.expand(operators.as_str(), span, depth + 1)?;
+                if !is_secret(name) {
+                    return Ok(Some(default));
+                }
+
                 // A secret keeps its own name, whichever of the two variables it is.
-                if is_secret(name) { variable(Some(Text { parts: default }.expanded())) } else { default }
+                for part in &default {
+                    if let Part::Variable { name, .. } = part {
+                        self.secret_defaults.insert(name.clone());
+                    }
+                }
+                variable(Some(Text { parts: default }.expanded()))
             }
             (Some('+'), Some(_)) => self.expand(operators.as_str(), span, depth + 1)?,
             (Some('+'), None) => Vec::new(),

@@ -1,23 +1,40 @@
 //! Converts mounts: volumes, host directories, project files, configs and secrets.
 
+mod bind;
+mod content;
 mod directory;
+mod file;
+mod gitignore;
+mod read_only;
 mod syntax;
+mod tables;
+mod version;
+mod writable;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
+use orca_model::project::mounts::{MountContent, MountMode, MountRecord, ServiceMounts};
+use orca_model::spec::container::File;
 use orca_model::spec::device::Device;
 use orca_model::spec::host::{UnmountableReason, check_mountable};
 
-pub use self::directory::BindMounts;
-use self::directory::{DirectoryStorage, has_content, volume_name};
+pub use self::bind::BindMounts;
+use self::bind::normalize_target;
+use self::content::{has_content, has_file_extension};
+use self::directory::text_files;
 use self::syntax::{Mount, MountKind, parse_long_syntax, parse_mode, parse_short_syntax};
+use self::tables::add_kept_files;
+use self::version::{LocalVersion, ScanOptions};
+use crate::directory::FINGERPRINTED_BYTES_MAX;
 use crate::keys::Section;
 use crate::load::{format_path, join};
+use crate::monitoring::{self, HostMount};
+use crate::nfs::{self, NfsVolume};
 use crate::problem::{LoadedFile, SourceSpan, printable};
 use crate::reader::{Fields, NoteSeverity, Report};
 use crate::secret::Secrets;
+use crate::secret::file::MountedFile;
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Part, Text, Value};
 use crate::{Files, PathKind, SeedSource};
@@ -47,11 +64,14 @@ pub enum Source {
 
 /// The mount sources shared by all services.
 pub struct Mounts<'a> {
+    pub request: &'a crate::Request,
     pub files: &'a dyn Files,
     pub loaded_files: &'a [LoadedFile],
     /// The project's name in Compose.
     pub project: String,
     pub volumes: BTreeMap<String, Storage>,
+    /// The entries of `volumes` that describe an NFS export.
+    pub nfs_volumes: BTreeMap<String, NfsVolume>,
     pub configs: BTreeMap<String, Source>,
     pub secrets: BTreeMap<String, Source>,
     /// The host paths and privileges that an admin has to list in `allow_host`.
@@ -74,6 +94,9 @@ struct ServiceContext<'a> {
     table: &'a mut Table,
     secrets: &'a mut Secrets,
     report: &'a mut Report,
+    record: &'a mut ServiceMounts,
+    /// The deployed files whose sources are missing.
+    kept_files: &'a mut Vec<File>,
 }
 
 impl Mounts<'_> {
@@ -135,6 +158,8 @@ impl Mounts<'_> {
             let is_bound = option("type") == "none" || option("o").split(',').any(|word| word == "bind");
             if is_bound && option("device").starts_with('/') {
                 storage = Storage::Host(option("device"));
+            } else if let Some(volume) = NfsVolume::read(node, path, report) {
+                self.nfs_volumes.insert(name.to_owned(), volume);
             } else {
                 let text = "not imported: mount this storage on the host, and specify its directory with `host`";
                 report.note(NoteSeverity::ToDo, &fields.key("driver_opts"), options.key_span, text);
@@ -207,44 +232,7 @@ impl Mounts<'_> {
             .any(|source| matches!(source, Source::Secret(declared_name, _) if declared_name.replace(['-', '.'], "_") == name))
     }
 
-    /// Records the directories and subpaths that any service mounts. Errors are reported when the service is converted.
-    pub fn record_mounts(&mut self, services: &[&Entry]) {
-        for service in services {
-            let Some(Value::List(items)) = service.node.get("volumes").map(|node| &node.value) else { continue };
-            for item in items {
-                let mount = match item.text() {
-                    Some(text) => parse_short_syntax(&text.expanded(), item.span),
-                    None => parse_long_syntax(item, "", &mut Report::default()),
-                };
-                let Some(Mount { span, kind, target, read_only, subpath }) = mount else { continue };
-
-                match kind {
-                    MountKind::Bind(source) => {
-                        let path = join(self.directory(span), &source);
-                        if !path.starts_with(['/', '~']) && !self.is_file(&path) {
-                            self.bind_mounts.add(path, &target, read_only);
-                        }
-                    }
-                    MountKind::Volume(Some(name)) => {
-                        let part = join("/", &format!("./{}", subpath.unwrap_or_default()));
-                        self.subpaths.entry(name).or_default().insert(format!("{}/", part.trim_end_matches('/')));
-                    }
-                    MountKind::Volume(None) | MountKind::Tmpfs(_) => {}
-                }
-            }
-        }
-    }
-
-    /// Whether a project path is a file. A missing path is judged by its name.
-    fn is_file(&self, path: &str) -> bool {
-        match self.files.kind(path) {
-            PathKind::Missing => has_file_extension(path),
-            PathKind::Directory => false,
-            PathKind::File | PathKind::Executable | PathKind::Other => true,
-        }
-    }
-
-    /// Converts the `volumes` of a service.
+    /// Converts the `volumes` of a service, and returns their record.
     pub fn convert_volumes(
         &mut self,
         fields: &mut Fields<'_>,
@@ -252,10 +240,16 @@ impl Mounts<'_> {
         table: &mut Table,
         secrets: &mut Secrets,
         report: &mut Report,
-    ) {
-        let Some(entry) = fields.take("volumes") else { return };
+    ) -> ServiceMounts {
+        let mut record = ServiceMounts::default();
+        let Some(entry) = fields.take("volumes") else { return record };
         let key = fields.key("volumes");
-        let Value::List(items) = &entry.node.value else { return report.expected(&entry.node, "a list of volumes") };
+        let Value::List(items) = &entry.node.value else {
+            report.expected(&entry.node, "a list of volumes");
+            return record;
+        };
+
+        let mut kept_files = Vec::new();
         for item in items {
             let mount = match &item.value {
                 Value::Text(text) => parse_short_syntax(&text.expanded(), item.span),
@@ -266,22 +260,34 @@ impl Mounts<'_> {
                 }
             };
 
-            let Some(Mount { span, kind, target, read_only, subpath }) = mount else { continue };
-            // The target is normalized, because service.toml requires a canonical path and `/data/` is not one.
-            let target = if target.starts_with('/') { join("/", target.trim_start_matches('/')) } else { target };
+            let Some(Mount { span, kind, target, mode, subpath }) = mount else { continue };
+            let read_only = mode == MountMode::ReadOnly;
+            let target = normalize_target(&target);
             if !target.starts_with('/') {
                 let message = format!("`{}` is not an absolute path in the container", printable(&target));
                 report.error(item.span, Kind::Value, message, Some("for example \"data:/var/lib/data\""));
                 continue;
             }
 
-            let mut service = ServiceContext { name: service_name, key: &key, span, table, secrets, report };
+            let mut service = ServiceContext {
+                name: service_name,
+                key: &key,
+                span,
+                table,
+                secrets,
+                report,
+                record: &mut record,
+                kept_files: &mut kept_files,
+            };
             match kind {
                 MountKind::Tmpfs(options) => service.table.push("tmpfs", format!("{target}{options}")),
                 MountKind::Volume(name) => self.mount_volume(name, subpath.as_deref(), target, read_only, &mut service),
                 MountKind::Bind(source) => self.mount_bind(&source, target, read_only, &mut service),
             }
         }
+
+        add_kept_files(table, kept_files);
+        record
     }
 
     fn mount_volume(
@@ -326,6 +332,13 @@ impl Mounts<'_> {
             if overlaps { ("", subpath.as_str()) } else { (subpath.as_str(), "") };
         let orca_name = crate::label(&format!("{name}-{separate_subpath}"));
 
+        if let Some(volume) = self.nfs_volumes.get(&name)
+            && let Some(export) = volume.select_export(&subpath, &orca_name, &self.request.deployed, service.report)
+        {
+            self.required_host_access.insert(format!("nfs:{export}"));
+            return service.table.tables.push(("volume", true, nfs::volume_table(export, target, read_only)));
+        }
+
         if !separate_subpath.is_empty() {
             let text = format!("this `subpath` is the separate volume `{orca_name}`");
             service.report.note(NoteSeverity::Changed, service.key, service.span, text);
@@ -351,101 +364,58 @@ impl Mounts<'_> {
             return self.mount_host_path(self.files.absolute(&path), target, read_only, create_path, service);
         }
 
-        if !self.is_file(&path) {
-            return self.mount_project_directory(&path, target, read_only, service);
-        }
+        let Some(mount) = self.bind_mounts.find(service.name, &path, &target).cloned() else { return };
+        let recorded = mount.recorded.clone().unwrap_or_default();
+        let mut record = MountRecord { source: path, legacy_mode: mount.is_legacy.then_some(mount.mode), ..recorded };
 
-        match self.files.kind(&path) {
-            PathKind::Other => {
-                return self.mount_host_path(self.files.absolute(&path), target, read_only, false, service);
-            }
-            PathKind::Missing => {
-                let text = format!("{} does not exist yet; `orca deploy` reads it", printable(&path));
-                service.report.note(NoteSeverity::ToDo, service.key, service.span, text);
-            }
-            PathKind::File | PathKind::Executable | PathKind::Directory => {}
+        if mount.is_file {
+            self.mount_project_file(&mount, service);
+        } else if let Some(root) = self.bind_mounts.writable_root(&mount.source) {
+            self.mount_writable_directory(&mount, root, &mut record, service);
+        } else {
+            self.mount_read_only_directory(&mount, text_files(&mount.source, self.files), &mut record, service);
         }
-
-        if !read_only {
-            let text = "this file is mounted read-only: if the container modifies it, mount its \
-                     directory with `host`, or use a volume";
-            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
-        }
-
-        self.add_file(&path, target, service);
+        service.record.targets.insert(target, record);
     }
 
-    fn mount_project_directory(
-        &mut self,
-        path: &str,
-        target: String,
-        read_only: bool,
-        service: &mut ServiceContext<'_>,
-    ) {
-        let display_path = printable(&format_path(path));
-        match self.bind_mounts.storage_for(path, self.files) {
-            DirectoryStorage::Data { root, subpath } => {
-                let name = volume_name(root);
-                let mut text = format!("{display_path} is stored in the volume `{name}`");
-                if self.record_seed(&name, root, true) {
-                    text.push_str(
-                        ", which is filled only once. To deploy later changes, mount it with `:ro`; for source code that \
-                         the image contains, remove the mount",
-                    );
-                }
-                service.report.note(NoteSeverity::Changed, service.key, service.span, text);
-                service.mount(("name", name), subpath, target, read_only);
-            }
-            DirectoryStorage::Embedded(names) => {
-                let text = format!(
-                    "the files in {display_path} are part of the deploy, and read-only; other writes there are lost on restart"
-                );
-                service.report.note(NoteSeverity::Changed, service.key, service.span, text);
-                for name in names {
-                    self.add_file(&join(path, &name), join(&target, &name), service);
-                }
-                // Like the original bind mount, a tmpfs hides the image's files in this directory.
-                service.table.push("tmpfs", target);
-            }
-            DirectoryStorage::ReadOnly => {
-                let (name, severity, changes) = match self.files.fingerprint(path) {
-                    Some(digest) => {
-                        let changes = "each change creates another, and `orca volume rm` deletes old ones";
-                        (format!("{}-{digest}", volume_name(path)), NoteSeverity::Changed, changes)
-                    }
-                    None => (volume_name(path), NoteSeverity::ToDo, "it is too large for later changes to be uploaded"),
-                };
-                let text = format!(
-                    "{display_path} is copied to the read-only volume `{name}`, on one node; {changes}. It is empty in a preview"
-                );
-                service.report.note(severity, service.key, service.span, text);
-                self.record_seed(&name, path, false);
-                service.mount(("name", name), "", target, true);
-            }
+    /// Records a path as the initial content of a volume, if it has any.
+    fn record_seed(&mut self, volume: &str, path: &str, is_data: bool, excluded: BTreeSet<String>) {
+        if has_content(path, self.files) {
+            let seed = SeedSource::Directory { path: self.files.absolute(path), is_data, excluded };
+            self.seeds.insert(volume.to_owned(), seed);
         }
     }
 
-    /// Records a directory as the initial content of a volume, if it has any.
-    fn record_seed(&mut self, volume: &str, path: &str, is_data: bool) -> bool {
-        let is_seeded = has_content(path, self.files);
-        if is_seeded {
-            self.seeds.insert(volume.to_owned(), SeedSource::Directory { path: self.files.absolute(path), is_data });
-        }
-        is_seeded
+    fn scan_options(&self, source: &str, skips_data: bool) -> ScanOptions {
+        let is_unlimited = self.bind_mounts.setting(source) == Some(MountContent::Code);
+        let bytes_max = if is_unlimited { u64::MAX } else { FINGERPRINTED_BYTES_MAX };
+        ScanOptions { skipped: self.bind_mounts.skipped_paths(source), skips_data, bytes_max }
+    }
+
+    /// Each source is read once, so all its services get the same version.
+    fn scan(&mut self, source: &str, options: &ScanOptions) -> Option<LocalVersion> {
+        let files = self.files;
+        let version = self.bind_mounts.versions.entry(source.to_owned());
+        version.or_insert_with(|| LocalVersion::scan(source, options, files)).clone()
+    }
+
+    /// Adds a project file that is a secret, or that is missing and was deployed as one. Returns whether it is one.
+    fn add_secret_file(&self, path: &str, target: &str, service: &mut ServiceContext<'_>) -> bool {
+        let mounted = MountedFile { request: self.request, files: self.files, service: service.name, path, target };
+        let Some(file) = mounted.convert_secret(service.secrets) else { return false };
+        service.table.tables.push(("file", true, file));
+        true
     }
 
     /// Adds a project file to the deploy. One that contains secrets is stored as a secret.
     fn add_file(&self, path: &str, target: String, service: &mut ServiceContext<'_>) {
-        let mut file = Table::default();
-        file.set("path", Item::text(target));
-        match self.files.read(path).ok().filter(|source| contains_secrets(&source.text)) {
-            Some(source) => {
-                let name = format!("FILE_{}", path.to_uppercase());
-                file.set("content", Item::text(service.secrets.reference(&name, Some(&source.text), service.name)));
-            }
-            None => file.set("source", Item::text(format_path(path))),
+        if self.add_secret_file(path, &target, service) {
+            return;
         }
 
+        let mut file = Table::default();
+        file.set("path", Item::text(target));
+        file.set("source", Item::text(format_path(path)));
         if self.files.kind(path) == PathKind::Executable {
             file.set("mode", Item::text("0755"));
         }
@@ -469,6 +439,19 @@ impl Mounts<'_> {
             service.table.set("docker_socket", Item::text(target));
             self.required_host_access.insert("docker-socket".to_owned());
             return;
+        }
+
+        let mount = HostMount {
+            service: service.name,
+            key: service.key,
+            span: service.span,
+            host: &host,
+            target: &target,
+            read_only,
+        };
+        if let Some(allowance) = monitoring::required_allowance(&mount, &self.request.deployed, service.report) {
+            self.required_host_access.insert(allowance.into());
+            return service.mount(("host", host), "", target, true);
         }
 
         if Device::of(&host).is_valid() && target.starts_with("/dev/") && !["/dev/log", "/dev/shm"].contains(&&*host) {
@@ -597,11 +580,6 @@ impl ServiceContext<'_> {
 /// Whether one of these paths, which all end in a slash, is inside another.
 fn has_nested_paths(paths: &BTreeSet<String>) -> bool {
     paths.iter().any(|parent| paths.iter().any(|child| child != parent && child.starts_with(parent.as_str())))
-}
-
-fn has_file_extension(path: &str) -> bool {
-    let name = path.rsplit('/').next().unwrap_or_default();
-    name.trim_start_matches('.').contains('.') && !name.ends_with(".d")
 }
 
 fn entries<'a>(node: &'a Node, report: &mut Report) -> &'a [Entry] {

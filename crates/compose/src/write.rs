@@ -199,13 +199,14 @@ fn write_comment(out: &mut String, text: &str) {
 }
 
 /// The keys of a service and of its tables in the order of docs/service.toml.
-const KEY_ORDER: [&str; 58] = [
+const KEY_ORDER: [&str; 62] = [
     "name",
     "aliases",
     "image",
     "pull_policy",
     "port",
     "replicas",
+    "restart",
     "domain",
     "domains",
     "routes",
@@ -233,6 +234,7 @@ const KEY_ORDER: [&str; 58] = [
     "cap_add",
     "cap_drop",
     "extra_hosts",
+    "internet",
     "labels",
     "log",
     "expose",
@@ -252,7 +254,9 @@ const KEY_ORDER: [&str; 58] = [
     "placement",
     "registry",
     "volume",
+    "volume_files",
     "file",
+    "merge",
     "release",
     "path",
     "source",

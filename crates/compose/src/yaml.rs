@@ -26,6 +26,8 @@ pub struct Node {
     pub span: SourceSpan,
     pub value: Value,
     pub tag: Tag,
+    /// A quoted scalar is a string, even if it looks like a number.
+    pub is_quoted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -113,7 +115,7 @@ impl Part {
 
 impl Node {
     pub fn new(span: SourceSpan, value: Value) -> Node {
-        Node { span, value, tag: Tag::None }
+        Node { span, value, tag: Tag::None, is_quoted: false }
     }
 
     pub fn text(&self) -> Option<&Text> {
@@ -298,7 +300,7 @@ impl TreeBuilder {
                 self.grow(NODE_BYTES + text.len(), span)?;
                 let bytes = NODE_BYTES + text.len();
                 let value = if is_null { Value::Null } else { Value::Text(Text::literal(text.into_owned())) };
-                let node = Node { span, value, tag: parse_tag(yaml_tag.as_deref()) };
+                let node = Node { span, value, tag: parse_tag(yaml_tag.as_deref()), is_quoted: !is_plain };
                 self.add_node(node, anchor, bytes, 0, is_plain)
             }
             Event::Alias(id) => {
@@ -332,7 +334,7 @@ impl TreeBuilder {
                     }
                 };
                 // Use the start, because messages show the first line and the parser ends a block after its last line.
-                let node = Node { span: start, value, tag };
+                let node = Node { span: start, value, tag, is_quoted: false };
                 self.add_node(node, anchor, self.bytes - bytes_before, height + 1, false)
             }
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {

@@ -107,6 +107,7 @@ fn imported_settings(text: &str) -> Option<Settings> {
     let mounts = service.volumes.iter().map(|volume| match &volume.source {
         VolumeSource::Named(name) => format!("{name} {} {}", volume.path, volume.read_only),
         VolumeSource::Host(host) => format!("{host} {} {}", volume.path, volume.read_only),
+        VolumeSource::Nfs(export) => format!("{export} {} {}", volume.path, volume.read_only),
     });
     Some((service.command.clone(), ports.collect(), mounts.collect()))
 }

@@ -53,6 +53,9 @@ pub struct Key {
     pub equivalent: &'static str,
     /// The difference in behaviour, or the reason and a workaround for an unsupported key.
     pub remark: &'static str,
+    /// The uses that change where data is stored or what a container can reach if they are dropped. They refuse a new
+    /// service until `x-orca` acknowledges the key.
+    pub harmful_uses: Option<&'static str>,
     /// The replacement to suggest when the key appears in a service.toml, if the remark is not sufficient.
     hint: Option<&'static str>,
 }
@@ -60,6 +63,10 @@ pub struct Key {
 impl Key {
     const fn with_hint(self, hint: &'static str) -> Key {
         Key { hint: Some(hint), ..self }
+    }
+
+    const fn harmful(self, uses: &'static str) -> Key {
+        Key { harmful_uses: Some(uses), ..self }
     }
 
     /// The hint for this key when it appears in a service.toml and the reader does not accept it.
@@ -73,27 +80,27 @@ impl Key {
 }
 
 const fn same(name: &'static str) -> Key {
-    Key { name, support: KeySupport::Same, equivalent: name, remark: "", hint: None }
+    Key { name, support: KeySupport::Same, equivalent: name, remark: "", harmful_uses: None, hint: None }
 }
 
 const fn same_with_remark(name: &'static str, remark: &'static str) -> Key {
-    Key { name, support: KeySupport::Same, equivalent: name, remark, hint: None }
+    Key { name, support: KeySupport::Same, equivalent: name, remark, harmful_uses: None, hint: None }
 }
 
 const fn renamed(name: &'static str, equivalent: &'static str, remark: &'static str) -> Key {
-    Key { name, support: KeySupport::Renamed, equivalent, remark, hint: None }
+    Key { name, support: KeySupport::Renamed, equivalent, remark, harmful_uses: None, hint: None }
 }
 
 const fn differs(name: &'static str, equivalent: &'static str, remark: &'static str) -> Key {
-    Key { name, support: KeySupport::Differs, equivalent, remark, hint: None }
+    Key { name, support: KeySupport::Differs, equivalent, remark, harmful_uses: None, hint: None }
 }
 
 const fn unnecessary(name: &'static str, remark: &'static str) -> Key {
-    Key { name, support: KeySupport::Unnecessary, equivalent: "", remark, hint: None }
+    Key { name, support: KeySupport::Unnecessary, equivalent: "", remark, harmful_uses: None, hint: None }
 }
 
 const fn absent(name: &'static str, remark: &'static str) -> Key {
-    Key { name, support: KeySupport::Absent, equivalent: "", remark, hint: None }
+    Key { name, support: KeySupport::Absent, equivalent: "", remark, harmful_uses: None, hint: None }
 }
 
 const fn unsupported_build_key(name: &'static str) -> Key {
@@ -186,8 +193,7 @@ const OTHER_PROJECT_REMARK: &str =
     "to reach a service in another project, set `internal = true` on it and use http://NAME.PROJECT";
 const PIDS_REMARK: &str =
     "there is no per-container process limit; `ulimits = { nproc = 100 }` limits the processes of a user";
-const RESTART_REMARK: &str =
-    "Orca always restarts a service that exits, with increasing delays; use a `[[job]]` for a one-off task";
+const RESTART_REMARK: &str = "a service without a policy is always restarted";
 const VOLUME_DRIVER_REMARK: &str =
     "a volume is a directory on the node's disk; mount other storage on the host and refer to it with `host`";
 const NEW_VOLUME_REMARK: &str = "Orca creates its own volume, and the first deploy copies the data into it";
@@ -202,7 +208,7 @@ const VOLUME_HINT: &str = "add a `[[service.volume]]` table with `name = \"data\
 const FILE_HINT: &str = "add a `[[service.file]]` table with `source = \"./app.conf\"` and `path = \"/etc/app.conf\"`";
 const NETWORK_HINT: &str = "set `network = \"host\"` to use the host network; otherwise remove it";
 const NETWORKS_HINT: &str = "remove it: all services of a project share one network and reach each other by name";
-const RESTART_HINT: &str = "remove it: Orca always restarts a service that exits; use a `[[job]]` for a one-off task";
+const RESTART_HINT: &str = "set `restart = \"on-failure\"` or `restart = \"no\"` directly under `[[service]]`";
 const SURGE_HINT: &str = "set `max_surge`, the number of extra replicas during an update, and `max_unavailable`, \
      the number that may be unavailable";
 const HOST_HINT: &str = "use `name = \"data\"` for a volume, or `host = \"/srv/data\"` for a host directory";
@@ -242,7 +248,7 @@ const SERVICE: &[Key] = &[
     unnecessary("annotations", LABELS_REMARK),
     unnecessary("attach", "`orca logs NAME` shows the output of any service"),
     absent("blkio_config", "disk I/O cannot be limited per service; limit it on the host"),
-    same_with_remark("build", "the image is built on a node, and `image` is ignored"),
+    same_with_remark("build", "the image is built on a node, once for all services with this build or its `image`"),
     same_with_remark(
         "cap_add",
         "capabilities beyond Docker's defaults require the admin role and `[policy] allow_host` in cluster.toml",
@@ -284,7 +290,7 @@ const SERVICE: &[Key] = &[
     ),
     renamed("extends", "", "the keys of the extended service are copied")
         .with_hint("copy the keys of the other service into this one"),
-    absent("external_links", OTHER_PROJECT_REMARK),
+    absent("external_links", OTHER_PROJECT_REMARK).harmful("any value"),
     same("extra_hosts"),
     differs("gpus", "resources.gpu", GPUS_REMARK).with_hint(GPU_HINT),
     absent(
@@ -299,7 +305,7 @@ const SERVICE: &[Key] = &[
     same_with_remark("hostname", "also becomes an alias"),
     same("image"),
     differs("init", "init", "enabled by default, unless the image has its own init"),
-    absent("ipc", DOCKER_DEFAULT_REMARK),
+    absent("ipc", DOCKER_DEFAULT_REMARK).harmful("`service:NAME` and `container:NAME`"),
     absent("isolation", "it applies only to Windows containers"),
     absent("label_file", "label files are not read; list the labels in `labels`"),
     same_with_remark("labels", "Traefik routers become `domain`, `routes`, `basic_auth` and `allow`"),
@@ -320,19 +326,21 @@ const SERVICE: &[Key] = &[
     renamed(
         "network_mode",
         "network",
-        "only `host`, which requires the admin role and `[policy] allow_host` in cluster.toml",
+        "`host` requires the admin role and `[policy] allow_host` in cluster.toml; `none` becomes `internet = false`",
     )
+    .harmful("`service:NAME`, `container:NAME` and the name of a network")
     .with_hint(NETWORK_HINT),
     unnecessary("networks", SHARED_NETWORK_REMARK),
     absent("oom_kill_disable", MEMORY_LIMIT_REMARK),
     absent("oom_score_adj", MEMORY_LIMIT_REMARK),
-    absent("pid", DOCKER_DEFAULT_REMARK),
+    differs("pid", "pid", "only `host`, which is root access and requires `monitoring` in `[policy] allow_host`")
+        .harmful("`service:NAME` and `container:NAME`"),
     absent("pids_limit", PIDS_REMARK),
     absent("platform", "the node's platform is used; select nodes with `[service.placement]`"),
     differs(
         "ports",
         "port",
-        "HTTP is routed through Orca's proxy by `domain`; other ports use `expose`. For a port on \
+        "a host port opens on every node; 80 and 443 are served by Orca's proxy. For a port on \
          a specific address, use `orca proxy NAME PORT`",
     )
     .with_hint(
@@ -353,8 +361,8 @@ const SERVICE: &[Key] = &[
     ),
     same("pull_policy"),
     same("read_only"),
-    differs("restart", "", RESTART_REMARK).with_hint(RESTART_HINT),
-    absent("runtime", DOCKER_DEFAULT_REMARK),
+    differs("restart", "restart", RESTART_REMARK),
+    absent("runtime", DOCKER_DEFAULT_REMARK).harmful("a sandbox, such as `runsc`"),
     renamed("scale", "replicas", "").with_hint("set `replicas = 3`; change it at any time with `orca scale NAME 3`"),
     renamed("secrets", "[[service.file]]", "mounted at the same path, /run/secrets/NAME").with_hint(
         "add `NAME = \"${secrets.NAME}\"` to `[service.env]`; with `secrets_as = \"files\"` it is \
@@ -377,7 +385,8 @@ const SERVICE: &[Key] = &[
     absent("uts", DOCKER_DEFAULT_REMARK),
     renamed("volumes", "[[service.volume]]", "or `[[service.file]]`; see [bind mounts](#bind-mounts)")
         .with_hint(VOLUME_HINT),
-    absent("volumes_from", "volumes are not inherited; add a `[[service.volume]]` with the same `name`"),
+    absent("volumes_from", "volumes are not inherited; mount the same named volumes in both services")
+        .harmful("any value"),
     same("working_dir"),
 ];
 
@@ -426,7 +435,7 @@ const LOGGING: &[Key] = &[
 
 const PORT: &[Key] = &[
     renamed("target", "port", ""),
-    renamed("published", "expose", "HTTP uses the proxy's port instead"),
+    renamed("published", "expose", "ports 80 and 443 are served by Orca's proxy"),
     differs("host_ip", "", "a port on a specific address is not exposed"),
     renamed("protocol", "expose", ""),
     renamed("app_protocol", "", "`http` marks the port as HTTP"),
@@ -445,7 +454,7 @@ const MOUNT: &[Key] = &[
     differs("volume", "subpath", "parts that do not overlap become separate volumes; `nocopy` is ignored")
         .with_hint("remove it, and write `subpath` beside `name`"),
     renamed("tmpfs", "tmpfs", "`size` and `mode`").with_hint("use the service's `tmpfs` key instead of a volume"),
-    absent("image", "an image cannot be mounted; copy its files into the service's image"),
+    absent("image", "an image cannot be mounted; copy its files into the service's image").harmful("any value"),
 ];
 
 const ENV_FILE: &[Key] = &[
@@ -483,7 +492,7 @@ const BUILD: &[Key] = &[
     renamed("args", "build.args", "stored in plain text"),
     unsupported_build_key("cache_from"),
     unsupported_build_key("cache_to"),
-    absent("dockerfile_inline", "save the text as a file, and name that in `dockerfile`"),
+    renamed("dockerfile_inline", "build.dockerfile_inline", ""),
     unsupported_build_key("entitlements"),
     unsupported_build_key("extra_hosts"),
     unsupported_build_key("isolation"),
@@ -512,7 +521,7 @@ const DEPLOY: &[Key] = &[
     renamed("placement", "placement", "").with_hint("move it to `[service.placement]`"),
     same("replicas").with_hint("move it to the service: set `replicas = 3` directly under `[[service]]`"),
     renamed("resources", "resources", "").with_hint("set `memory` and `cpu` in `[service.resources]`"),
-    differs("restart_policy", "", RESTART_REMARK).with_hint(RESTART_HINT),
+    differs("restart_policy", "restart", RESTART_REMARK).with_hint(RESTART_HINT),
     unnecessary("rollback_config", UPDATES_REMARK),
     unnecessary("update_config", UPDATES_REMARK).with_hint(SURGE_HINT),
 ];
@@ -552,16 +561,21 @@ const PLACEMENT: &[Key] = &[
 ];
 
 const RESTART_POLICY: &[Key] = &[
-    differs("condition", "", RESTART_REMARK),
+    differs("condition", "restart", RESTART_REMARK),
     unnecessary("delay", "the first restart is immediate; later ones have increasing delays"),
-    differs("max_attempts", "retries", "applies only to jobs; a service is restarted indefinitely"),
+    differs("max_attempts", "restart", "applies with the condition `on-failure`; a job gets `retries`"),
     unnecessary("window", "a replica counts as started once it is ready"),
 ];
 
 const VOLUME: &[Key] = &[
-    absent("driver", VOLUME_DRIVER_REMARK),
-    differs("driver_opts", "host", "only a bind mount of a directory is supported; it becomes `host`")
-        .with_hint(HOST_HINT),
+    absent("driver", VOLUME_DRIVER_REMARK).harmful("any driver but `local`"),
+    differs(
+        "driver_opts",
+        "host",
+        "a bind mount becomes `host`, and an NFS export becomes `nfs`; other types are not supported",
+    )
+    .harmful("storage that is not converted")
+    .with_hint(HOST_HINT),
     differs("external", "name", NEW_VOLUME_REMARK).with_hint(
         "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
     ),
@@ -571,12 +585,12 @@ const VOLUME: &[Key] = &[
 
 const NETWORK: &[Key] = &[
     unnecessary("attachable", SHARED_NETWORK_REMARK),
-    unnecessary("driver", SHARED_NETWORK_REMARK),
+    unnecessary("driver", SHARED_NETWORK_REMARK).harmful("`macvlan` and `ipvlan`"),
     unnecessary("driver_opts", SHARED_NETWORK_REMARK),
     unnecessary("enable_ipv4", SHARED_NETWORK_REMARK),
     unnecessary("enable_ipv6", SHARED_NETWORK_REMARK),
-    absent("external", OTHER_PROJECT_REMARK),
-    absent("internal", "containers can always connect to the internet; block this with a firewall on the host"),
+    absent("external", OTHER_PROJECT_REMARK).harmful("any network but a reverse proxy's"),
+    renamed("internal", "internet", "a service whose networks are all internal gets `internet = false`"),
     absent("ipam", ADDRESSES_REMARK),
     unnecessary("labels", LABELS_REMARK),
     unnecessary("name", SHARED_NETWORK_REMARK),

@@ -1,6 +1,8 @@
 //! Parses dotenv files as shells and Compose do: the `.env` next to a service file, the files listed in `env_file`, and
 //! the input of `orca secrets import`.
 
+pub mod passwords;
+
 use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 
 /// Parses `NAME=value` lines, with support for comments, `export`, and single and double quotes. A quoted value can

@@ -5,7 +5,8 @@
 //! could then read the server's files. Its reader therefore sets a [root](ReadOptions::root), outside which nothing is
 //! opened.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -39,6 +40,8 @@ pub struct LoadedConfig {
     pub modules: BTreeMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     pub sources: Vec<SourceFile>,
+    /// The files that the service files refer to, such as `.env`.
+    pub referenced_files: BTreeSet<PathBuf>,
 }
 
 /// How files are read.
@@ -128,6 +131,15 @@ fn join_path(directory: &Path, name: &str) -> PathBuf {
 
 /// Reads the files that were found. The error contains every problem in every file.
 pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfig, ConfigLoadError> {
+    read_with_variables(paths, options, None)
+}
+
+/// Like [`read`]. `variables` replaces the text of every `.env`.
+pub fn read_with_variables(
+    paths: &ConfigPaths,
+    options: ReadOptions<'_>,
+    variables: Option<&str>,
+) -> Result<LoadedConfig, ConfigLoadError> {
     let mut files = Vec::new();
     let mut total_bytes = 0;
     for path in &paths.services {
@@ -143,7 +155,16 @@ pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfi
     }
 
     let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
-    let projects = match toml::projects(&files, &|file, path| options.read_referenced_file(file, path)) {
+    let referenced_files = RefCell::new(BTreeSet::new());
+    let projects = toml::projects(&files, &|file, path| {
+        if let Some(variables) = variables.filter(|_| path.trim_start_matches("./") == toml::VARIABLES_FILE) {
+            return Ok(variables.to_owned());
+        }
+        let text = options.read_referenced_file(file, path)?;
+        referenced_files.borrow_mut().insert(Path::new(&file.name).parent().unwrap_or(Path::new("")).join(path));
+        Ok(text)
+    });
+    let projects = match projects {
         Ok(projects) => projects,
         Err(file_problems) => {
             problems.extend(with_source_text(file_problems, &files.iter().map(|(file, _)| file).collect::<Vec<_>>()));
@@ -170,7 +191,8 @@ pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfi
     }
 
     let sources = files.into_iter().map(|(file, _)| file).collect();
-    let mut loaded = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources };
+    let referenced_files = referenced_files.into_inner();
+    let mut loaded = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources, referenced_files };
     for (project, path) in loaded.projects.iter_mut().zip(&paths.services) {
         options.read_modules(project, path, &mut loaded.modules)?;
     }
@@ -200,7 +222,7 @@ fn with_source_text(problems: Vec<Problem>, files: &[&SourceFile]) -> Vec<(Probl
 /// Summarizes the problems, as in `3 problems in 2 files`.
 pub fn summarize_problems(problems: &[(Problem, Arc<str>)]) -> String {
     let number = problems.len();
-    let files: std::collections::BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
+    let files: BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
     let location = match files.len() {
         1 => problems[0].0.file.clone(),
         count => format!("{count} files"),

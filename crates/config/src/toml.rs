@@ -7,6 +7,7 @@
 
 mod acme;
 mod ai;
+mod alternative;
 mod backup;
 mod budget;
 mod build;
@@ -90,6 +91,17 @@ fn refuse_file_read(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
 pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
     let (parsed, problems) = read_project(file, default_name, &refuse_file_read, &new_budget());
     if problems.is_empty() { Ok(parsed.project) } else { Err(problems) }
+}
+
+/// Reads service files that Orca has generated, such as that of a Compose project. They name their projects and have
+/// no variables left, so the variables file beside them is not read.
+pub fn generated_projects(files: &[SourceFile], read_file: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
+    let default_name = Label::new("default").expect("this is a label");
+    let named: Vec<(SourceFile, Label)> = files.iter().map(|file| (file.clone(), default_name.clone())).collect();
+    projects(&named, &|file, path| match path {
+        VARIABLES_FILE => Err(FileReadError::Absent),
+        _ => read_file(file, path),
+    })
 }
 
 /// Reads several service files, each with its default name, and checks that they can coexist in one cluster.
@@ -342,6 +354,8 @@ fn parse<T>(
     if budget.charge(file.text.len() + variables.as_ref().map_or(0, String::len)).is_err() {
         return (None, vec![expansion_limit_problem(file)]);
     }
+
+    alternative::translate(&mut root);
 
     let mut report = Report::new(file, &root);
     report.budget = budget.clone();

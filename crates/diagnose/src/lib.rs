@@ -3,6 +3,7 @@
 
 pub mod ask;
 mod autoscale;
+mod compose_hints;
 pub mod doctor;
 pub mod health;
 mod line;

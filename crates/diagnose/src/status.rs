@@ -148,6 +148,7 @@ pub fn service(
         pinned_by: volume::pinning_volumes(view.state, name, deployed),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
+        completed_replicas: deployed.completed_replicas(),
         autoscale: autoscale::status(view, name, deployed),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
@@ -270,7 +271,8 @@ fn service_state(
     });
     let is_stuck = waiting.iter().any(|reason| {
         matches!(reason, WaitReason::ForCapacity { .. } | WaitReason::ForNode { .. } | WaitReason::ForVolume { .. })
-    }) || deployed.is_release_pending();
+    }) || deployed.is_release_pending()
+        || deployed.final_failure().is_some();
 
     match (is_crash_looping, has_errors || is_stuck || has_unreachable_node, ready) {
         (true, _, _) => ServiceState::CrashLooping,

@@ -7,6 +7,7 @@
 mod attempt;
 mod certificate;
 mod failure;
+mod finished;
 mod gpu;
 mod image;
 mod login;
@@ -87,10 +88,14 @@ pub fn diagnoses(view: View<'_>, name: &ServiceName, waiting: &[WaitReason], lim
         &|| diagnose_closed_port(view, name, deployed),
         &|| diagnose_port_limit(view, name, deployed),
         &|| local_only_dns(view, name),
-        &|| diagnose_zero_scale(name, deployed),
+        &|| finished::diagnose_completion(name, deployed).or_else(|| diagnose_zero_scale(name, deployed)),
     ];
     // The checks run lazily.
-    checks.into_iter().filter_map(|check| check()).take(limit).collect()
+    let mut diagnoses: Vec<Diagnosis> = checks.into_iter().filter_map(|check| check()).take(limit).collect();
+    for diagnosis in &mut diagnoses {
+        crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+    }
+    diagnoses
 }
 
 /// Explains why a service does not run as deployed yet. Ignores the problems of a service that is serving.
@@ -116,7 +121,8 @@ pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReaso
         return Some(stuck_replica(view, name, deployed).unwrap_or_else(|| stop_reason(view, name)));
     }
 
-    worst_replica(view, name, deployed)
+    finished::diagnose_failure(name, deployed)
+        .or_else(|| worst_replica(view, name, deployed))
         .or_else(|| stuck_replica(view, name, deployed))
         .or_else(|| diagnose_active_rollback(deployed))
         .or_else(|| waiting.iter().find_map(|reason| diagnose_waiting(view, name, deployed, reason)))

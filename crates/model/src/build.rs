@@ -97,6 +97,11 @@ pub fn image_name(service: &ServiceName, fingerprint: &str) -> String {
     )
 }
 
+/// The name of the image that all services of a project share if their source has this fingerprint.
+pub fn shared_image_name(project: &Label, fingerprint: &str) -> String {
+    format!("{IMAGE_PREFIX}{}/image:{fingerprint}", image_name_component(project))
+}
+
 /// Whether this is the name of an image that Orca builds.
 pub fn is_built_image(image: &str) -> bool {
     image.starts_with(IMAGE_PREFIX)

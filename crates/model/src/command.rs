@@ -202,6 +202,15 @@ pub enum Command {
     Work(crate::state::work::WorkUpdate),
     /// Stores a new or changed long operation.
     Operation(Box<crate::operation::OperationUpdate>),
+    /// Applies all of these commands or none, and records them as one deploy. Its detail is a [`PutOutcome`].
+    StartDeploy {
+        start: Box<crate::operation::deploy::DeployStart>,
+        commands: Vec<Command>,
+    },
+    FinishDeploy {
+        id: crate::id::OperationId,
+        result: crate::operation::deploy::DeployResult,
+    },
     /// Creates or updates a temporary copy of a project.
     PutPreview(Box<PutPreview>),
     RemovePreview {
@@ -312,7 +321,7 @@ pub enum CommandResult {
 pub enum CommandDetail {
     None,
     Node(NodeId),
-    Put(PutOutcome),
+    Put(Box<PutOutcome>),
     Revision(Revision),
     /// The number of the requested attempt.
     Attempt(u64),
@@ -483,6 +492,7 @@ impl Limits {
     pub fn wrap_command(&self, command: Command) -> Command {
         match command {
             Command::PutServices(_)
+            | Command::StartDeploy { .. }
             | Command::PutPreview(_)
             | Command::Scale { .. }
             | Command::Restart { .. }
@@ -516,6 +526,7 @@ impl Limits {
             | Command::Webhook(_)
             | Command::Work(_)
             | Command::Operation(_)
+            | Command::FinishDeploy { .. }
             | Command::Backup(_)
             | Command::Volume(_)
             | Command::Announce(_)

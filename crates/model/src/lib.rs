@@ -21,6 +21,7 @@ pub mod input;
 pub mod limit;
 pub mod network;
 pub mod operation;
+pub mod project;
 pub mod release;
 pub mod replication;
 pub mod report;

@@ -4,12 +4,17 @@
 //! leader needs to finish it or to clean up: the remaining steps, the stopped services and the incomplete copies.
 //! `orca_cluster::operation` decides every change, and an [`OperationUpdate`] only stores the result, so a later release
 //! can change the steps of a kind without changing how the log replays.
+//!
+//! A [deploy] is an operation without steps.
 
-use std::collections::BTreeSet;
+pub mod deploy;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use self::deploy::DeployRecord;
 use crate::backup::VolumeName;
 use crate::backup::path::VolumePath;
 use crate::event::Actor;
@@ -28,6 +33,9 @@ pub struct Operations {
     pub revision: u64,
     pub last_id: OperationId,
     pub records: CowMap<OperationId, Operation>,
+    /// They share the IDs with `records`, but not the revision or the limit on finished operations.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deploys: CowMap<OperationId, DeployRecord>,
 }
 
 /// Stores a new or changed operation, unless the table has changed since the decision.
@@ -196,7 +204,7 @@ pub struct OperationError {
 
 impl Operations {
     pub fn is_empty(&self) -> bool {
-        self.revision == 0
+        self.revision == 0 && self.last_id == OperationId::default()
     }
 
     /// The operations that have not finished, oldest first.
@@ -218,7 +226,8 @@ impl Operations {
     /// Returns whether the update was stored.
     pub fn apply(&mut self, update: OperationUpdate) -> bool {
         let OperationUpdate { parent, operation } = update;
-        if parent != self.revision {
+        // A deploy may have taken the ID of a new operation since the decision.
+        if parent != self.revision || self.deploys.contains_key(&operation.id) {
             return false;
         }
 

@@ -237,6 +237,12 @@ pub struct Upstream {
 }
 
 impl Upstream {
+    /// The port at which replicas of this revision serve TLS, if the service has `tls_passthrough`.
+    pub fn passthrough_port(&self, revision: Revision) -> Option<u16> {
+        let port = self.edge.tls_passthrough?;
+        Some(self.revision_overrides.get(&revision).and_then(|overrides| overrides.tls_passthrough).unwrap_or(port))
+    }
+
     /// The ready and the unready replicas.
     pub fn replicas(&self) -> impl Iterator<Item = &Backend> {
         self.backends.iter().chain(&self.unready)
@@ -264,6 +270,9 @@ pub struct RevisionOverrides {
     /// Absent if the port routes equal those of the target revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port_routes: Option<Vec<PortRoute>>,
+    /// Absent unless the revision serves TLS on another port than the target revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_passthrough: Option<u16>,
 }
 
 impl RevisionOverrides {
@@ -278,16 +287,20 @@ impl RevisionOverrides {
         let strip_prefix = &spec.edge.strip_prefix;
         let headers = &spec.edge.headers.request;
         let port_routes = (spec.edge.port_routes != target.edge.port_routes).then(|| spec.edge.port_routes.clone());
+        let tls_passthrough =
+            spec.edge.tls_passthrough.filter(|port| target.edge.tls_passthrough.is_some_and(|other| other != *port));
 
         let is_same = *strip_prefix == target.edge.strip_prefix
             && *headers == target.edge.headers.request
             && proxy_protocol.is_empty()
-            && port_routes.is_none();
+            && port_routes.is_none()
+            && tls_passthrough.is_none();
         (!is_same).then(|| RevisionOverrides {
             strip_prefix: strip_prefix.clone(),
             headers: headers.clone(),
             proxy_protocol,
             port_routes,
+            tls_passthrough,
         })
     }
 }

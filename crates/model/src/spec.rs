@@ -22,6 +22,8 @@ pub mod host_limits;
 pub mod image;
 pub mod init;
 pub mod job;
+pub mod merge;
+pub mod nfs;
 pub mod notify;
 pub mod observability;
 pub mod outbound;
@@ -30,6 +32,7 @@ pub mod proxy;
 pub mod registry;
 pub mod release;
 pub mod repo;
+pub mod restart;
 mod route;
 mod settings;
 pub mod size;
@@ -51,6 +54,7 @@ pub use self::expose::{ExposedPort, Exposure, PortLimits, Transport};
 pub use self::host::{Allowance, HostAccess, HostAccessRequest};
 pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
+pub use self::nfs::NfsExport;
 pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
 pub use self::proxy::ProxySettings;
@@ -259,6 +263,10 @@ pub struct Deploy {
     /// How long the first new replicas of a rollout must stay healthy; see [`Service::min_healthy`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_healthy: Option<Duration>,
+    /// If present, the process may not listen on `port`. A TCP readiness probe then delays readiness for at most this
+    /// long, and never withdraws it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_wait: Option<Duration>,
     /// How long the requests and connections of a draining replica may continue.
     pub drain_timeout: Duration,
     /// The period within which each WebSocket of a draining replica is asked to reconnect to another replica.
@@ -321,7 +329,7 @@ pub enum PlacementStrategy {
     Binpack,
 }
 
-/// A mount of a named volume or of a host path.
+/// A mount of a named volume, a host path or an NFS export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     pub source: VolumeSource,
@@ -334,16 +342,20 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<bool>,
     pub read_only: bool,
+    /// Whether several replicas of the service may write to this named volume at the same time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeSource {
-    /// A volume that Orca manages. Several services of a project can share it, each with one replica, and then run on
-    /// one node.
+    /// A volume that Orca manages. Several services of a project can share it, and then run on one node.
     Named(Label),
     /// A path of the host: needs `admin` and `[policy] allow_host`.
     Host(String),
+    /// An NFS export, which any node can mount: needs `admin` and `[policy] allow_host`.
+    Nfs(NfsExport),
 }
 
 /// A cron schedule of a module or job.
@@ -505,13 +517,23 @@ impl Service {
         self.volumes.iter().any(|volume| matches!(volume.source, VolumeSource::Named(_)) && !volume.read_only)
     }
 
+    /// A named volume that only one replica may write to, which limits the service to one replica.
+    pub fn single_writer_volume(&self) -> Option<&Label> {
+        self.volumes.iter().filter(|volume| !volume.read_only && !volume.shared).find_map(|volume| {
+            match &volume.source {
+                VolumeSource::Named(name) => Some(name),
+                VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
+            }
+        })
+    }
+
     /// The named volumes that it may write to.
     pub fn written_volumes(&self) -> impl Iterator<Item = &Label> {
         // Several subpaths of one volume may be mounted.
         let mut seen = BTreeSet::new();
         self.volumes.iter().filter(|volume| !volume.read_only).filter_map(move |volume| match &volume.source {
             VolumeSource::Named(name) => seen.insert(name).then_some(name),
-            VolumeSource::Host(_) => None,
+            VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
         })
     }
 
@@ -520,7 +542,7 @@ impl Service {
         let mut seen = BTreeSet::new();
         self.volumes.iter().filter_map(move |volume| match &volume.source {
             VolumeSource::Named(name) => seen.insert(name).then_some(name),
-            VolumeSource::Host(_) => None,
+            VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
         })
     }
 

@@ -9,6 +9,7 @@ mod address;
 pub mod attempt;
 pub mod backups;
 pub mod dependencies;
+pub mod finished;
 pub mod gitops;
 pub mod image_backups;
 pub mod images;
@@ -39,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use self::attempt::Attempts;
+use self::finished::FinishedReplicas;
 use self::images::PushedImage;
 use self::moves::Move;
 use self::overlay::OverlayState;
@@ -149,6 +151,9 @@ pub struct State {
     /// Backups, restores, moves and other long operations. From cluster version 3.
     #[serde(default, skip_serializing_if = "Operations::is_empty")]
     pub operations: Operations,
+    /// What each project was last deployed from. A record ends with the project's last service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub projects: CowMap<Label, crate::project::ProjectRecord>,
     /// The last allocated replica number.
     #[serde(rename = "replicas_made")]
     pub replicas_created: u64,
@@ -293,6 +298,9 @@ pub struct DeployedService {
     /// Kept when a revision has no `autoscale`, because its rollout may return to one that has. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaled: Option<AutoscaledCount>,
+    /// The replicas that are not restarted, by template. From cluster version 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub finished: BTreeMap<Revision, FinishedReplicas>,
 }
 
 /// One revision of a service.
@@ -333,6 +341,9 @@ pub struct RevisionRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "awaits")]
     pub awaited_dependencies: BTreeMap<Label, Revision>,
+    /// The commit from which it was deployed. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<crate::operation::deploy::SourceCommit>,
 }
 
 /// A pending removal of a service.
@@ -618,12 +629,12 @@ impl DeployedService {
         records.find(|record| record.template == template)
     }
 
-    /// The desired number of replicas.
+    /// The desired number of replicas. Those that have completed are no longer desired.
     pub fn desired_replicas(&self) -> u32 {
         if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
             0
         } else {
-            self.replicas_of(self.spec())
+            self.replicas_of(self.spec()).saturating_sub(self.completed_replicas())
         }
     }
 

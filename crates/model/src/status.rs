@@ -160,6 +160,9 @@ pub struct ServiceStatus {
     #[serde(rename = "wanted")]
     pub desired_replicas: u32,
     pub ready: u32,
+    /// The number of replicas that have exited with code 0 and are not restarted. They do not count as desired.
+    #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
+    pub completed_replicas: u32,
     /// Present if the autoscaler sets the desired number of replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<AutoscaleStatus>,
@@ -199,6 +202,11 @@ pub struct ServiceStatus {
 }
 
 impl ServiceStatus {
+    /// Whether all replicas have exited with code 0 and are not restarted.
+    pub fn is_completed(&self) -> bool {
+        self.state == ServiceState::Running && self.completed_replicas > 0 && self.desired_replicas == 0
+    }
+
     /// The receipt of this revision's rollout, if it was the last one to finish.
     pub fn receipt_of(&self, revision: Revision) -> Option<&Receipt> {
         self.last_receipt.as_ref().filter(|receipt| receipt.revision == revision)

@@ -18,6 +18,7 @@ pub mod image;
 pub mod pull_request;
 mod rights;
 pub mod settings;
+pub mod status;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use self::delivery::{Commit, Push};
 use self::filter::EventFilter;
 use self::pull_request::{PreviewRules, PullRequestEvent, PullRequests};
+use self::status::StatusReporting;
 use crate::event::Actor;
 use crate::id::{Label, ServiceName};
 use crate::secret::{Role, SealedValue, SecretName, TokenId};
@@ -67,6 +69,8 @@ pub struct PolledRepo {
     pub branch: Branch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
+    #[serde(default, skip_serializing_if = "StatusReporting::is_automatic")]
+    pub status_reporting: StatusReporting,
     pub progress: Progress,
 }
 
@@ -80,7 +84,21 @@ impl PolledRepo {
             repo: gitops.repo.clone()?,
             branch: gitops.branch.clone().unwrap_or_default(),
             path: gitops.path.clone(),
+            status_reporting: StatusReporting::Automatic,
             progress: Progress::default(),
+        })
+    }
+
+    /// The record that follows `stored` under these settings. Other files start without progress, and the token for
+    /// commit statuses is kept only for the same repository.
+    pub fn continuing(stored: Option<&PolledRepo>, gitops: &GitOps) -> Option<PolledRepo> {
+        let configured = PolledRepo::from_settings(gitops)?;
+        Some(match stored {
+            Some(stored) if stored.is_same(&configured) => stored.clone(),
+            Some(stored) if stored.repo == configured.repo => {
+                PolledRepo { status_reporting: stored.status_reporting.clone(), ..configured }
+            }
+            Some(_) | None => configured,
         })
     }
 
@@ -116,6 +134,8 @@ pub struct Webhook {
     /// The credential of a private repository: a token, or a private key for SSH.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credential: Option<SecretName>,
+    #[serde(default, skip_serializing_if = "StatusReporting::is_automatic")]
+    pub status_reporting: StatusReporting,
     /// The permissions of its deploys, regardless of who pushes.
     pub role: Role,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -206,6 +226,10 @@ pub struct PushResult {
     /// The result, in one sentence.
     #[serde(rename = "outcome")]
     pub summary: String,
+    /// The files were applied, and a rollout or a job then failed. A poll does not repeat such a commit, because each
+    /// attempt would disturb its services.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed_after_apply: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,6 +264,12 @@ pub enum WebhookUpdate {
     /// Gives a service's admin webhook the rights of an admin of the cluster. From cluster version 3.
     Confirm {
         id: TokenId,
+    },
+    /// Configures the commit statuses of a webhook, or of the polled repository if `id` is `None`. From cluster
+    /// version 3.
+    SetStatusReporting {
+        id: Option<TokenId>,
+        reporting: StatusReporting,
     },
     /// Accepts a delivery, if it is still new.
     #[serde(rename = "take")]
@@ -458,7 +488,7 @@ impl Progress {
             self.remember_commit(commit.id.clone());
             if handled.status != PushOutcome::Ignored {
                 self.head = Some(commit.id.clone());
-                self.head_failed = handled.status == PushOutcome::Failed;
+                self.head_failed = handled.status == PushOutcome::Failed && !handled.failed_after_apply;
             }
 
             // Git chose the commit, and no delivery has arrived since. Commit times can tie or run backwards.

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,6 +13,7 @@ use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use rustls::ClientConfig;
@@ -31,9 +33,15 @@ type Connecting<T> = Pin<Box<dyn Future<Output = Result<T, BoxError>> + Send>>;
 
 #[derive(Clone)]
 pub(crate) struct Connector {
-    direct: HttpsConnector<HttpConnector>,
+    direct: HttpsConnector<HttpConnector<Resolver>>,
     tls: Arc<ClientConfig>,
     proxies: Arc<Proxies>,
+}
+
+/// Resolves host names, or returns a fixed address for all of them.
+#[derive(Clone)]
+struct Resolver {
+    fixed_address: Option<IpAddr>,
 }
 
 pub(crate) struct Stream {
@@ -47,12 +55,34 @@ trait Io: Read + Write + Unpin + Send {}
 impl<T: Read + Write + Unpin + Send> Io for T {}
 
 impl Connector {
-    pub(crate) fn new(tls: Arc<ClientConfig>, proxies: Arc<Proxies>) -> Connector {
-        let mut tcp = HttpConnector::new();
+    pub(crate) fn new(tls: Arc<ClientConfig>, proxies: Arc<Proxies>, fixed_address: Option<IpAddr>) -> Connector {
+        let mut tcp = HttpConnector::new_with_resolver(Resolver { fixed_address });
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         Connector { direct: HttpsConnector::from((tcp, Arc::clone(&tls))), tls, proxies }
+    }
+}
+
+impl Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = BoxError;
+    type Future = Connecting<Self::Response>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let fixed_address = self.fixed_address;
+        Box::pin(async move {
+            let addresses: Vec<SocketAddr> = match fixed_address {
+                // The connector sets the port.
+                Some(address) => vec![SocketAddr::new(address, 0)],
+                None => GaiResolver::new().call(name).await?.collect(),
+            };
+            Ok::<_, BoxError>(addresses.into_iter())
+        })
     }
 }
 

@@ -14,6 +14,7 @@ mod tests;
 
 use std::error::Error;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +105,17 @@ impl Client {
         Client::with_proxies(extra_ca_file, Proxies::new(|name| std::env::var(name).ok()))
     }
 
+    /// A client that uses no proxy and connects to this address for every host name, so that a second DNS lookup cannot
+    /// bypass a check of the address.
+    pub fn with_address(address: IpAddr) -> Client {
+        Client::create(None, Proxies::new(|_| None), Some(address))
+    }
+
     fn with_proxies(extra_ca_file: Option<&Path>, proxies: Proxies) -> Client {
+        Client::create(extra_ca_file, proxies, None)
+    }
+
+    fn create(extra_ca_file: Option<&Path>, proxies: Proxies, fixed_address: Option<IpAddr>) -> Client {
         let mut roots = RootCertStore::empty();
         // Unreadable certificates are skipped. Without any roots, each handshake fails with an error that reports this.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -127,7 +138,7 @@ impl Client {
         let pool = legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(Connector::new(Arc::new(config), Arc::clone(&proxies)));
+            .build(Connector::new(Arc::new(config), Arc::clone(&proxies), fixed_address));
 
         Client(Arc::new(Inner { pool, proxies }))
     }

@@ -16,14 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::copied;
 use crate::error::SourceError;
-use crate::ignore::Ignore;
+use crate::ignore::{Ignore, IgnoreFile};
 use crate::nixpacks;
+use crate::sensitive;
 use crate::tree::{self, PermissionSource};
 
 const DOCKERFILE: &str = "Dockerfile";
 /// The limit for a Dockerfile and for an ignore file.
 pub const DOCKERFILE_BYTES_MAX: usize = 256 << 10;
-const RESERVED_DIRECTORY: &str = ".orca-build";
+pub(crate) const RESERVED_DIRECTORY: &str = ".orca-build";
 /// Files that describe the deployment. Changing the number of replicas must not rebuild the image.
 const PROJECT_FILES: [&str; 10] = [
     "service.toml",
@@ -57,12 +58,20 @@ pub struct Context {
     pub manifest: Manifest,
     /// The build plan that nixpacks printed, if it generated the Dockerfile.
     pub generated: Option<String>,
+    /// A warning for each env file and private key that the image would contain.
+    pub warnings: Vec<String>,
     root: PathBuf,
     /// The files of the manifest that are not on disk.
     in_memory_files: BTreeMap<String, Vec<u8>>,
 }
 
 impl Context {
+    /// Whether the context has this file or directory, given by its canonical path.
+    pub fn contains(&self, path: &Path) -> bool {
+        let inner = path.strip_prefix(&self.root).ok().and_then(Path::to_str);
+        inner.is_some_and(|inner| inner.is_empty() || self.manifest.entries.contains_key(inner))
+    }
+
     /// Opens a file of the manifest. Its content may have changed since, so the receiver must verify it.
     pub fn open(&self, path: &str) -> Result<Box<dyn Read + Send>, SourceError> {
         if !matches!(self.manifest.entries.get(path), Some(Entry::File { .. })) {
@@ -83,7 +92,10 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
     })?;
 
     let name = build.dockerfile.as_deref().unwrap_or_else(|| default_dockerfile(&root));
-    let dockerfile = request.read_text(&root, name)?;
+    let dockerfile = match &build.dockerfile_inline {
+        Some(text) => Some(text.clone()),
+        None => request.read_text(&root, name)?,
+    };
     if dockerfile.is_none() && (build.dockerfile.is_some() || build.target.is_some()) {
         return Err(SourceError::new(format!("there is no {name} in {}", build.path))
             .fix("correct `dockerfile` in `[service.build]`; it is relative to the build's `path`"));
@@ -113,6 +125,11 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
         }
     };
 
+    let ignore_file = request.read_ignore_file(&root, name)?;
+    let input =
+        sensitive::Input { root: &root, entries: &entries, build, dockerfile: &dockerfile, ignore_file: &ignore_file };
+    let warnings = sensitive::list_warnings(&input);
+
     let copy = format!("{RESERVED_DIRECTORY}/{DOCKERFILE}");
     in_memory_files.insert(format!("{copy}.dockerignore"), format!("{RESERVED_DIRECTORY}\n").into_bytes());
     in_memory_files.insert(copy.clone(), dockerfile.into_bytes());
@@ -126,7 +143,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
 
     let manifest = Manifest { dockerfile: copy, entries };
     manifest.check().map_err(SourceError::new)?;
-    Ok(Context { manifest, generated, root, in_memory_files })
+    Ok(Context { manifest, generated, warnings, root, in_memory_files })
 }
 
 /// Docker also accepts the name in lower case.
@@ -154,6 +171,18 @@ impl Request<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(SourceError::unreadable(name, &error)),
         }
+    }
+
+    /// The ignore file that applies to the Dockerfile `name`. One that does not exist is empty.
+    fn read_ignore_file(&self, root: &Path, name: &str) -> Result<IgnoreFile, SourceError> {
+        let name = format!("{name}.dockerignore");
+        if let Some(text) = self.read_text(root, &name)? {
+            return Ok(IgnoreFile { name, text });
+        }
+
+        let name = ".dockerignore".to_owned();
+        let text = self.read_text(root, &name)?.unwrap_or_default();
+        Ok(IgnoreFile { name, text })
     }
 
     /// Lists the entries of the context that are not ignored. `name` and `dockerfile` are the Dockerfile's name and text.
@@ -197,14 +226,10 @@ impl Request<'_> {
             ignore.extend(IGNORED_WITH_NIXPACKS).map_err(|error| SourceError::new(error.to_string()))?;
         }
 
-        for file in [format!("{name}.dockerignore"), ".dockerignore".to_owned()] {
-            if let Some(text) = self.read_text(root, &file)? {
-                ignore
-                    .extend(&text)
-                    .map_err(|error| SourceError::new(format!("{file} is not valid")).why(error.to_string()))?;
-                break;
-            }
-        }
+        let file = self.read_ignore_file(root, name)?;
+        ignore
+            .extend(&file.text)
+            .map_err(|error| SourceError::new(format!("{} is not valid", file.name)).why(error.to_string()))?;
 
         ignore.exclude(RESERVED_DIRECTORY);
         if dockerfile.is_none() {
@@ -354,6 +379,31 @@ mod tests {
         write(tree.path(), &[("dockerfile", "\u{feff}FROM a\r\n"), (".dockerignore", "\u{feff}a b\r\n*ocker*\r\n")]);
         write(tree.path(), &[("a b", ""), ("c d", "")]);
         assert_eq!(paths(&read_at(tree.path(), &BuildSpec::default(), None).unwrap()), "c d");
+    }
+
+    #[test]
+    fn an_inline_dockerfile_replaces_the_file() {
+        let tree = tempfile::tempdir().unwrap();
+        write(tree.path(), &[("Dockerfile", "FROM a")]);
+        let build = BuildSpec { dockerfile_inline: Some("FROM b".to_owned()), ..BuildSpec::default() };
+        let context = read_at(tree.path(), &build, None).unwrap();
+        assert_eq!(read_content(&context, &context.manifest.dockerfile), "FROM b");
+    }
+
+    #[test]
+    fn env_files_and_private_keys_in_the_image_are_named_with_their_ignore_line() {
+        let tree = tempfile::tempdir().unwrap();
+        let key = format!("-----BEGIN {0}-----\nAAAA\n-----END {0}-----\n", "EC PRIVATE KEY");
+        write(tree.path(), &[("Dockerfile", "FROM a\nCOPY . ."), (".env", "A=1"), (".env.example", "A=")]);
+        write(tree.path(), &[("tls/site.pem", &key), ("tls/ca.pem", "-----BEGIN CERTIFICATE-----")]);
+
+        let warnings = read_at(tree.path(), &BuildSpec::default(), None).unwrap().warnings;
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].contains("add the line `.env` to .dockerignore"), "{warnings:?}");
+        assert!(warnings[1].contains("the private key tls/site.pem"), "{warnings:?}");
+
+        write(tree.path(), &[(".dockerignore", ".env\n!tls/site.pem\n")]);
+        assert_eq!(read_at(tree.path(), &BuildSpec::default(), None).unwrap().warnings, Vec::<String>::new());
     }
 
     #[test]

@@ -15,6 +15,13 @@ pub enum IgnoreError {
     InvalidPattern { line: usize, cause: &'static str },
 }
 
+/// An ignore file, with its path relative to the context.
+#[derive(Debug)]
+pub struct IgnoreFile {
+    pub name: String,
+    pub text: String,
+}
+
 /// The patterns of one or more ignore files, in order.
 #[derive(Debug, Default)]
 pub struct Ignore {

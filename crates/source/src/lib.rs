@@ -7,8 +7,11 @@ mod copied;
 mod detect;
 mod error;
 mod ignore;
+mod image_files;
+pub mod modes;
 mod nixpacks;
 pub mod process_limits;
+mod sensitive;
 mod tree;
 
 pub use self::context::{Context, Request, read};

@@ -8,13 +8,13 @@ mod extract;
 mod format;
 mod inode;
 mod local;
+mod merge;
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
 
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
@@ -23,12 +23,13 @@ use orca_wire::codec::RAW_LENGTH_MAX;
 use orca_wire::message::volume::TransferReply;
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 pub use self::encode::{EntryAttributes, FileEncoder, TreeEncoder};
 pub use self::extract::{ExtractOptions, ExtractSummary, extract};
 pub use self::format::DEPTH_MAX;
 pub use self::local::{check_parents, copy_pass, replace_path};
+pub use self::merge::{MergeOptions, merge};
 pub use self::receive::receive_pass;
 use self::send::Sink;
 pub use self::send::{TreeSender, measure};
@@ -37,13 +38,13 @@ pub use self::send::{TreeSender, measure};
 pub const QUEUE_LENGTH: usize = 16;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sends a directory as the initial content of a volume. The inner error is a failure to read it.
+/// Sends a tree as the initial content of a volume. The inner error is a failure to read it.
 pub async fn upload(
-    directory: PathBuf,
+    sender: TreeSender,
     stream: &mut Stream,
     progress: impl FnMut(u64),
 ) -> Result<io::Result<()>, StreamError> {
-    match send_pass(vec![TreeSender::new(directory)], true, stream, progress).await? {
+    match send_pass(vec![sender], true, stream, progress).await? {
         Ok(_) => stream.send(&TransferReply::PassDone).await.map(Ok),
         Err(error) => Ok(Err(error)),
     }
@@ -51,19 +52,13 @@ pub async fn upload(
 
 /// Sends one pass of each tree, and returns the senders for the next one.
 pub async fn send_pass(
-    mut senders: Vec<TreeSender>,
+    senders: Vec<TreeSender>,
     is_final: bool,
     stream: &mut Stream,
     mut progress: impl FnMut(u64),
 ) -> Result<io::Result<Vec<TreeSender>>, StreamError> {
-    let (queue, mut queue_receiver) = mpsc::channel(QUEUE_LENGTH);
-    let read_task = spawn_blocking(move || {
-        let mut writer = ChunkWriter { queue, chunk: Vec::new(), bytes_done: 0, reported_at: Instant::now() };
-        senders.iter_mut().try_for_each(|sender| sender.pass(&mut writer, is_final))?;
-        writer.report_progress().map(|()| senders)
-    });
-
-    while let Some(item) = queue_receiver.recv().await {
+    let mut reader = PassReader::start(senders, is_final);
+    while let Some(item) = reader.next_item().await {
         match item {
             Item::Bytes(bytes) => stream.send_bytes(&bytes).await?,
             Item::Message(reply) => {
@@ -75,7 +70,36 @@ pub async fn send_pass(
         }
     }
 
-    Ok(read_task.await.unwrap_or_else(|error| Err(io::Error::other(error))))
+    Ok(reader.finish().await)
+}
+
+/// Reads one pass of some trees on a blocking thread, which stops when this is dropped.
+#[derive(Debug)]
+pub struct PassReader {
+    queue_receiver: mpsc::Receiver<Item<TransferReply>>,
+    read_task: JoinHandle<io::Result<Vec<TreeSender>>>,
+}
+
+impl PassReader {
+    pub fn start(mut senders: Vec<TreeSender>, is_final: bool) -> PassReader {
+        let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
+        let read_task = spawn_blocking(move || {
+            let mut writer = ChunkWriter { queue, chunk: Vec::new(), bytes_done: 0, reported_at: Instant::now() };
+            senders.iter_mut().try_for_each(|sender| sender.pass(&mut writer, is_final))?;
+            writer.report_progress().map(|()| senders)
+        });
+        PassReader { queue_receiver, read_task }
+    }
+
+    /// The next chunk or progress report, or `None` when the pass is complete or has failed.
+    pub async fn next_item(&mut self) -> Option<Item<TransferReply>> {
+        self.queue_receiver.recv().await
+    }
+
+    /// Call this after the last item. Returns the senders for the next pass.
+    pub async fn finish(self) -> io::Result<Vec<TreeSender>> {
+        self.read_task.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    }
 }
 
 /// The sending thread's end of the queue.

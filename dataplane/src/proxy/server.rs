@@ -11,6 +11,7 @@ pub mod h1_io;
 mod idle_deadline;
 pub mod listen;
 pub mod pacing;
+mod passthrough;
 pub mod proxy_protocol;
 pub mod serve;
 pub mod upgrade;

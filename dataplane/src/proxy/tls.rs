@@ -2,4 +2,5 @@
 
 pub mod certificate;
 pub mod handshake;
+pub mod server_name;
 pub mod ticket;

@@ -14,6 +14,7 @@ mod limits;
 mod measure;
 mod module;
 mod normalization;
+mod passthrough;
 mod responses;
 mod routed;
 mod rules;

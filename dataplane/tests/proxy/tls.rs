@@ -41,7 +41,7 @@ impl TestCa {
     }
 
     /// Issues a certificate, and returns its chain and key.
-    fn issue(&self, host: &str) -> (String, KeyPair) {
+    pub fn issue(&self, host: &str) -> (String, KeyPair) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new([host.to_owned()]).unwrap();
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key)

@@ -13,7 +13,7 @@ use orca_client::commands::wait::rollout::{Urls, WaitPolicy};
 use orca_client::commands::{exit_success, report_interrupted};
 use orca_client::context::{ClientEnvironment, ClusterTarget, Origin, select_cluster};
 use orca_client::exit::{Exit, Failure};
-use orca_client::files::ProjectFiles;
+use orca_client::files::{FileSelection, ProjectFiles};
 use orca_client::host::UpArgs;
 use orca_client::options::GlobalOptions;
 use orca_client::output::text::Text;
@@ -41,7 +41,12 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.server.log_format, Level::WARN);
     // Report errors in the files before starting anything.
-    let project_files = files::read(std::slice::from_ref(&args.dir), output.stderr_screen(time::now()).colour)?;
+    let selection = FileSelection::of_paths(std::slice::from_ref(&args.dir));
+    let colour = output.stderr_screen(time::now()).colour;
+    // Whether a Compose project can be converted depends on what is deployed.
+    if files::compose_project_name(&selection, colour)?.is_none() {
+        files::read(&selection.files, colour)?;
+    }
     // JSON consumers read one `result` and nothing after it.
     let follows = !args.no_follow && !output.json;
     let wait_policy = WaitPolicy::at_most(global.timeout);
@@ -51,7 +56,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
             let session =
                 Session::open(select_cluster(Some(context), &ClientEnvironment::read())?, global.timeout).await?;
             output.print_notice(&Text::plain(format!("deploying to context `{context}`")));
-            deploy_project(&session, project_files, &args, wait_policy, output).await?;
+            deploy_project(&session, &selection, &args, wait_policy, output).await?;
             return if follows { status::follow_cluster(&session, output).await } else { exit_success() };
         }
 
@@ -67,7 +72,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
             let directory = data_dir.display();
             let text = format!("a server is already running at {address} (data in {directory}); deploying to it");
             output.print_notice(&Text::plain(text));
-            deploy_project(&session, project_files, &args, wait_policy, output).await?;
+            deploy_project(&session, &selection, &args, wait_policy, output).await?;
             return if follows { status::follow_cluster(&session, output).await } else { exit_success() };
         }
 
@@ -93,7 +98,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         let wait_policy = wait_policy.without_signals();
         let deployed = tokio::select! {
             signal = server.wait_for_stop() => signal.map(|()| Some(report_interrupted(output))),
-            result = deploy_project(&session, project_files, &args, wait_policy, output) => result.map(|()| None),
+            result = deploy_project(&session, &selection, &args, wait_policy, output) => result.map(|()| None),
         };
 
         // Once the project is served, an interrupt is the normal way to exit.
@@ -160,11 +165,12 @@ fn admin_identity(data_dir: &Path) -> Result<Identity, Failure> {
 
 async fn deploy_project(
     session: &Session,
-    mut project_files: ProjectFiles,
+    selection: &FileSelection,
     args: &UpArgs,
     wait_policy: WaitPolicy,
     output: &Output,
 ) -> Result<(), Failure> {
+    let mut project_files = deploy::read::read_for_cluster(session, selection, output).await?;
     let containers = deploy::container_services(&project_files.projects);
     if !containers.is_empty()
         && let Some(failure) =

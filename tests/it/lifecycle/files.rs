@@ -9,7 +9,7 @@ use super::project::{Defect, Project, Role};
 const STORES_SOURCE: &str = include_str!("../../lifecycle/stores.py");
 
 pub fn write(project: &Project, directory: &Path) {
-    let mut toml = String::new();
+    let mut toml = "project = \"shop\"\n".to_owned();
     for role in Role::ALL.into_iter().filter(|role| project[*role].is_deployed) {
         let service = &project[role];
         toml += &format!("\n[[service]]\nname = \"{}\"\nreplicas = {}", service.name, service.replicas);

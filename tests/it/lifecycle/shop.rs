@@ -1,5 +1,6 @@
 //! The running application. Every command that changes it is followed by all checks.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -7,6 +8,7 @@ use orca_test_bed::Init;
 use rand::rngs::StdRng;
 
 use super::files;
+use super::git::Repository;
 use super::project::{Project, Role, Service};
 use super::traffic::Traffic;
 use super::versions::{self, VISITOR_PORT};
@@ -39,6 +41,8 @@ pub struct Shop {
     /// The state of the application that clients must currently observe.
     serving: Project,
     last_number: u32,
+    /// Created by the first step that needs it.
+    repository: OnceCell<Repository>,
 }
 
 impl Outcome {
@@ -75,7 +79,15 @@ impl Shop {
         start_socket_io_client(&machines, 1);
 
         let traffic = Traffic::start(addresses(&machines));
-        let mut shop = Shop { traffic, machines, rng, rollback_targets: BTreeMap::new(), serving, last_number: 0 };
+        let mut shop = Shop {
+            traffic,
+            machines,
+            rng,
+            rollback_targets: BTreeMap::new(),
+            serving,
+            last_number: 0,
+            repository: OnceCell::new(),
+        };
         shop.check(&deployed, Outcome::COMPLETE, &[]);
         shop
     }
@@ -102,10 +114,24 @@ impl Shop {
     /// The expected state follows from the actual exit code. A false success is therefore reported with its effect on
     /// the clients.
     pub fn run(&mut self, arguments: &[&str], requested: &Project, outcome: Outcome) -> CommandOutput {
+        let output = self.machines.orca(1, &[&["-y"], arguments].concat());
+        self.check_result(output, requested, outcome)
+    }
+
+    /// Deploys the files for `requested` with a Git push.
+    pub fn push(&mut self, requested: &Project, outcome: Outcome) {
+        let output = self.repository().push(&self.machines, requested);
+        self.check_result(output, requested, outcome);
+    }
+
+    pub fn repository(&self) -> &Repository {
+        self.repository.get_or_init(|| Repository::create(&self.machines))
+    }
+
+    fn check_result(&mut self, output: CommandOutput, requested: &Project, outcome: Outcome) -> CommandOutput {
         let mut unavailable = self.removed_roles();
         unavailable.extend(outcome.interrupted_role);
 
-        let output = self.machines.orca(1, &[&["-y"], arguments].concat());
         match self.serving.after_exit(output.code, requested) {
             Some(project) => self.serving = project,
             None => self.fail(&output, &[format!("expected exit code {}", outcome.exit_code)]),

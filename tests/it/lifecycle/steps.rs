@@ -30,6 +30,10 @@ pub const STEPS: &[Step] = &[
     Step { name: "scale", roles: STATELESS, run: scale },
     Step { name: "remove", roles: &[Nginx, Chat, Worker, Queue, Db], run: remove_and_deploy },
     Step { name: "rollback", roles: &Role::ALL, run: roll_back },
+    Step { name: "push", roles: STATELESS, run: push_code },
+    Step { name: "broken-push", roles: &[Api, Chat], run: push_boot_failure },
+    Step { name: "clone", roles: STATELESS, run: deploy_from_clone },
+    Step { name: "rollback-project", roles: &[Php, Api, Chat], run: roll_back_project },
 ];
 
 #[derive(Clone, Copy)]
@@ -41,10 +45,7 @@ pub struct Step {
 }
 
 fn change_code(shop: &mut Shop, role: Role) {
-    let mut project = shop.project();
-    shop.rollback_targets.insert(role, project[role].clone());
-    project[role].code = shop.next_number();
-
+    let project = with_new_code(shop, role);
     shop.deploy(&[], &project, Outcome::COMPLETE);
 }
 
@@ -167,6 +168,46 @@ fn roll_back(shop: &mut Shop, role: Role) {
     project[role].setting = target.setting;
 
     shop.run(&["rollback", &project[role].qualified_name()], &project, Outcome::COMPLETE);
+}
+
+fn push_code(shop: &mut Shop, role: Role) {
+    let project = with_new_code(shop, role);
+    shop.push(&project, Outcome::COMPLETE);
+}
+
+fn push_boot_failure(shop: &mut Shop, role: Role) {
+    let project = with_defect(shop, role, Defect::BootFailure);
+    shop.push(&project, Outcome::ROLLED_BACK);
+}
+
+/// After a deploy from a second clone, the same files in the first directory must be no change.
+fn deploy_from_clone(shop: &mut Shop, role: Role) {
+    let project = with_new_code(shop, role);
+    let directory = format!("/root/clone-{}", shop.next_number());
+    shop.repository().clone_to(&shop.machines, &project, &directory);
+
+    shop.run(&["deploy", "-f", &directory], &project, Outcome::COMPLETE);
+    shop.deploy(&[], &project, Outcome::COMPLETE).assert_stdout_contains(&["Nothing to change"]);
+}
+
+/// One command returns both services of a deploy to their previous code.
+fn roll_back_project(shop: &mut Shop, role: Role) {
+    let previous = shop.project();
+    let mut project = shop.project();
+    for role in [role, Worker] {
+        project[role].code = shop.next_number();
+        shop.rollback_targets.remove(&role);
+    }
+
+    shop.deploy(&[], &project, Outcome::COMPLETE);
+    shop.run(&["rollback", "shop/"], &previous, Outcome::COMPLETE);
+}
+
+fn with_new_code(shop: &mut Shop, role: Role) -> Project {
+    let mut project = shop.project();
+    shop.rollback_targets.insert(role, project[role].clone());
+    project[role].code = shop.next_number();
+    project
 }
 
 fn with_defect(shop: &mut Shop, role: Role, defect: Defect) -> Project {

@@ -82,6 +82,7 @@ fn builds_follow_their_options_and_limits_and_a_push_deploys_its_commit() {
     machines.wait_for_voters(1, 1);
 
     check_options(&machines, &builds);
+    check_shared_image(&machines, &builds);
     check_time_limit(&machines);
     check_host_network(&machines);
     check_push(&machines);
@@ -120,6 +121,27 @@ fn check_options(machines: &Cluster, builds: &BuildLog) {
     assert!(!redeployed.stderr.contains("pull failed"), "{redeployed}");
 }
 
+fn check_shared_image(machines: &Cluster, builds: &BuildLog) {
+    let compose = "name: shop\nservices:\n  web: {build: ., image: shop-app}\n  worker: {image: shop-app}\n";
+    let dockerfile = "FROM orca-test/busybox:1\nCOPY .env /app/\nCMD [\"sleep\", \"600\"]\n";
+    let count = builds.count();
+    let files = [("compose.yaml", compose), ("Dockerfile", dockerfile), (".env", "A=1\n"), ("README", "first")];
+    let deployed = deploy(machines, "shared", &files).assert_success();
+    assert!(deployed.stderr.contains("add the line `.env` to .dockerignore"), "{deployed}");
+    assert_eq!(builds.count(), count + 1, "{}", builds.text());
+
+    let list_containers = "docker ps --format '{{.ID}} {{.Names}}' | grep shop";
+    let containers = machines.shell(1, list_containers);
+    assert_eq!(containers.lines().count(), 2, "{containers}");
+    deploy(machines, "shared", &[("README", "second")]).assert_success();
+    assert_eq!(builds.count(), count + 2, "{}", builds.text());
+    assert_eq!(machines.shell(1, list_containers), containers);
+
+    machines.shell(1, "chmod -R g+w /srv/shared/shared");
+    let planned = machines.orca(1, &["plan", "--exit-code", "-f", "/srv/shared/shared"]).assert_success();
+    assert!(!planned.stderr.contains("will be built"), "{planned}");
+}
+
 fn check_time_limit(machines: &Cluster) {
     let job = "project = \"it\"\n[[job]]\nname = \"slow\"\nbuild = { timeout_secs = 3 }\n";
     let dockerfile = "FROM orca-test/busybox:1\nRUN sleep 987\n";
@@ -149,14 +171,13 @@ fn check_push(machines: &Cluster) {
     let dockerfile = "FROM orca-test/busybox:1\nCOPY index.html /srv/\nCMD [\"httpd\", \"-f\", \"-h\", \"/srv\"]\n";
     origin.push("Dockerfile", dockerfile.as_bytes());
     origin.push("index.html", b"first");
-    deploy(machines, "settings", &[("cluster.toml", &format!("[gitops]\nallow_hosts = [\"{host}\"]\n"))])
-        .assert_success();
+    let settings = format!("[gitops]\nallow_hosts = [\"{host}\"]\n");
     let service = format!(
         "project = \"it\"\n[[service]]\nname = \"pushed\"\nport = 80\ndomain = \"pushed.test\"\n\
          build = {{ repo = \"{}\", branch = \"main\" }}\n",
         origin.url()
     );
-    deploy(machines, "pushed", &[("service.toml", &service)]).assert_success();
+    deploy(machines, "pushed", &[("service.toml", &service), ("cluster.toml", &settings)]).assert_success();
     assert_eq!(get(machines, "pushed", "/").unwrap(), "first");
 
     let token = machines.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).assert_success().stdout;
@@ -187,7 +208,7 @@ fn check_image_backup(machines: &Cluster) {
     deploy(machines, "settings", &[("cluster.toml", "[backup]\nrepository = \"/srv/shared/backups\"\n")])
         .assert_success();
     let created = machines.orca(1, &["backup", "create", "it/web"]).assert_success();
-    assert!(created.stdout.matches("image build.orca.invalid/it/web:").count() >= 2, "{created}");
+    assert!(created.stdout.matches("image build.orca.invalid/it/image:").count() >= 2, "{created}");
     machines.orca(1, &["backup", "drill", "it/web"]).assert_success().assert_stdout_contains(&["restorable"]);
 
     machines.orca(1, &["stop", "it/web"]).assert_success();

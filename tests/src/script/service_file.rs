@@ -18,7 +18,7 @@ pub(super) fn service_toml(words: &str) -> String {
     for word in words {
         let (key, value) = word.split_once('=').expect("key=value");
         let _ = match key {
-            "image" | "domain" | "network" => writeln!(keys, "{key} = \"{value}\""),
+            "image" | "domain" | "network" | "restart" => writeln!(keys, "{key} = \"{value}\""),
             // `./a.wasm`, or `./a.wasm@600` with its time-out.
             "module" => {
                 has_port = false;
@@ -46,6 +46,9 @@ pub(super) fn service_toml(words: &str) -> String {
             "min_healthy_secs" => writeln!(deploy, "{key} = {value}"),
             "auto_promote_secs" => writeln!(deploy, "auto_promote = {{ after_secs = {value} }}"),
             "volume" => writeln!(tables, "[[service.volume]]\nname = \"{value}\"\npath = \"/data\""),
+            "shared_volume" => {
+                writeln!(tables, "[[service.volume]]\nname = \"{value}\"\npath = \"/data\"\nshared = true")
+            }
             "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),

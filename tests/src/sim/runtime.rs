@@ -225,6 +225,8 @@ impl Runtime {
                     let start = container.start_count;
                     if let Some(code) = container.one_off_exit_code {
                         events.push((rng.random_range(50..5_000), Event::Exits { replica: *replica, start, code }));
+                    } else if container.image.starts_with("completes") {
+                        events.push((2_000, Event::Exits { replica: *replica, start, code: 0 }));
                     } else if container.image.starts_with("crash") {
                         events.push((150, Event::Exits { replica: *replica, start, code: 1 }));
                     } else if container.image.starts_with("unstable") {
@@ -299,7 +301,7 @@ impl Runtime {
                 }
                 container.exit(code);
                 self.requests.retain(|_, request| request.replica != replica);
-                let exited = Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] };
+                let exited = Exited { code, last_lines: vec!["bye".to_owned()], ..Exited::default() };
                 Some(RuntimeEvent::Exited { replica, exited })
             }
             Event::RequestEnds { request } => {
@@ -449,7 +451,7 @@ fn named_volumes(desired: &DesiredReplica) -> Vec<String> {
     let Workload::Container(container) = &desired.workload else { return Vec::new() };
     let named = container.volumes.iter().filter_map(|volume| match &volume.source {
         VolumeSource::Named(name) => Some(format!("{}/{name}", desired.service.project)),
-        VolumeSource::Host(_) => None,
+        VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
     });
     named.collect()
 }

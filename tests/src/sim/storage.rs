@@ -48,6 +48,7 @@ impl Storage {
                 Location::of_named_volume(&VolumeName::of(&desired.service, name))
             }
             (None, Some(VolumeSource::Host(path))) => Location::Host(path.clone()),
+            (None, Some(VolumeSource::Nfs(_))) => return Ok(()),
             (None, None) if container.image.ends_with("-volume") => {
                 self.anonymous_volume_count += 1;
                 Location::Docker(format!("{ANONYMOUS_PREFIX}{replica}-{}", self.anonymous_volume_count))

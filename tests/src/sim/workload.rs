@@ -258,6 +258,8 @@ pub fn deploy_command(project: Project, prune: bool, replace: bool) -> Command {
         settings: None,
         cancels_removal: true,
         allocates_addresses: true,
+        record: None,
+        secrets: None,
         images: Default::default(),
         built_images: Default::default(),
         resolved_images: Default::default(),

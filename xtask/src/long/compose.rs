@@ -1,4 +1,4 @@
-//! Compares the Compose importer with `docker-compose config`, and measures it on a corpus of public projects.
+//! Compares Orca with Docker Compose, and measures the importer on a corpus of public projects.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use crate::cargo::{cargo, run};
-use crate::conda;
+use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA_BINARY_VARIABLE, target};
+use crate::{conda, image};
 
-pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
+pub fn test(root: &Path, only: Option<&str>, corpus: &[PathBuf]) -> Result<()> {
     if corpus.is_empty() {
-        let mut test = cargo(root, &["test", "--workspace", "--test", "differential"]);
-        return run(test.env("ORCA_TEST_COMPOSE", docker_compose(root)?));
+        return compare_with_compose(root, only);
     }
 
     let directories = corpus.iter().map(std::path::absolute).collect::<Result<Vec<_>, _>>()?;
@@ -22,7 +22,24 @@ pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
     run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
-/// Installs Compose from conda-forge. Debian's package is version 1, which has other rules.
+fn compare_with_compose(root: &Path, only: Option<&str>) -> Result<()> {
+    let compose = docker_compose(root)?;
+    if only.is_none() {
+        run(cargo(root, &["test", "--workspace", "--test", "differential"]).env("ORCA_TEST_COMPOSE", &compose))?;
+    }
+
+    image::build(root)?;
+    ensure_machine_programs()?;
+    let orca = super::orca_under_test(root, "compose_projects")?;
+
+    let mut test = cargo(root, &["test", "--workspace", "--test", "compose_projects", "--", "--nocapture"]);
+    test.env("ORCA_TEST_COMPOSE", compose).env("ORCA_TEST_PROJECTS", only.unwrap_or_default());
+    run(test.env(ORCA_BINARY_VARIABLE, orca))
+}
+
+/// Installs Compose from conda-forge. Debian's package is version 1, which has other rules, and the newest versions do
+/// not support Debian 12's engine.
 fn docker_compose(root: &Path) -> Result<PathBuf> {
-    conda::program(&root.join(target(root)).join("docker-compose"), "docker-compose", "docker-compose")
+    let prefix = std::path::absolute(root.join(target(root)).join("docker-compose-2.29"))?;
+    conda::program(&prefix, "docker-compose=2.29", "docker-compose")
 }

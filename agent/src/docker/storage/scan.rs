@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bollard::models::{MountPoint, Volume};
-use bollard::query_parameters::ListVolumesOptions;
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
 use orca_model::desired::{Container, DesiredReplica};
@@ -84,11 +83,9 @@ impl Docker {
         // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
         let notes = anonymous_volumes.read();
         let containers = self.list(&[]).await?;
-        let listed =
-            self.client()?.list_volumes(None::<ListVolumesOptions>).await.map_err(|error| self.cause(error))?;
+        let owned = self.owned_volumes().await?;
 
-        let owned = listed.volumes.into_iter().flatten().filter(|volume| self.owns(volume));
-        let volumes: HashMap<String, Volume> = owned.map(|volume| (volume.name.clone(), volume)).collect();
+        let volumes: HashMap<String, Volume> = owned.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
         let mounts = containers.into_iter().filter_map(|container| {
             let labels = container.labels?;
             let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;
@@ -220,6 +217,15 @@ impl Scan {
             (!is_labelled && content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
         });
         report.unrecorded = unrecorded.collect();
+
+        for copy in &self.desired.copies {
+            let Location::Docker(name) = &copy.location else { continue };
+            let Some(volume) = self.volumes.get(name) else { continue };
+            let paths = super::merge::read_conflicts(Path::new(&volume.mountpoint));
+            if !paths.is_empty() {
+                report.merge_conflicts.push((copy.location.clone(), paths));
+            }
+        }
         report
     }
 

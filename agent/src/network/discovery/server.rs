@@ -155,6 +155,12 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             error_response(query, ResponseCode::Refused)
         }
         Reply::Local | Reply::External => {
+            // A forwarded query would let the container send data to any name server.
+            if state.docker.is_internet_blocked(origin.client).await? {
+                observe_unresolved(query, &tables, &caller, state);
+                return error_response(query, ResponseCode::NXDomain);
+            }
+
             let mut upstream = None;
             let response = external.resolve(query, origin.transport, |result| upstream = Some(result)).await;
 

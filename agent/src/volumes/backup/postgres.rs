@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use orca_backup::{BackupModeRequest, Outcome, SetMember, WorkerInput};
+use orca_backup::{BackupModeRequest, CreateRequest, Outcome, SetMember, WorkerInput};
 use orca_model::backup::VolumeName;
 use orca_model::volume::Location;
 use orca_wire::cause::error_chain;
@@ -195,12 +195,15 @@ impl ServerInBackup {
 /// Names a directory of a PostgreSQL server that is in none of the volumes, so that no backup of them can rebuild it.
 pub async fn find_missing_directory(
     docker: &Docker,
-    members: Vec<SetMember>,
+    request: &CreateRequest,
     locations: &[Location],
 ) -> Option<String> {
+    let members = request.volumes.clone();
+    let exclude = request.exclude.clone();
+
     // If Docker is unavailable, the servers are checked like stopped ones.
     let replicas = docker.writing_replicas(locations).await.unwrap_or_default();
-    in_span::spawn_blocking(move || completeness::find_missing_directory(&members, &replicas)).await.ok()?
+    in_span::spawn_blocking(move || completeness::find_missing_directory(&members, &exclude, &replicas)).await.ok()?
 }
 
 fn free_bytes(path: &Path) -> Option<u64> {

@@ -11,6 +11,7 @@ use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::filter::EventFilter;
 use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
+use orca_model::webhook::status::StatusReporting;
 use orca_wire::message::call;
 use orca_wire::message::client::{NewWebhook, WebhookInfo};
 use orca_wire::message::output::{CreatedWebhook, WebhookTested};
@@ -35,6 +36,8 @@ pub enum WebhookCommand {
     List,
     /// Remove a webhook
     Rm(WebhookArgs),
+    /// Select the token with which a webhook reports its results as commit statuses
+    Statuses(WebhookStatusesArgs),
     /// Check a push with the webhook's rights, and show the changes that it would apply now
     Test(WebhookTestArgs),
 }
@@ -115,6 +118,22 @@ pub struct WebhookArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("reporting").required(true).args(["credential", "automatic", "off"])))]
+pub struct WebhookStatusesArgs {
+    /// Webhook name or ID, as listed by `orca webhooks list`
+    pub webhook: String,
+    /// Secret that holds a token that may write commit statuses
+    #[arg(long, value_name = "SECRET")]
+    pub credential: Option<SecretName>,
+    /// Use the token that reads the repository, if the Git host accepts it, as a new webhook does
+    #[arg(long)]
+    pub automatic: bool,
+    /// Report no commit statuses
+    #[arg(long)]
+    pub off: bool,
+}
+
+#[derive(Debug, Clone, Args)]
 pub struct WebhookTestArgs {
     /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
@@ -144,6 +163,16 @@ pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Outpu
             output.confirm(&format!("Remove webhook {}?", args.webhook))?;
             let change = session.call(call::RemoveWebhook { webhook: args.webhook.clone() }).await?;
             report_change(output, change, &format!("Removed {}", args.webhook))
+        }
+        WebhookCommand::Statuses(args) => {
+            let reporting = match args.credential {
+                Some(name) => StatusReporting::Credential(name),
+                None if args.off => StatusReporting::Off,
+                None => StatusReporting::Automatic,
+            };
+            let session = connect_session(global).await?;
+            let change = session.call(call::SetStatusReporting { webhook: args.webhook.clone(), reporting }).await?;
+            report_change(output, change, &format!("Configured the commit statuses of {}", args.webhook))
         }
         WebhookCommand::Test(args) => test(&connect_session(global).await?, output, args).await,
     }
@@ -225,6 +254,11 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         let notice =
             format!("{name} has no host access until an admin of the cluster runs: orca webhooks confirm {name}");
         output.print_notice(&Text::styled(TextStyle::Dim, notice));
+    }
+    for webhook in &webhooks {
+        if let Some(error) = &webhook.status_error {
+            output.warn(&format!("{} cannot report commit statuses: {error}", webhook.name));
+        }
     }
     exit_success()
 }

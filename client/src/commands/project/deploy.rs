@@ -3,16 +3,19 @@
 //! The index, or generation, is the version number of the cluster state. A service is settled if it is unchanged, has
 //! become ready, and has no rollout in progress.
 
+mod applied;
 pub(crate) mod build;
 mod changed;
+mod commit;
 mod compose;
 mod jobs;
 mod late_warnings;
 pub mod plan;
+pub mod read;
 pub mod schedule;
+mod urls;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -21,8 +24,9 @@ use orca_model::certificate::UntrustedReason;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::project::inputs::SecretUpdate;
 use orca_model::report::replica::Engine;
-use orca_model::spec::{Allowance, Project, Service, Settings};
+use orca_model::spec::{Allowance, ExposedPort, Project, Service, Settings};
 use orca_model::status::{NodeCondition, NodeStatus};
 use orca_wire::message::call;
 use orca_wire::message::client::{Deploy, Request, Response};
@@ -30,6 +34,7 @@ use orca_wire::message::output::{Change, Planned};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use self::applied::AppliedChanges;
 use self::build::Builds;
 use self::plan as display;
 use self::schedule::NextRuns;
@@ -37,11 +42,9 @@ use crate::commands::wait::rollout::{RolloutResult, WaitPolicy};
 use crate::commands::wait::{WaitLimit, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
-use crate::files;
-use crate::files::ProjectFiles;
+use crate::files::{FileSelection, ProjectFiles};
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
-use crate::output::progress::ServiceDependencies;
 use crate::output::text::{Text, TextStyle};
 use crate::session::{Session, decode, select_service};
 
@@ -80,9 +83,8 @@ pub struct PlanArgs {
 /// The options that `deploy` and `plan` share.
 #[derive(Debug, Clone, Default, Args)]
 pub struct FileOptions {
-    /// A service.toml, a Compose file or a directory [default: the current directory]
-    #[arg(short, long = "file", value_name = "PATH")]
-    pub files: Vec<PathBuf>,
+    #[command(flatten)]
+    pub selection: FileSelection,
     /// Remove services of these projects that are not defined in the files
     #[arg(long)]
     pub prune: bool,
@@ -95,7 +97,7 @@ pub struct FileOptions {
     /// Create the new volumes of a Compose project empty, without copying its data
     #[arg(long)]
     pub no_seed: bool,
-    /// Replace stored secrets with the values in the Compose project
+    /// Replace stored secrets with the values in the Compose project, and roll out the services that use them
     #[arg(long)]
     pub update_secrets: bool,
     /// Continue even if a service would start without its data
@@ -113,7 +115,7 @@ pub struct DeployOptions {
     pub detach: bool,
     pub rebuild: bool,
     pub wait_policy: WaitPolicy,
-    pub update_secrets: bool,
+    pub secret_update: SecretUpdate,
     pub no_seed: bool,
     pub allow_empty_volumes: bool,
     /// The volumes that the deploy creates with existing data.
@@ -124,14 +126,15 @@ pub struct DeployOptions {
 
 impl DeployOptions {
     fn of(services: Vec<ServiceArg>, files: &FileOptions) -> DeployOptions {
-        let FileOptions { files: _, no_seed, prune, if_index, replace, update_secrets, allow_empty_volumes } = *files;
+        let FileOptions { selection: _, no_seed, prune, if_index, replace, update_secrets, allow_empty_volumes } =
+            *files;
         DeployOptions {
             services,
             no_seed,
             prune,
             replace,
             if_index,
-            update_secrets,
+            secret_update: if update_secrets { SecretUpdate::All } else { SecretUpdate::None },
             allow_empty_volumes,
             ..DeployOptions::default()
         }
@@ -143,6 +146,10 @@ type ServiceOutcomes = BTreeMap<ServiceName, ServiceOutcome>;
 
 #[derive(Debug, Serialize)]
 struct PlanOutput<'a> {
+    /// The selected cluster and its addresses.
+    cluster: String,
+    /// The files that were read.
+    files: &'a [String],
     index: Generation,
     #[serde(rename = "changes")]
     has_changes: bool,
@@ -162,6 +169,9 @@ struct PlanOutput<'a> {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "untrusted")]
     untrusted_hosts: &'a BTreeMap<String, UntrustedReason>,
+    /// The node ports that the deploy opens.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    opened_ports: &'a BTreeMap<ServiceName, Vec<ExposedPort>>,
     /// Services that currently have too few eligible nodes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "unplaced")]
@@ -180,20 +190,23 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
         ..DeployOptions::of(services, &files)
     };
 
-    let mut project_files = files::read(&files.files, output.stderr_screen(crate::time::now()).colour)?;
-    let session = connect_session_for_wait(global).await?;
+    let connect = connect_session_for_wait(global);
+    let (session, mut project_files) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
     if dry_run {
         show_plan(&session, output, &mut project_files, &options).await?;
         return exit_success();
     }
-    deploy(&session, output, project_files, &options).await?.report(output)
+
+    let sites = urls::Sites::of(&project_files, &options.services);
+    let result = deploy(&session, output, project_files, &options).await?;
+    Box::pin(sites.add_urls(&session, result)).await.report(output)
 }
 
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let PlanArgs { services, files, exit_code } = args;
     let options = DeployOptions::of(services, &files);
-    let mut project_files = files::read(&files.files, output.stderr_screen(crate::time::now()).colour)?;
-    let session = connect_session(global).await?;
+    let connect = connect_session(global);
+    let (session, mut project_files) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
     let outcome = show_plan(&session, output, &mut project_files, &options).await?;
     if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { exit_success() }
 }
@@ -207,7 +220,7 @@ async fn show_plan(
 ) -> Result<PutOutcome, Failure> {
     let builds = Box::pin(resolve_builds(session, output, files, options)).await?;
     let files = &*files;
-    let (index, outcome) = match &files.converted {
+    let (index, mut outcome) = match &files.converted {
         Some(converted) => {
             let planned = Box::pin(compose::plan(session, output, files, converted, options)).await?;
             (planned.index, planned.outcome)
@@ -216,8 +229,9 @@ async fn show_plan(
             DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?
         }
     };
+    outcome.warnings.extend(builds.warnings());
 
-    print_plan(output, index, &outcome, files);
+    print_plan(session, output, index, &outcome, files);
     builds.show(output);
     files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
     show_notices(output, &outcome);
@@ -268,15 +282,17 @@ pub async fn deploy(
     };
 
     let target = DeployTarget::of(&files, options)?;
-    let (index, outcome) = target.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?;
+    let (index, mut outcome) = target.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?;
+    outcome.warnings.extend(builds.warnings());
     let is_up_to_date = !builds.is_needed()
         && options.seeds.is_empty()
         && !outcome.changes_anything()
         && outcome.services.values().all(|service_outcome| rollout::awaited_condition(service_outcome).is_none());
 
     if output.json {
-        print_plan(output, index, &outcome, &files);
+        print_plan(session, output, index, &outcome, &files);
     } else if !is_up_to_date {
+        show_origin(session, output, &files);
         plan_lines(index, &outcome, &files).iter().for_each(|line| output.print_notice(line));
         builds.show(output);
         files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
@@ -287,9 +303,13 @@ pub async fn deploy(
     }
 
     if is_up_to_date {
+        if files.has_new_record() {
+            target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))?;
+        }
         let jobs = if options.detach { Vec::new() } else { jobs::awaited_jobs(&files.projects, &outcome.services) };
         let mut limit = options.wait_policy.limit();
-        return Ok(Box::pin(jobs::wait(session, output, &jobs, RolloutResult::unchanged(index), &mut limit)).await);
+        let result = RolloutResult::unchanged(index).with_warnings(outcome.warnings);
+        return Ok(Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await);
     }
 
     for (name, service_outcome) in &outcome.services {
@@ -319,51 +339,21 @@ pub async fn deploy(
     let built = limit.run(Box::pin(builds.run(session, output, &mut files))).await;
     built.map_err(|reason| reason.failure("the build was cancelled, and nothing was deployed"))??;
 
-    let target = DeployTarget::of(&files, options)?.without_settled(&outcome);
+    let target = DeployTarget::of(&files, options)?;
+    let target = if files.has_new_record() { target } else { target.without_settled(&outcome) };
     let sending = Box::pin(async {
         upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
+        let target = target.with_context(&files, &outcome.warnings).await;
         target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
     });
     let sent = limit.run(sending).await;
-    let (generation, deployed) =
-        sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+    let mut applied = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+    applied.add_plan(output, index, &outcome);
 
-    // Settled services were not sent, so their outcome is that of the plan.
-    let settled = outcome.services.into_iter().filter(|(_, service_outcome)| service_outcome.is_settled());
-    let generation = generation.max(index);
-    let mut services = settled.collect::<ServiceOutcomes>();
-    services.extend(deployed);
-
-    let awaited: Vec<_> = services
-        .iter()
-        .filter_map(|(name, service_outcome)| Some((name.clone(), rollout::awaited_condition(service_outcome)?)))
-        .collect();
-    if awaited.is_empty() {
-        return Ok(match outcome.settings.is_empty() {
-            true => RolloutResult::unchanged(generation),
-            false => RolloutResult::settings(generation),
-        });
-    }
-    if options.detach {
-        return Ok(RolloutResult::detached());
-    }
-
-    let jobs = jobs::awaited_jobs(&files.projects, &services);
-    let mut limit = options.wait_policy.limit();
-    let rollouts = Box::pin(rollout::wait_with_limit(
-        session,
-        output,
-        awaited,
-        dependencies(&files.projects),
-        generation,
-        &mut limit,
-    ));
-    let result = jobs::wait_unless_job_fails(session, &jobs, rollouts).await;
-    if !result.has_failed() {
-        Box::pin(late_warnings::show(session, output, &files, &services, &outcome.warnings)).await;
-    }
-    Ok(Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await)
+    let changes_settings = !outcome.settings.is_empty();
+    let result = Box::pin(applied::wait(session, output, &files, options, &mut applied, changes_settings)).await;
+    Ok(result.with_operations(applied.operations).with_warnings(applied.warnings))
 }
 
 /// The failure that would prevent a deploy of the files, including their conflicts with the cluster.
@@ -432,17 +422,6 @@ pub fn no_engine_failure(nodes: &[NodeStatus], containers: &[ServiceName]) -> Op
     )
 }
 
-fn dependencies(projects: &[Project]) -> ServiceDependencies {
-    let mut dependencies = ServiceDependencies::new();
-    for project in projects {
-        for (name, service) in &project.services {
-            let others = service.depends_on.iter().map(|other| project.service_name(other)).collect();
-            dependencies.insert(project.service_name(name), others);
-        }
-    }
-    dependencies
-}
-
 /// The desired state that a deploy sends to the cluster.
 enum DeployTarget {
     /// Each request includes the settings, because they apply to every service that is deployed with them.
@@ -503,6 +482,8 @@ impl DeployTarget {
             allow_host: options.allow_host.clone(),
             allow_empty_volumes: options.allow_empty_volumes,
             omitted: Some(BTreeSet::new()),
+            context: Box::default(),
+            inputs: files.deploy_inputs(selection.get(&project.name).map(Vec::as_slice), options.secret_update),
         });
         Ok(DeployTarget::Projects(deploys.collect()))
     }
@@ -514,6 +495,20 @@ impl DeployTarget {
             ),
             DeployTarget::Settings(settings) => DeployTarget::Settings(settings),
         }
+    }
+
+    /// Adds each project's commit, and the warnings of the plan. Of several projects, each gets those that name it.
+    async fn with_context(mut self, files: &ProjectFiles, warnings: &[String]) -> DeployTarget {
+        let DeployTarget::Projects(deploys) = &mut self else { return self };
+        for deploy in deploys {
+            let prefix = format!("{}/", deploy.project.name);
+            let own_warnings = warnings.iter().filter(|warning| {
+                files.projects.len() == 1 || warning.split_whitespace().any(|word| word.starts_with(&prefix))
+            });
+            deploy.context.planned_warnings = own_warnings.cloned().collect();
+            deploy.context.commit = commit::find(&files.directory(&deploy.project.name)).await;
+        }
+        self
     }
 
     fn deploys(&self) -> &[Deploy] {
@@ -544,7 +539,9 @@ impl DeployTarget {
                     combined.unlisted.extend(outcome.unlisted);
                     combined.revoked_host_access.extend(outcome.revoked_host_access);
                     combined.untrusted.extend(outcome.untrusted);
+                    combined.opened_ports.extend(outcome.opened_ports);
                     combined.unplaced.extend(outcome.unplaced);
+                    combined.changed_secrets.extend(outcome.changed_secrets);
                     // Each project's plan repeats the warnings about the settings.
                     combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
                     combined.warnings.extend(outcome.warnings);
@@ -565,9 +562,8 @@ impl DeployTarget {
     }
 
     /// Applies the deploy and returns each service's outcome.
-    async fn deploy(self, session: &Session) -> Result<(Generation, ServiceOutcomes), Failure> {
-        let mut latest = Generation::default();
-        let mut services = ServiceOutcomes::new();
+    async fn deploy(self, session: &Session) -> Result<AppliedChanges, Failure> {
+        let mut applied = AppliedChanges::default();
         let requests = match self {
             DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
             DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
@@ -575,16 +571,18 @@ impl DeployTarget {
 
         for request in requests {
             match session.request(&request).await? {
-                Response::Deployed { generation, outcome } => {
-                    latest = latest.max(generation);
-                    services.extend(outcome.services);
+                Response::Deployed { generation, outcome, .. } => {
+                    applied.generation = applied.generation.max(generation);
+                    applied.services.extend(outcome.services);
+                    applied.operations.extend(outcome.operation);
+                    applied.warnings.extend(outcome.warnings);
                 }
                 // Only the settings were sent, or another client has applied the same change since the plan.
-                other => latest = latest.max(decode::<Change>(other)?.generation()),
+                other => applied.generation = applied.generation.max(decode::<Change>(other)?.generation()),
             }
         }
 
-        Ok((latest, services))
+        Ok(applied)
     }
 }
 
@@ -612,12 +610,25 @@ async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles
     Ok(())
 }
 
-fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &ProjectFiles) {
+fn print_plan(session: &Session, output: &Output, index: Generation, outcome: &PutOutcome, files: &ProjectFiles) {
     if output.json {
-        let PutOutcome { services, settings, unlisted, revoked_host_access, untrusted, unplaced, warnings } = outcome;
+        let PutOutcome {
+            services,
+            settings,
+            unlisted,
+            revoked_host_access,
+            untrusted,
+            opened_ports,
+            unplaced,
+            changed_secrets: _,
+            warnings,
+            operation: _,
+        } = outcome;
         let changes = outcome.changes_anything();
         let schedules = next_runs(outcome, files);
         let planned = PlanOutput {
+            cluster: session.destination(),
+            files: &files.files_read,
             index,
             has_changes: changes,
             services,
@@ -626,12 +637,22 @@ fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &
             unlisted_services: unlisted,
             revoked_host_access,
             untrusted_hosts: untrusted,
+            opened_ports,
             unplaced_services: unplaced,
             warnings,
         };
         output.print_json("plan", &planned);
     } else {
+        show_origin(session, output, files);
         output.print_lines(&plan_lines(index, outcome, files));
+    }
+}
+
+/// Names the cluster and the files of a plan.
+fn show_origin(session: &Session, output: &Output, files: &ProjectFiles) {
+    output.print_notice(&Text::styled(TextStyle::Dim, format!("cluster: {}", session.destination())));
+    if !files.files_read.is_empty() {
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("files: {}", files.files_read.join(", "))));
     }
 }
 
@@ -642,6 +663,7 @@ fn plan_lines(index: Generation, outcome: &PutOutcome, files: &ProjectFiles) -> 
         .map(|(name, service_outcome)| (name, (service_outcome, find_spec(files, name))))
         .collect();
     let mut lines = display::render_plan(index, &changes, &outcome.settings);
+    lines.extend(display::opened_port_notices(&changes, &outcome.opened_ports));
     lines.extend(next_runs(outcome, files).iter().map(NextRuns::line));
     lines
 }

@@ -39,6 +39,9 @@ pub struct ImportComposeArgs {
     /// Include the services of this profile; `*` includes all profiles
     #[arg(long = "profile", value_name = "NAME")]
     pub profiles: Vec<String>,
+    /// Read variables from this file instead of .env; can be repeated, and later files override earlier ones
+    #[arg(long = "env-file", value_name = "FILE")]
+    pub env_files: Vec<PathBuf>,
     /// Do not write the output file; exit with code 3 if it is out of date
     #[arg(long, conflicts_with_all = ["force", "secrets"])]
     pub check: bool,
@@ -54,7 +57,9 @@ pub fn import_compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCo
     let paths = if args.files.is_empty() { find(args.path.as_deref())? } else { args.files.clone() };
     let directory = files::compose::project_directory(&paths[0]);
     let colour = output.stderr_screen(time::now()).colour;
-    let imported = files::compose::convert(&paths, args.profiles.clone(), "nothing was written", colour)?;
+    let env_files = files::compose::project_paths(directory, &args.env_files);
+    let options = orca_compose::Request { profiles: args.profiles.clone(), env_files, ..Default::default() };
+    let imported = files::compose::convert(&paths, options, "nothing was written", colour)?;
     let target = args.output.clone().unwrap_or_else(|| {
         // The path appears in messages, so it has no leading `./`.
         if directory == Path::new(".") { PathBuf::from("service.toml") } else { directory.join("service.toml") }
@@ -150,7 +155,7 @@ fn find(path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let found = files::compose::find(path);
+    let found = files::compose::find(path, &[]);
     if found.is_empty() {
         let message = format!("there is no Compose file in {}", path.display());
         return Err(Failure::invalid_input(message)

@@ -10,7 +10,7 @@ use orca_wire::message::client::Request;
 use orca_wire::message::output::Change;
 use serde::Serialize;
 
-use super::redeploy_warnings;
+use super::{project_rollback, redeploy_warnings};
 use crate::commands::wait::rollout;
 use crate::commands::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
@@ -50,7 +50,7 @@ pub struct PromoteArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct RollbackArgs {
-    /// Service, as `service` or `project/service`
+    /// Service, as `service` or `project/service`, or `project/` to undo the last deploy of a project
     pub service: ServiceArg,
     /// Revision to roll back to [default: the most recent revision with a different configuration]
     #[arg(long, value_name = "REVISION")]
@@ -276,6 +276,14 @@ pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> 
 
 pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RollbackArgs { service, to, allow_empty_volumes, wait } = args;
+    if let ServiceArg::Project(project) = service {
+        if to.is_some() {
+            return Err(Failure::invalid_input("--to needs a service, because each service has its own revisions")
+                .with_fix(format!("omit it, or name a service: orca rollback {project}/SERVICE --to REVISION")));
+        }
+        return Box::pin(project_rollback::run(project, allow_empty_volumes, wait, global, output)).await;
+    }
+
     change_one(&service, wait, global, output, |service| Request::Rollback { service, to, allow_empty_volumes }).await
 }
 

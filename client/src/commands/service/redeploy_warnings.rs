@@ -36,7 +36,9 @@ async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<Stri
         settings: None,
         allow_host: Default::default(),
         allow_empty_volumes: false,
+        context: Box::default(),
         omitted: None,
+        inputs: None,
     };
     let planned = session.call(call::Plan(deploy)).await.ok()?;
 

@@ -189,6 +189,7 @@ fn report_result(output: &Output, finished: &OperationSummary, awaited: Operatio
     if output.json {
         output.print_json("operation", finished);
     }
+    finished.deploy.iter().flat_map(|deploy| &deploy.warnings).for_each(|warning| output.warn(warning));
 
     let message = check_result(finished, awaited)?;
     if !output.json {

@@ -178,6 +178,7 @@ mod tests {
             is_target: number == 5,
             is_settled: number == 5,
             rescale_of: None,
+            commit: None,
         }
     }
 

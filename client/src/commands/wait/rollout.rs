@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
+pub use orca_cluster::deploy::awaited_condition;
 use orca_cluster::verdict::trace::Trace;
 use orca_cluster::verdict::{AwaitedChange, Verdict};
-use orca_model::command::put::ServiceOutcome;
-use orca_model::id::{Generation, ServiceName};
+use orca_model::id::{Generation, OperationId, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_wire::message::client::{Progress, Request};
 use serde::Serialize;
@@ -90,6 +90,12 @@ pub struct RolloutResult {
     urls: Option<Urls>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<Failure>,
+    /// The operations that record a deploy, one for each changed project.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    operations: Vec<OperationId>,
+    /// The warnings of a deploy, which were already printed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
     /// The human-readable form of the result.
     #[serde(skip)]
     summary: Vec<Text>,
@@ -125,21 +131,23 @@ impl RolloutResult {
     /// The wait ended early, because the rollouts cannot finish.
     pub fn failed(failure: Failure) -> RolloutResult {
         let exit_code = failure.exit.code();
-        let error = Some(failure);
-        RolloutResult {
-            outcome: Outcome::Failed,
-            exit_code,
-            services: Vec::new(),
-            urls: None,
-            error,
-            summary: Vec::new(),
-        }
+        let result = RolloutResult::immediate(Outcome::Failed, Text::new());
+        RolloutResult { exit_code, error: Some(failure), summary: Vec::new(), ..result }
     }
 
     /// There was nothing to wait for.
     fn immediate(outcome: Outcome, line: Text) -> RolloutResult {
         let exit_code = Exit::Success.code();
-        RolloutResult { outcome, exit_code, services: Vec::new(), urls: None, error: None, summary: vec![line] }
+        RolloutResult {
+            outcome,
+            exit_code,
+            services: Vec::new(),
+            urls: None,
+            error: None,
+            operations: Vec::new(),
+            warnings: Vec::new(),
+            summary: vec![line],
+        }
     }
 
     pub fn has_failed(&self) -> bool {
@@ -177,6 +185,17 @@ impl RolloutResult {
         RolloutResult { urls: Some(urls), ..self }
     }
 
+    #[must_use]
+    pub fn with_operations(self, operations: Vec<OperationId>) -> RolloutResult {
+        RolloutResult { operations, ..self }
+    }
+
+    #[must_use]
+    pub fn with_warnings(mut self, warnings: Vec<String>) -> RolloutResult {
+        self.warnings.extend(warnings);
+        self
+    }
+
     pub fn report(self, output: &Output) -> Result<ExitCode, Failure> {
         if output.json {
             output.print_json("result", &self);
@@ -192,22 +211,6 @@ impl RolloutResult {
                 .print_lines(&lines.map(|(name, url)| Text::plain(format!("  {name:<20} {url}"))).collect::<Vec<_>>());
         }
         self.error.map_or(Ok(Exit::Success.into()), Err)
-    }
-}
-
-/// The condition to wait for after a deploy, or `None` if there is none.
-pub fn awaited_condition(outcome: &ServiceOutcome) -> Option<AwaitedChange> {
-    match outcome {
-        ServiceOutcome::Created { revision, .. } | ServiceOutcome::Changed { revision, .. } => {
-            Some(AwaitedChange::Revision(*revision))
-        }
-        ServiceOutcome::Unchanged { revision, rolling_out: true, .. } => Some(AwaitedChange::Revision(*revision)),
-        // Repeating a failed first deploy changes nothing, but must not count as a success.
-        ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: false, .. } => {
-            Some(AwaitedChange::Settled)
-        }
-        ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: true, .. } => None,
-        ServiceOutcome::Removed => Some(AwaitedChange::Removed),
     }
 }
 
@@ -275,6 +278,8 @@ pub async fn wait_with_limit(
         services: services.collect(),
         urls: None,
         error,
+        operations: Vec::new(),
+        warnings: Vec::new(),
         summary: tracker.summary(&output.screen(time::now())),
     }
 }

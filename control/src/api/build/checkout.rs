@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use orca_model::id::Label;
 use orca_model::spec::build::BuildRepo;
+use orca_model::spec::gitops::GitOps;
 use orca_model::webhook::Progress;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::Scheme;
@@ -41,6 +42,7 @@ impl Checkout {
         core: &Core,
         project: &Label,
         repo: &BuildRepo,
+        rules: &GitOps,
         selector: CommitSelector<'_>,
         has_host_access: bool,
     ) -> Result<Checkout, Refused> {
@@ -53,11 +55,10 @@ impl Checkout {
         let state = core.read().await?;
         let credential =
             credential.as_ref().map(|name| secret::open_project_secret(core, &state, project, name)).transpose()?;
-        let rules = state.settings.gitops.clone().unwrap_or_default();
         let scratch = ScratchDir(mirrors_directory(core).join(format!("build-{:x}", rand::random::<u64>())));
         let mirror = Mirror::new(scratch.0.clone());
 
-        let request = FetchRequest { repo: url, branch, credential: credential.as_ref(), rules: &rules };
+        let request = FetchRequest { repo: url, branch, credential: credential.as_ref(), rules };
         let pushed_id = selector.pushed.map(|(pushed, _)| pushed.id.as_str());
         let fetched = Box::pin(mirror.fetch(request, None, pushed_id)).await.map_err(git_refusal)?;
 

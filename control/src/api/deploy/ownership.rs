@@ -6,15 +6,29 @@ use std::sync::Arc;
 use orca_cluster::apply::ownership::Claimant;
 use orca_cluster::apply::ownership::domains::DomainOwners;
 use orca_cluster::apply::ownership::ports::PortOwners;
+use orca_cluster::apply::put::omit_unavailable_claims;
 use orca_cluster::inventory::Inventory;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
+use orca_model::project::DeployInputs;
 use orca_model::rights::Rights;
 use orca_model::spec::Service;
 use orca_model::state::State;
 
 use crate::core::Core;
+
+/// Removes the published ports and default hosts of a Compose project that are unavailable, and returns the warnings.
+pub fn omit_unavailable(
+    core: &Core,
+    rights: &Rights,
+    state: &State,
+    put: &mut PutServices,
+    inputs: Option<&DeployInputs>,
+) -> Vec<String> {
+    let Some(inputs) = inputs else { return Vec::new() };
+    omit_unavailable_claims(state, &latest_inventory(core), put, &inputs.record, rights)
+}
 
 pub fn refused_ports(core: &Core, rights: &Rights, state: &State, put: &PutServices) -> Vec<Refusal> {
     let inventory = latest_inventory(core);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use orca_cluster::image::identical::{keep_identical_images, list_replaced_images};
 use orca_cluster::image::{Copies, Findings, Selection, SelectionError, Selector, record_selections};
 use orca_model::command::Command;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
@@ -35,17 +36,17 @@ pub async fn select_for_deploy(
     put: &mut PutServices,
     original: &Label,
 ) -> Result<Vec<String>, Refused> {
-    let images = put.services.values().filter_map(|service| match &service.source {
-        Source::Image(image) => Some(image.clone()),
-        Source::Module(_) => None,
-    });
-    let names: BTreeSet<String> = images.collect();
+    let mut names = list_image_names(put);
     if names.is_empty() {
         return Ok(Vec::new());
     }
 
-    let user = image_user(state, original);
+    names.append(&mut list_replaced_images(state, put, original));
     let node_images = look_up(core, state, &names).await;
+    keep_identical_images(state, put, original, &node_images);
+
+    let names = list_image_names(put);
+    let user = image_user(state, original);
     let selectors: Vec<Selector<'_>> =
         names.iter().map(|name| Selector::new(state, &put.project, &user, name, put.services.values())).collect();
     let mut requests = Vec::new();
@@ -64,6 +65,14 @@ pub async fn select_for_deploy(
 
     record_selections(state, put, selections);
     Ok(warnings)
+}
+
+fn list_image_names(put: &PutServices) -> BTreeSet<String> {
+    let images = put.services.values().filter_map(|service| match &service.source {
+        Source::Image(image) => Some(image.clone()),
+        Source::Module(_) => None,
+    });
+    images.collect()
 }
 
 /// The command that redeploys a service whose image has this name.

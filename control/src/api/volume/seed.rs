@@ -1,4 +1,4 @@
-//! Creates a volume with initial content, from the client or from another Docker volume on a node.
+//! Creates a volume with initial content, from the client, a Git checkout or another Docker volume on a node.
 //!
 //! The content is written to a Docker volume with a unique name, and one log entry then makes it the volume's first copy,
 //! unless the volume exists by then. Only earlier initial content (a seed) that no service has mounted is replaced. No
@@ -34,7 +34,7 @@ use crate::core::{Core, ItemStream, find_node, version};
 use crate::operation::{self, OperationRequest, StepContext, Steps};
 use crate::refusal::{conflict, operation_failed};
 use crate::volume::relay;
-use crate::volume::relay::{FREE_BYTES_MIN, Transfer};
+use crate::volume::relay::{FREE_BYTES_MIN, ServerDirectory, Transfer};
 
 /// The timeout for a node to list its Docker volumes, which normally takes milliseconds.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,9 +42,15 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 struct SeedSteps<'a> {
     caller: &'a Caller,
     request: &'a Seed,
-    client: &'a mut Stream,
+    requester: Requester<'a>,
     /// The bytes that the target has verified and written to disk.
     bytes: u64,
+}
+
+/// The requester provides the content, unless the request names a Docker volume.
+enum Requester<'a> {
+    Client(&'a mut Stream),
+    Server { directory: Option<&'a ServerDirectory> },
 }
 
 /// Looks for Docker volumes on every node.
@@ -55,17 +61,21 @@ pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Res
 
     // Every first deploy of a Compose project sends this request, so a missing permission is a result, not an error.
     let is_allowed = auth::authorize(caller, Verb::ReachHost, Object::Cluster).is_ok();
-    let mut searches = Vec::new();
-    for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
-        searches.push(find_on(core, *id, state.node_name(*id), names, is_allowed));
-    }
-    let results = join_all(searches).await;
+    let results = search_nodes(core, &state, names, is_allowed).await;
 
     let (sender, items) = mpsc::channel(results.len().max(1));
     for result in results {
         sender.try_send(Ok(result)).expect("the channel has room for every result");
     }
     Ok(items)
+}
+
+pub async fn search_nodes(core: &Core, state: &State, names: &BTreeSet<String>, is_allowed: bool) -> Vec<FoundVolumes> {
+    let mut searches = Vec::new();
+    for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
+        searches.push(find_on(core, *id, state.node_name(*id), names, is_allowed));
+    }
+    join_all(searches).await
 }
 
 async fn find_on(core: &Core, id: NodeId, node: String, names: &BTreeSet<String>, is_allowed: bool) -> FoundVolumes {
@@ -82,14 +92,24 @@ async fn find_on(core: &Core, id: NodeId, node: String, names: &BTreeSet<String>
 }
 
 pub async fn run(core: &Core, caller: &Caller, request: &Seed, mut client: Stream) -> Result<(), StreamError> {
-    let last = match Box::pin(create(core, caller, request, &mut client)).await {
+    let last = match Box::pin(create(core, caller, request, Requester::Client(&mut client))).await {
         Ok(bytes) => SeedMessage::Done { bytes },
         Err(refused) => SeedMessage::Refused(Box::new(refused)),
     };
     client.respond(&last).await
 }
 
-async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Stream) -> Result<u64, Refused> {
+/// Creates a volume from the Docker volume that the request names, or else from this directory of the server.
+pub async fn run_without_client(
+    core: &Core,
+    caller: &Caller,
+    request: &Seed,
+    directory: Option<&ServerDirectory>,
+) -> Result<u64, Refused> {
+    create(core, caller, request, Requester::Server { directory }).await
+}
+
+async fn create(core: &Core, caller: &Caller, request: &Seed, requester: Requester<'_>) -> Result<u64, Refused> {
     let volume = &request.volume;
     core.authorize(caller, Verb::Deploy, Object::Project(&volume.project))?;
     if request.source.is_some() {
@@ -102,7 +122,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
 
     let kind = OperationKind::Seed { volume: volume.clone() };
     let volume_sets = vec![BTreeSet::from([volume.clone()])];
-    let mut steps = SeedSteps { caller, request, client, bytes: 0 };
+    let mut steps = SeedSteps { caller, request, requester, bytes: 0 };
     operation::run(core, OperationRequest { kind, caller: caller.actor(), volume_sets }, &mut steps).await?;
     Ok(steps.bytes)
 }
@@ -124,7 +144,10 @@ impl Steps for SeedSteps<'_> {
     }
 
     fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(self.client.closed())
+        match &self.requester {
+            Requester::Client(client) => Box::pin(client.closed()),
+            Requester::Server { .. } => Box::pin(std::future::pending()),
+        }
     }
 
     fn interruption_reason(&self) -> Reason {
@@ -144,7 +167,7 @@ impl SeedSteps<'_> {
         let from = source.as_ref().map(|source| find_node(&state, &source.node)).transpose()?;
         let node = choose_node(core, volume, services, from).await?;
         let target = PendingCopy { volume: volume.clone(), node, location: unique_location(volume) };
-        self.bytes = copy_content(context, from.zip(source.as_ref()), target, self.client).await?;
+        self.bytes = copy_content(context, from.zip(source.as_ref()), target, &mut self.requester).await?;
         Ok(())
     }
 
@@ -197,7 +220,7 @@ async fn copy_content(
     context: &StepContext<'_>,
     source: Option<(NodeId, &NodeVolume)>,
     copy: PendingCopy,
-    client: &mut Stream,
+    requester: &mut Requester<'_>,
 ) -> Result<u64, Refused> {
     let core = context.core;
     let to = copy.node;
@@ -216,6 +239,23 @@ async fn copy_content(
     }
 
     let mut target = open_target(context, to, vec![copy]).await?;
+    let progress = |done| context.report_progress(done, 0);
+    let client = match requester {
+        Requester::Client(client) => client,
+        Requester::Server { directory } => {
+            let copied = match (&mut sender, *directory) {
+                (Some(sender), _) => {
+                    relay::copy_initial_content(sender.name_and_receiver(), &mut target, bytes_max, progress).await
+                }
+                (None, Some(directory)) => relay::copy_directory(directory, &mut target, bytes_max, progress).await,
+                (None, None) => {
+                    return Err(operation_failed("the seed has no source; this is a bug in Orca".to_owned()));
+                }
+            };
+            return Ok(copied?);
+        }
+    };
+
     client.allow_long_pauses();
     client.send(&SeedMessage::Started { node }).await.map_err(|error| operation_failed(error_chain(&error)))?;
 
@@ -226,8 +266,7 @@ async fn copy_content(
         Some(sender) => sender.name_and_receiver(),
         None => ("the client", &mut client.receiver),
     };
-    let copying =
-        relay::copy_initial_content(incoming, &mut target, bytes_max, |done| context.report_progress(done, 0));
+    let copying = relay::copy_initial_content(incoming, &mut target, bytes_max, progress);
 
     tokio::select! {
         copied = copying => Ok(copied?),

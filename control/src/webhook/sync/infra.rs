@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use orca_cluster::plan::webhook::may_prune;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
-use orca_model::id::ServiceName;
 use orca_model::secret::TokenId;
+use orca_model::spec::Project;
 use orca_model::spec::gitops::GitOps;
-use orca_model::spec::{self, Project};
 use orca_model::state::State;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
@@ -19,19 +19,22 @@ use orca_model::webhook::{
     CommitRelation, POLLED_REPO_NAME, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
 };
 use orca_wire::cause::error_chain;
-use orca_wire::message::client::{Deploy, Reason, Refused, Response};
+use orca_wire::message::client::{Deploy, DeployContext, Reason, Refused, Response};
 use tokio::time::{sleep, timeout};
 
+use super::compose::{self, ComposeError};
+use super::outcome::{self, DeployResults, PushReport};
 use super::{
     READ_PAUSES, error_on_one_line, gitops_webhook_id, open_credential, push_result, record_outcome,
-    retry_while_unavailable, suspension, with_image_warnings,
+    retry_while_unavailable, suspension,
 };
-use crate::api::build::Build;
+use crate::api::build::repository::{PushedSource, build_project};
 use crate::api::deploy;
 use crate::auth::Caller;
 use crate::core::Core;
 use crate::git::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
-use crate::reader::{ReadError, RepositoryConfig};
+use crate::operation::deploy::AppliedDeploy;
+use crate::reader::RepositoryConfig;
 use crate::refusal::blob_refusal;
 use crate::webhook::webhook_caller;
 use crate::work;
@@ -50,7 +53,7 @@ pub enum InfraError {
     #[error(transparent)]
     Git(#[from] GitError),
     #[error(transparent)]
-    Read(#[from] ReadError),
+    Read(#[from] ComposeError),
     #[error("{}", suspension::describe(POLLED_REPO_NAME))]
     Suspended,
     #[error("nothing was deployed: {}", error_on_one_line(.0))]
@@ -98,11 +101,15 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
     let plans = source.plan(core, &caller, &config).await?;
 
     let mut actions = plans.iter().flat_map(|(_, outcome)| describe_changes(outcome)).collect::<Vec<_>>();
+    let seed_plan = Box::pin(compose::plan_seeds(core, &caller, &config)).await?;
+    actions.extend(seed_plan.seeds.iter().map(|seed| format!("copies {seed}")));
+    actions.extend(seed_plan.warnings.iter().map(|warning| format!("warning: {warning}")));
     actions.extend(plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err()));
     if actions.is_empty() {
         actions.push("no changes: the cluster matches the files".to_owned());
     }
 
+    actions.extend(plans.iter().flat_map(|(_, planned)| outcome::warning_lines(&planned.warnings)));
     Ok((commit, actions))
 }
 
@@ -209,11 +216,8 @@ impl InfraSource {
             Err(error) => return Err(error),
         };
 
-        let (status, outcome) = match deployed {
-            Ok(outcome) => (PushOutcome::Done, outcome),
-            Err(error) => (PushOutcome::Failed, error_chain(&error)),
-        };
-        Ok(push_result(Some(&commit), status, format!("{}: {outcome}", commit.short())))
+        let report = deployed.unwrap_or_else(|error| PushReport::new(PushOutcome::Failed, error_chain(&error)));
+        Ok(report.into_prefixed_result(Some(&commit)))
     }
 
     /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
@@ -256,21 +260,15 @@ impl InfraSource {
         dry_run: bool,
     ) -> Result<RepositoryConfig, InfraError> {
         let tree = Arc::new(tree);
-        let mut config = core.checkout_reader.read_config(tree.clone(), self.path.clone()).await?;
+        let mut config = Box::pin(compose::read_config(core, caller, tree.clone(), self.path.clone())).await?;
+        Box::pin(compose::prepare_builds(core, caller, &config, &tree, dry_run)).await?;
 
         for (project, file) in config.projects.iter_mut().zip(&config.service_files) {
             let directory = file.parent().unwrap_or(&tree.root);
-            for service in project.services.values_mut() {
-                let build = Build::for_service(core, caller, &project.name, service, dry_run)
-                    .await
-                    .map_err(InfraError::Build)?;
-                let Some(mut build) = build else { continue };
-                let built = match service.build.as_ref().is_some_and(|spec| spec.repo.is_some()) {
-                    true => Box::pin(build.build_repository()).await,
-                    false => Box::pin(build.build_directory(&tree, directory.to_owned())).await,
-                };
-                service.source = spec::Source::Image(built.map_err(InfraError::Build)?.image);
-            }
+            let source = PushedSource { tree: &tree, directory, settings: config.settings.as_ref() };
+            let building = Box::pin(build_project(core, caller, project, source, dry_run));
+            let warnings = building.await.map_err(InfraError::Build)?;
+            config.build_warnings.insert(project.name.clone(), warnings);
         }
         Ok(config)
     }
@@ -295,7 +293,12 @@ impl InfraSource {
                 if_generation: None,
                 allow_host: Default::default(),
                 allow_empty_volumes: false,
+                context: Box::new(DeployContext {
+                    planned_warnings: config.build_warnings.get(&project.name).cloned().unwrap_or_default(),
+                    ..DeployContext::default()
+                }),
                 omitted: None,
+                inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
                 settings: config.settings.clone().filter(|_| is_admin),
             };
 
@@ -312,9 +315,15 @@ impl InfraSource {
         if errors.is_empty() { Ok(planned) } else { Err(InfraError::Plan { errors }) }
     }
 
-    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<String, InfraError> {
+    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<PushReport, InfraError> {
         let config = Box::pin(self.build(core, caller, tree, false)).await?;
-        let planned = self.plan(core, caller, &config).await?;
+        let mut planned = self.plan(core, caller, &config).await?;
+
+        let seed_plan = Box::pin(compose::plan_seeds(core, caller, &config)).await?;
+        Box::pin(seed_plan.run(core, caller)).await?;
+        for inputs in planned.iter_mut().filter_map(|(deploy, _)| deploy.inputs.as_mut()) {
+            inputs.warnings.extend_from_slice(&seed_plan.warnings);
+        }
 
         for (digest, bytes) in &config.modules {
             upload_module(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
@@ -323,19 +332,28 @@ impl InfraSource {
         let mut changes = Vec::new();
         let mut errors = Vec::new();
         let mut notes = Vec::new();
-        let mut replaced = Vec::new();
+        let mut applied = Vec::new();
         for (deploy, planned) in planned {
             notes.extend(may_prune_now(core, &deploy.project).err());
-            // An unchanged project creates no log entry.
-            if !planned.changes_anything() {
+            let name = deploy.project.name.clone();
+            let state = core.raft.state();
+            if self.trigger != SyncTrigger::Manual
+                && let Some(record) = outcome::deploy_of_push(&state, caller, &name)
+            {
+                changes.extend(record.changed_services().map(ToString::to_string));
+                applied.push(outcome::resume(record));
+                continue;
+            }
+            // An unchanged project creates no log entry, but may still be rolling out or have failed.
+            if !planned.changes_anything() && deploy.inputs.is_none() {
+                applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
                 continue;
             }
 
-            let name = deploy.project.name.clone();
             match retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone())).await {
-                Ok(Response::Deployed { outcome, .. }) => {
+                Ok(Response::Deployed { generation, outcome, .. }) => {
                     changes.extend(changed_names(&outcome));
-                    replaced.extend(replaced_services(outcome));
+                    applied.push(AppliedDeploy { project: name, generation, outcome });
                 }
                 Ok(_) => {}
                 Err(refused) => errors.push(format!("{name}: {refused}")),
@@ -351,16 +369,32 @@ impl InfraSource {
             true => "nothing to change".to_owned(),
             false => format!("deployed {}", changes.join(", ")),
         };
-        let summary = with_image_warnings(core, [vec![deployed], notes].concat().join("; "), &replaced).await;
-        if errors.is_empty() { Ok(summary) } else { Err(InfraError::Deploy { errors, summary }) }
+        let results = Box::pin(self.wait_for_deploys(core, caller, &applied)).await;
+        let report = results.report(PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; ")));
+        if errors.is_empty() { Ok(report) } else { Err(InfraError::Deploy { errors, summary: report.summary }) }
     }
-}
 
-fn replaced_services(outcome: PutOutcome) -> impl Iterator<Item = ServiceName> {
-    let services = outcome.services.into_iter();
-    services
-        .filter(|(_, change)| matches!(change, ServiceOutcome::Changed { replaces: true, .. }))
-        .map(|(name, _)| name)
+    /// Waits until the deploys have finished, or until there is a later push. No delivery announces that for a polled
+    /// repository, so it is fetched at its interval.
+    async fn wait_for_deploys(&self, core: &Core, caller: &Caller, deploys: &[AppliedDeploy]) -> DeployResults {
+        loop {
+            let later_push = outcome::wait_for_later_push(core, &self.id, &self.webhook);
+            if self.id != gitops_webhook_id() {
+                return DeployResults::collect(core, deploys, later_push).await;
+            }
+
+            let interval = core.raft.state().settings.gitops.clone().unwrap_or_default().interval();
+            let results = DeployResults::collect(core, deploys, timeout(interval, later_push).map(drop)).await;
+            if results.is_complete() || outcome::has_later_push(&core.raft.state(), &self.id, &self.webhook) {
+                return results;
+            }
+            if let Ok(head) = self.fetch(core, None).await
+                && webhook_caller(&self.id, &self.webhook, Some(&head.commit)).push != caller.push
+            {
+                return results;
+            }
+        }
+    }
 }
 
 fn changed_names(outcome: &PutOutcome) -> Vec<String> {

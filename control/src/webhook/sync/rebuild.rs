@@ -1,7 +1,5 @@
 //! Builds a service from a commit of its repository, and deploys the image. The rest of its specification is unchanged.
 
-use std::slice;
-
 use orca_model::id::ServiceName;
 use orca_model::secret::TokenId;
 use orca_model::spec::{self, Project, Service};
@@ -11,16 +9,21 @@ use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
-use super::{
-    PROPOSAL_PAUSE, READ_PAUSES, describe_failure, future_image, push_result, retry_while_unavailable,
-    with_image_warnings,
-};
+use super::outcome::{DeployResults, PushReport, wait_for_later_push, warning_lines};
+use super::{PROPOSAL_PAUSE, READ_PAUSES, describe_failure, future_image, retry_while_unavailable};
 use crate::api::build::{Build, CommitSelector};
 use crate::api::deploy;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
-use crate::refusal::{invalid_request, no_service};
+use crate::operation::deploy::AppliedDeploy;
+use crate::refusal::{invalid_request, no_service, operation_failed};
 use crate::webhook::webhook_caller;
+
+/// A service's specification with its new image.
+struct BuiltService {
+    service: Service,
+    warnings: Vec<String>,
+}
 
 /// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
 pub async fn rebuild(
@@ -42,25 +45,31 @@ pub async fn rebuild(
         Err(refused) => (pushed.cloned(), None, Err(refused)),
     };
 
-    let (status, outcome) = match result {
-        Ok(true) => {
-            let outcome = format!("built and deployed {name}");
-            (PushOutcome::Done, with_image_warnings(core, outcome, slice::from_ref(name)).await)
+    let report = match result {
+        Ok(applied) => {
+            let success = match applied.outcome.changes_anything() {
+                true => format!("built and deployed {name}"),
+                false => format!("the source of {name} is unchanged"),
+            };
+            let deploys = [applied];
+            let results =
+                Box::pin(DeployResults::collect(core, &deploys, wait_for_later_push(core, id, webhook))).await;
+            results.report(PushReport::new(PushOutcome::Done, success))
         }
-        Ok(false) => (PushOutcome::Done, format!("the source of {name} is unchanged")),
-        Err(refused) => {
-            (PushOutcome::Failed, format!("{name} was not deployed: {}", describe_failure(webhook, &refused)))
-        }
+        Err(refused) => PushReport::new(
+            PushOutcome::Failed,
+            format!("{name} was not deployed: {}", describe_failure(webhook, &refused)),
+        ),
     };
-    let (status, outcome) = match missing_commit {
+    let report = match missing_commit {
         Some(missing_commit) => {
-            (PushOutcome::Failed, format!("{outcome}; the branch does not have the commit {}", missing_commit.short()))
+            let summary = format!("{}; the branch does not have the commit {}", report.summary, missing_commit.short());
+            PushReport::new(PushOutcome::Failed, summary)
         }
-        None => (status, outcome),
+        None => report,
     };
 
-    let prefix = commit.as_ref().map(|commit| format!("{}: ", commit.short())).unwrap_or_default();
-    push_result(commit.as_ref(), status, format!("{prefix}{outcome}"))
+    report.into_prefixed_result(commit.as_ref())
 }
 
 /// Returns the commit, the announced commit if the branch lacks it, and the service's current specification with
@@ -70,7 +79,7 @@ async fn build_commit(
     caller: &Caller,
     name: &ServiceName,
     request: CommitSelector<'_>,
-) -> Result<(Commit, Option<Commit>, Service), Refused> {
+) -> Result<(Commit, Option<Commit>, BuiltService), Refused> {
     let mut service = current_spec(&core.raft.state(), name)?;
     let build = Build::for_service(core, caller, &name.project, &service, false).await?;
     let mut build = build.ok_or_else(|| invalid_request("it no longer has a build".to_owned(), None))?;
@@ -85,25 +94,34 @@ async fn build_commit(
         }
     };
 
-    service.source = spec::Source::Image(Box::pin(build.build_commit(&checkout)).await?.image);
-    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), service))
+    let built = Box::pin(build.build_commit(&checkout)).await?;
+    service.source = spec::Source::Image(built.image);
+    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), BuiltService { service, warnings: built.warnings }))
 }
 
-/// Changes only the image, so that a deploy during the build is not reverted. Returns whether it changed.
-async fn deploy_image(core: &Core, caller: &Caller, name: &ServiceName, built: &Service) -> Result<bool, Refused> {
+/// Changes only the image, so that a deploy during the build is not reverted.
+async fn deploy_image(
+    core: &Core,
+    caller: &Caller,
+    name: &ServiceName,
+    built: &BuiltService,
+) -> Result<AppliedDeploy, Refused> {
     let mut attempts = 0;
     loop {
         attempts += 1;
         let state = core.raft.state();
-        let service = Service { source: built.source.clone(), ..current_spec(&state, name)? };
-        if service.build != built.build {
+        let service = Service { source: built.service.source.clone(), ..current_spec(&state, name)? };
+        if service.build != built.service.build {
             return Err(invalid_request("its build settings changed during the build".to_owned(), None));
         }
 
-        let deploy = deploy_request(name, service, &state);
+        let mut deploy = deploy_request(name, service, &state);
+        deploy.context.planned_warnings.clone_from(&built.warnings);
         match Box::pin(retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone()))).await {
-            Ok(Response::Deployed { outcome, .. }) => return Ok(outcome.changes_anything()),
-            Ok(_) => return Ok(false),
+            Ok(Response::Deployed { generation, outcome, .. }) => {
+                return Ok(AppliedDeploy { project: name.project.clone(), generation, outcome });
+            }
+            Ok(_) => return Err(operation_failed("the deploy has an unexpected response".to_owned())),
             Err(Refused { reason: Reason::Conflict, .. }) if attempts < deploy::CONFLICT_ATTEMPTS_MAX => {
                 sleep(PROPOSAL_PAUSE).await
             }
@@ -120,13 +138,16 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
     let mut build = build.ok_or_else(|| invalid_request(format!("{name} no longer has a build"), None))?;
 
     let deploy = Deploy { if_generation: None, ..deploy_request(name, service, &state) };
-    Box::pin(deploy::plan(core, caller, deploy)).await?;
+    let planned = Box::pin(deploy::plan(core, caller, deploy)).await?;
 
     build.assume_new_source();
     let checkout = build.check_out(CommitSelector::default()).await?;
     Box::pin(build.build_commit(&checkout)).await?;
 
-    let planned_changes = vec![format!("{name}: builds the pushed commit and deploys its image")];
+    let mut planned_changes = vec![format!("{name}: builds the pushed commit and deploys its image")];
+    if let Response::Planned { outcome, .. } = planned {
+        planned_changes.extend(warning_lines(&outcome.warnings));
+    }
     Ok(Response::WebhookTested { commit: Some(checkout.commit.clone()), planned_changes })
 }
 
@@ -141,7 +162,9 @@ fn deploy_request(name: &ServiceName, service: Service, state: &State) -> Deploy
         settings: None,
         allow_host: Default::default(),
         allow_empty_volumes: false,
+        context: Box::default(),
         omitted: None,
+        inputs: None,
     }
 }
 

@@ -1,20 +1,23 @@
 //! Redeploys a service whose image is built elsewhere: the nodes pull its tag again, and all replicas are replaced.
 
-use std::slice;
-
 use orca_cluster::plan::webhook::{PullResult, pull_result};
+use orca_model::command::CommandDetail;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::{Revision, ServiceName};
+use orca_model::operation::deploy::DeployOrigin;
 use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::{PushOutcome, PushResult, Webhook};
-use orca_wire::message::client::{Reason, Refused, Response};
+use orca_wire::message::client::{DeployContext, Reason, Refused, Response};
 use tokio::time::{Instant, timeout};
 
-use super::{ROLLOUT_TIMEOUT, describe_failure, push_result, retry_while_unavailable, with_image_warnings};
+use super::outcome::{DeployResults, PushReport, wait_for_later_push};
+use super::{ROLLOUT_TIMEOUT, describe_failure, push_result, retry_while_unavailable};
 use crate::api::service;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
+use crate::operation::deploy::{AppliedDeploy, describe_start, with_record};
 use crate::refusal::no_service;
 use crate::webhook::webhook_caller;
 
@@ -31,21 +34,18 @@ pub async fn redeploy(
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
 
     loop {
-        match retry_while_unavailable(|| service::redeploy(core, &caller, name.clone())).await {
-            Ok(Response::Revised { revision, .. }) => {
-                let (status, outcome) = redeploy_outcome(name, wait_for_pull(core, name, revision).await);
-                return push_result(commit, status, with_image_warnings(core, outcome, slice::from_ref(name)).await);
+        match retry_while_unavailable(|| apply(core, &caller, name)).await {
+            Ok(Response::Deployed { generation, outcome, .. }) => {
+                let applied = AppliedDeploy { project: name.project.clone(), generation, outcome };
+                let report = Box::pin(wait_for_redeploy(core, id, webhook, name, applied)).await;
+                return report.into_result(commit);
             }
             Ok(_) => {
                 let (status, outcome) = redeploy_outcome(name, PullResult::Unchanged);
                 return push_result(commit, status, outcome);
             }
             Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < deadline && is_rolling(core, name) => {
-                let mut states = core.raft.watch();
-                let finished =
-                    states.wait_for(|state| state.services.get(name).is_none_or(|deployed| deployed.rollout.is_none()));
-                // The next attempt detects whether the rollout has finished.
-                let _ = timeout(ROLLOUT_TIMEOUT, finished).await;
+                wait_for_rollout(core, name).await;
             }
             Err(refused) => {
                 let outcome = format!("{name} was not redeployed: {}", describe_failure(webhook, &refused));
@@ -53,6 +53,66 @@ pub async fn redeploy(
             }
         }
     }
+}
+
+/// Responds as a deploy does, if the redeploy has created a revision.
+async fn apply(core: &Core, caller: &Caller, name: &ServiceName) -> ApiResult {
+    let command = service::plan_redeploy(core, caller, name).await?;
+    let state = core.raft.state();
+    let context = DeployContext { origin: DeployOrigin::Git, ..DeployContext::default() };
+    let start = describe_start(caller, &name.project, &context, &[]);
+    let changed = core.propose(caller, with_record(&state, start, command)).await?;
+
+    let outcome = match changed.detail {
+        Some(CommandDetail::Put(outcome)) => *outcome,
+        // Before cluster version 3, the command has no record.
+        Some(CommandDetail::Revision(revision)) => {
+            let change = ServiceOutcome::Changed {
+                from: state.services.get(name).map_or(revision, |deployed| deployed.target),
+                revision,
+                replaces: true,
+                differences: Vec::new(),
+                stopped: false,
+                downtime_ms: None,
+                pinned: false,
+            };
+            PutOutcome { services: [(name.clone(), change)].into(), ..PutOutcome::default() }
+        }
+        _ => return Ok(Response::Unchanged { generation: changed.generation }),
+    };
+    Ok(Response::Deployed { generation: changed.generation, outcome, result: None })
+}
+
+/// A later push could not start before the rollout has finished, so it interrupts only the wait for a job.
+async fn wait_for_redeploy(
+    core: &Core,
+    id: &TokenId,
+    webhook: &Webhook,
+    name: &ServiceName,
+    applied: AppliedDeploy,
+) -> PushReport {
+    let pulled = match applied.outcome.services.get(name) {
+        Some(ServiceOutcome::Changed { revision, .. }) => wait_for_pull(core, name, *revision).await,
+        _ => PullResult::Unchanged,
+    };
+    let (status, summary) = redeploy_outcome(name, pulled);
+    let report = PushReport::new(status, summary);
+    if status == PushOutcome::Failed {
+        return report;
+    }
+
+    let interruption = async {
+        wait_for_later_push(core, id, webhook).await;
+        wait_for_rollout(core, name).await;
+    };
+    DeployResults::collect(core, &[applied], interruption).await.report(report)
+}
+
+async fn wait_for_rollout(core: &Core, name: &ServiceName) {
+    let mut states = core.raft.watch();
+    let finished = states.wait_for(|state| state.services.get(name).is_none_or(|deployed| deployed.rollout.is_none()));
+    // The caller detects whether the rollout has finished.
+    let _ = timeout(ROLLOUT_TIMEOUT, finished).await;
 }
 
 /// Checks that the caller may redeploy the service.

@@ -19,6 +19,7 @@ use orca_model::volume::VolumeId;
 use orca_model::webhook::filter::EventFilter;
 use orca_model::webhook::repo::{Branch, Repo};
 use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::status::StatusReporting;
 use orca_wire::message::build::BuildRequest;
 use orca_wire::message::client::{
     Ask, Connect, CreateToken, EventsQuery, Exec, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason,
@@ -57,6 +58,7 @@ fn samples() -> Vec<(Role, Request)> {
     samples! {
         Request::Plan(_) => (Viewer, Request::Plan(deploy_request(&web_service_file("web:1")))),
         Request::Deploy(_) => (Deployer, Request::Deploy(deploy_request(&web_service_file("web:1")))),
+        Request::DeployedProject { .. } => (Viewer, Request::DeployedProject { project: service().project }),
         Request::PlanSettings(_) => (Viewer, Request::PlanSettings(Settings::default())),
         Request::SetSettings(_) => (Admin, Request::SetSettings(Settings::default())),
 
@@ -90,6 +92,8 @@ fn samples() -> Vec<(Role, Request)> {
         Request::Restart { .. } => (Deployer, Request::Restart { service: service() }),
         Request::Redeploy { .. } => (Deployer, Request::Redeploy { service: service() }),
         Request::Promote { .. } => (Deployer, Request::Promote { service: service() }),
+        Request::RollbackProject { .. } =>
+            (Deployer, Request::RollbackProject { project: label(), allow_empty_volumes: false }),
         Request::Rollback { .. } =>
             (Deployer, Request::Rollback { service: service(), to: None, allow_empty_volumes: false }),
         Request::SetMaintenance { .. } => (Deployer, Request::SetMaintenance { service: service(), enabled: true }),
@@ -137,6 +141,8 @@ fn samples() -> Vec<(Role, Request)> {
         Request::ListWebhooks => (Admin, Request::ListWebhooks),
         Request::EditWebhook { .. } => (Admin, edit_webhook()),
         Request::ConfirmWebhook { .. } => (Admin, Request::ConfirmWebhook { webhook: unknown_name() }),
+        Request::SetStatusReporting { .. } =>
+            (Admin, Request::SetStatusReporting { webhook: unknown_name(), reporting: StatusReporting::Off }),
         Request::RemoveWebhook { .. } => (Admin, Request::RemoveWebhook { webhook: unknown_name() }),
         Request::TestWebhook { .. } =>
             (Admin, Request::TestWebhook { webhook: unknown_name(), deploy: false })
@@ -270,6 +276,7 @@ fn build(dry_run: bool) -> Request {
         manifest: None,
         dry_run,
         rebuild: false,
+        allow_hosts: Default::default(),
     }))
 }
 

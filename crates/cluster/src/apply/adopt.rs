@@ -60,6 +60,7 @@ impl StateChange<'_> {
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Volume { volume, step } => self.apply_volume_step(&volume, step),
             Step::Drain { replica } => self.drain(replica),
+            Step::FinishReplica { replica, failure } => self.finish_replica(replica, failure),
             Step::Stop { replica, erase } => self.stop(replica, erase),
             Step::CutConnections { replica, connections } => self.record_cut_connections(replica, connections),
             Step::StartMove { service, replica } => self.start_move(&service, replica),
@@ -185,7 +186,7 @@ impl StateChange<'_> {
         replica
     }
 
-    fn drain(&mut self, replica: ReplicaId) -> Option<()> {
+    pub(super) fn drain(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get(&replica)?;
         let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
         let others = || self.state.placements_of(&placement.service).filter(|(id, _)| *id != replica);
@@ -326,6 +327,10 @@ impl StateChange<'_> {
         let revision = receipt.revision;
         let target = deployed.target;
         let (kind, text) = match receipt.outcome {
+            Outcome::Done if deployed.has_completed_replicas() => {
+                deployed.settled = Some(revision);
+                (EventKind::RolloutDone, format!("{revision} has completed"))
+            }
             // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
             Outcome::Done
                 if deployed.desired_replicas() == 0
@@ -509,6 +514,7 @@ impl StateChange<'_> {
         }
         self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;
+        self.prune_project_record(&service.project);
         self.state.routes.retain(|_, holder| holder != service);
         self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())

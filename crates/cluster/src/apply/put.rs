@@ -6,9 +6,15 @@ mod certificates;
 mod conflict;
 mod host_access;
 mod locate;
+mod passthrough;
+mod published;
+mod secrets;
 mod store;
 #[cfg(test)]
 pub(crate) mod tests;
+mod variables;
+
+use std::collections::BTreeMap;
 
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Refusal};
@@ -17,7 +23,7 @@ use orca_model::limit::Limits;
 use orca_model::rights::Rights;
 use orca_model::spec::change::{Effect, change};
 use orca_model::spec::image::short_digest;
-use orca_model::spec::{Service, change};
+use orca_model::spec::{ExposedPort, Service, change};
 use orca_model::state::{Direction, Removal, State};
 
 pub use self::certificates::find_untrusted_hosts;
@@ -25,6 +31,8 @@ pub use self::conflict::conflicts_of;
 use self::conflict::{ConflictRules, find_conflicts};
 pub use self::host_access::{forbidden_host_access, revoked_host_access};
 pub use self::locate::{allowance_hint, validation_errors_of};
+pub use self::published::omit_unavailable_claims;
+pub use self::variables::find_undefined_variable;
 use super::service::{busy_refusal, next_revision};
 use crate::attempts;
 use crate::limit::ServiceSizes;
@@ -32,7 +40,22 @@ use crate::limit::ServiceSizes;
 /// Computes the effect of `put` on this state.
 pub fn dry_run(state: &State, put: &PutServices, rights: &Rights) -> Result<PutOutcome, Refusal> {
     let outcome = dry_run_with_rules(ConflictRules::Current, state, put, rights)?;
-    Ok(PutOutcome { untrusted: find_untrusted_hosts(state, put.settings.as_deref(), Some(put)), ..outcome })
+    let untrusted = find_untrusted_hosts(state, put.settings.as_deref(), Some(put));
+    Ok(PutOutcome { untrusted, opened_ports: find_opened_ports(state, put), ..outcome })
+}
+
+fn find_opened_ports(state: &State, put: &PutServices) -> BTreeMap<ServiceName, Vec<ExposedPort>> {
+    let mut opened: BTreeMap<ServiceName, Vec<ExposedPort>> = BTreeMap::new();
+    for (label, spec) in put.services.iter().filter(|(_, spec)| !spec.expose.is_empty()) {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        let deployed = state.services.get(&name);
+        for (port, exposure) in &spec.expose {
+            if deployed.and_then(|deployed| deployed.spec().expose.get(port)) != Some(exposure) {
+                opened.entry(name.clone()).or_default().push(*port);
+            }
+        }
+    }
+    opened
 }
 
 fn dry_run_with_rules(
@@ -123,6 +146,9 @@ fn dry_run_service(
         let description =
             format!("image changed: {} -> {}", short_digest(&old_digest), short_digest(new_image.digest()));
         difference.note(Effect::Replace, description);
+    }
+    for (secret, effect) in secrets::changed_secrets(state, put, name, spec) {
+        difference.note(effect, format!("secret {secret} changed"));
     }
     if attempts::awaits_release(deployed) {
         difference.note(Effect::Replace, "its release command failed and will run again");

@@ -352,6 +352,7 @@ impl StateChange<'_> {
             .flatten()
             .collect();
         deployed.revisions.retain(|revision, _| kept.contains(revision));
+        deployed.finished.retain(|template, _| kept.contains(template));
     }
 }
 
@@ -414,8 +415,8 @@ fn scale_refusal_reason(spec: &Service) -> Option<String> {
     }
 
     let written = spec.volumes.iter().find_map(|volume| match &volume.source {
-        VolumeSource::Named(name) if !volume.read_only => Some(name),
-        VolumeSource::Named(_) | VolumeSource::Host(_) => None,
+        VolumeSource::Named(name) if !volume.read_only && !volume.shared => Some(name),
+        VolumeSource::Named(_) | VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
     });
     let volume = written.filter(|_| replicas > 1)?;
     Some(format!("{replicas} replicas cannot all use the volume `{volume}`"))

@@ -8,6 +8,7 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::status::StatusReporting;
 use orca_model::webhook::{
     POLLED_REPO_NAME, PendingPush, PolledRepo, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget,
     WebhookUpdate,
@@ -23,6 +24,7 @@ impl StateChange<'_> {
                 self.edit_webhook(&id, *settings, keeps_confirmation)
             }
             WebhookUpdate::Confirm { id } => self.confirm_webhook(&id),
+            WebhookUpdate::SetStatusReporting { id, reporting } => self.set_status_reporting(id.as_ref(), reporting),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
                 self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
@@ -113,12 +115,38 @@ impl StateChange<'_> {
     ///
     /// It is reset when `[gitops]` specifies a different repository or different files.
     fn polled_progress(&mut self) -> Option<&mut Progress> {
-        let configured = PolledRepo::from_settings(self.state.settings.gitops.as_ref()?)?;
-        let polled = &mut self.state.webhooks.polled;
-        if !polled.as_ref().is_some_and(|polled| polled.is_same(&configured)) {
-            *polled = Some(configured);
+        self.polled_repo().map(|polled| &mut polled.progress)
+    }
+
+    fn polled_repo(&mut self) -> Option<&mut PolledRepo> {
+        let polled = PolledRepo::continuing(self.state.webhooks.polled.as_ref(), self.state.settings.gitops.as_ref()?)?;
+        Some(self.state.webhooks.polled.insert(polled))
+    }
+
+    fn set_status_reporting(
+        &mut self,
+        id: Option<&TokenId>,
+        reporting: StatusReporting,
+    ) -> Result<Option<CommandDetail>, Refusal> {
+        let (name, current) = match id {
+            Some(id) => self.webhook(id).map(|webhook| (webhook.name.clone(), &mut webhook.status_reporting))?,
+            None => {
+                let polled = self.polled_repo().ok_or_else(|| Refusal::NoWebhook(POLLED_REPO_NAME.to_owned()))?;
+                (POLLED_REPO_NAME.to_owned(), &mut polled.status_reporting)
+            }
+        };
+        if *current == reporting {
+            return Ok(None);
         }
-        polled.as_mut().map(|polled| &mut polled.progress)
+
+        let text = match &reporting {
+            StatusReporting::Automatic => format!("webhook {name} reports commit statuses if its credential allows it"),
+            StatusReporting::Credential(secret) => format!("webhook {name} reports commit statuses with {secret}"),
+            StatusReporting::Off => format!("webhook {name} reports no commit statuses"),
+        };
+        *current = reporting;
+        self.emit(EventKind::SettingsChanged, None, text);
+        Ok(Some(CommandDetail::None))
     }
 
     fn add_webhook(&mut self, id: TokenId, webhook: Webhook) -> Result<Option<CommandDetail>, Refusal> {

@@ -112,6 +112,10 @@ impl Comparison<'_> {
             .filter(|path| resolve(old, path) != resolve(&self.spec.volumes, path))
             .filter_map(|path| Some((path, Volume::containing(old, path)?)))
             .filter(|(_, mount)| !mount.read_only && has_data(self.state, owner, mount))
+            // Another address or other options may reach the same files.
+            .filter(|(path, mount)| {
+                !(is_nfs(mount) && Volume::containing(&self.spec.volumes, path).is_some_and(is_nfs))
+            })
             .collect()
     }
 
@@ -199,7 +203,7 @@ impl Comparison<'_> {
             Some(VolumeSource::Named(name)) => {
                 format!("to keep the data and its backups, first run `orca volume rename {volume} {name}`")
             }
-            Some(VolumeSource::Host(_)) | None => {
+            Some(VolumeSource::Host(_) | VolumeSource::Nfs(_)) | None => {
                 format!("to keep the data, run `orca volume rename {volume} NAME`, and mount the volume NAME at {path}")
             }
         }
@@ -215,7 +219,8 @@ impl Comparison<'_> {
 
     /// Without records, a volume that no service mounts is unknown, and is assumed to exist.
     fn exists(&self, mount: &Volume) -> bool {
-        !self.state.has_volume_records()
+        is_nfs(mount)
+            || !self.state.has_volume_records()
             || self.state.current_volume(&declared_name(self.name, &mount.source)).is_some()
     }
 }
@@ -226,13 +231,21 @@ fn resolve(mounts: &[Volume], path: &str) -> Option<(VolumeSource, PathBuf)> {
     let directory = mount.directory().join(Path::new(path).strip_prefix(&mount.path).ok()?);
 
     Some(match &mount.source {
-        VolumeSource::Named(_) => (mount.source.clone(), directory),
+        VolumeSource::Named(_) | VolumeSource::Nfs(_) => (mount.source.clone(), directory),
         // Mounts of a host directory and of its parent reach the same files.
         VolumeSource::Host(host) => (VolumeSource::Host("/".to_owned()), Path::new(host).join(directory)),
     })
 }
 
+fn is_nfs(mount: &Volume) -> bool {
+    matches!(mount.source, VolumeSource::Nfs(_))
+}
+
 fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
+    if is_nfs(mount) {
+        return state.services.get(owner).is_some_and(was_ever_ready);
+    }
+
     let volume = declared_name(owner, &mount.source);
     let Some(record) = state.current_volume(&volume) else {
         return !state.has_volume_records() && state.node_of_volume(&volume.project, &volume.volume).is_some();

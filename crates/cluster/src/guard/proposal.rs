@@ -106,6 +106,7 @@ impl<'a> Proposal<'a> {
                 format!("subpath `{subpath}` of volume {}/{label}", self.project)
             }
             (VolumeSource::Host(path), _) => format!("host directory {path}"),
+            (VolumeSource::Nfs(export), _) => format!("NFS export {export}"),
         }
     }
 }

@@ -46,6 +46,7 @@ fn state_with_data(mounts: &str) -> State {
             VolumeSource::Named(_) => {
                 add_volume_record(&mut state, &name, VolumeKind::Named, Location::of_named_volume(&name))
             }
+            VolumeSource::Nfs(_) => {}
             VolumeSource::Host(host) => {
                 let kind = VolumeKind::Host { service: db().service, path: mount.path };
                 add_volume_record(&mut state, &name, kind, Location::Host(host));
@@ -148,6 +149,18 @@ fn a_change_that_keeps_the_data_is_accepted() {
     ] {
         assert_eq!(check(&state_with_data(mounts), &command, &Intent::default()), Ok(Vec::new()), "{command:?}");
     }
+}
+
+#[test]
+fn an_nfs_export_may_change_but_is_not_replaced_by_an_empty_volume() {
+    let nfs = "{ nfs = 'nas:/db', path = '/data' }";
+    let to_nfs = deploy_command(&service("db", nfs));
+    assert!(check(&state_with_data(DATA), &to_nfs, &Intent::default()).is_err());
+
+    let state = state_with_data(nfs);
+    let to_other_export = deploy_command(&service("db", "{ nfs = 'other:/db', nfs_options = 'soft', path = '/data' }"));
+    assert_eq!(check(&state, &to_other_export, &Intent::default()), Ok(Vec::new()));
+    assert!(check(&state, &deploy_command(&service("db", DATA)), &Intent::default()).is_err());
 }
 
 #[test]

@@ -90,6 +90,7 @@ fn announce(
         && last.exit.is_none_or(|at| exit.at > at)
         && report.phase != Phase::Stopping
         && report.phase != Phase::Gone
+        && !(report.phase == Phase::Ended && report.current_error.is_none())
     {
         let restarts_often = report.restarts > EXITS_ANNOUNCED;
         let was_announced_recently = last.exit.is_some_and(|at| now.since(at) < Duration::from_secs(60));

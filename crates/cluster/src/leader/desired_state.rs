@@ -204,7 +204,7 @@ impl Leader {
                             .volume_at(&Location::of_named_volume(&VolumeName::of(&placement.service, name)))
                             .is_none()
                 }
-                VolumeSource::Host(_) => true,
+                VolumeSource::Host(_) | VolumeSource::Nfs(_) => true,
             });
         }
 

@@ -310,6 +310,9 @@ fn is_dependency_met(view: View<'_>, name: &ServiceName, spec: &Service, depende
     }
 
     let condition = spec.conditions.get(dependency).copied().unwrap_or_default();
+    if view.state.services.get(&other).is_some_and(|other| has_finished_as_required(other, condition)) {
+        return true;
+    }
 
     view.state.placements_of(&other).any(|(id, placement)| {
         placement.state == PlacementState::Serve
@@ -317,10 +320,18 @@ fn is_dependency_met(view: View<'_>, name: &ServiceName, spec: &Service, depende
     })
 }
 
+fn has_finished_as_required(dependency: &DeployedService, condition: Condition) -> bool {
+    match condition {
+        Condition::Started => dependency.finished_replicas(dependency.template()) > 0,
+        Condition::Healthy | Condition::Completed => dependency.has_completed_replicas(),
+    }
+}
+
 fn meets_condition(phase: Phase, condition: Condition) -> bool {
     match condition {
         Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
-        Condition::Healthy | Condition::Completed => phase == Phase::Ready,
+        Condition::Healthy => phase == Phase::Ready,
+        Condition::Completed => false,
     }
 }
 

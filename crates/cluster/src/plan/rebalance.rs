@@ -79,11 +79,13 @@ fn is_serving(placement: &Placement) -> bool {
 /// Why no replica of this service can move.
 fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<RebalanceBlocker> {
     let spec = deployed.spec();
-    if let Some(volume) = spec.volumes.first() {
-        return Some(match &volume.source {
-            VolumeSource::Named(name) => RebalanceBlocker::Volume(name.clone()),
-            VolumeSource::Host(path) => RebalanceBlocker::HostPath(path.clone()),
-        });
+    let local_mount = spec.volumes.iter().find_map(|volume| match &volume.source {
+        VolumeSource::Named(name) => Some(RebalanceBlocker::Volume(name.clone())),
+        VolumeSource::Host(path) => Some(RebalanceBlocker::HostPath(path.clone())),
+        VolumeSource::Nfs(_) => None,
+    });
+    if local_mount.is_some() {
+        return local_mount;
     }
 
     if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {

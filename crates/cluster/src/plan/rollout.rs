@@ -26,6 +26,7 @@ mod canary;
 mod capacity;
 mod error_rate;
 mod failure;
+mod finished;
 mod gpus;
 mod moves;
 mod receipt;
@@ -117,6 +118,10 @@ pub fn next<'a>(
         plan: ServicePlan::default(),
     };
 
+    if pass.record_finished_replicas() {
+        return pass.plan;
+    }
+
     pass.classify_replicas();
     pass.pin_digest();
     pass.advance_terminating(tables);
@@ -150,7 +155,8 @@ pub fn next<'a>(
         Some(rollout) => {
             if rollout.direction == Direction::Forward
                 && let Some(failure) = pass
-                    .replica_failure(rollout)
+                    .final_failure(rollout)
+                    .or_else(|| pass.replica_failure(rollout))
                     .or_else(|| pass.verification_failure(rollout))
                     .or_else(|| pass.interrupted_canary(rollout))
             {
@@ -318,7 +324,7 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        let desired = self.deployed.desired_replicas() as usize;
+        let desired = self.deployed.runnable_replicas() as usize;
         let strategy = self.strategy();
         self.verify(rollout);
         self.start_prepared();
@@ -423,7 +429,7 @@ impl<'a> RolloutPass<'a> {
 
     /// Outside a rollout, maintains the desired number of target replicas, with none on a drained node.
     fn maintain_replicas(&mut self, capacity: &mut Capacity<'a>) {
-        let desired = self.deployed.desired_replicas() as usize;
+        let desired = self.deployed.runnable_replicas() as usize;
         if desired > 0 && self.deployed.is_release_pending() {
             // No replica starts if the release command of a first deploy failed.
             let release = self.deployed.attempts.latest_release_attempt(self.deployed.template());

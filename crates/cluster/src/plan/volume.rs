@@ -78,6 +78,10 @@ fn status_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Opti
     let presence = current_report(view, record.node).and_then(|report| report.presence(&record.desired_current_copy()));
     let is_host = matches!(record.location, Location::Host(_));
 
+    if super::versions::is_obsolete(state, name, record, view.wall_time()) {
+        return Some(VolumeStep::Delete);
+    }
+
     match (record.status, presence) {
         (VolumeStatus::Absent, _) => record.retained.is_empty().then_some(VolumeStep::Forget),
         (VolumeStatus::Deleting, _) => {
@@ -414,7 +418,9 @@ pub(crate) fn volumes_deleted_with<'a>(
 ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
     let is_preview = state.previews.contains_key(&name.project);
     let named = state.volumes.iter().filter(move |(volume, record)| {
-        let is_declared = deployed.spec().named_volumes().any(|mounted| *mounted == volume.volume);
+        let earlier_versions = deployed.revisions.values().flat_map(|kept| kept.spec.version_volumes());
+        let is_declared =
+            deployed.spec().named_volumes().chain(earlier_versions).any(|mounted| *mounted == volume.volume);
         volume.project == name.project
             && record.kind == VolumeKind::Named
             && (is_declared || is_preview && state.services_using(volume).is_empty())

@@ -51,6 +51,8 @@ pub enum Condition {
 pub struct Exited {
     pub code: i64,
     pub out_of_memory: bool,
+    /// The process was stopped from outside, as at a shutdown, so its code does not show whether it has done its work.
+    pub is_interrupted: bool,
     /// Oldest first.
     pub last_lines: Vec<String>,
 }

@@ -24,6 +24,8 @@ use super::{ActionId, Exited, ProbeKind, backoff};
 /// The exit codes of a process that was terminated by SIGKILL or SIGTERM.
 const SIGKILLED: i64 = 128 + 9;
 const SIGTERMED: i64 = 128 + 15;
+/// The exit code that the engine reports for a container that was running when its machine stopped.
+const EXIT_BY_POWER_LOSS: i64 = 255;
 /// The number of failed readiness probes after which the process's listening sockets are inspected.
 const INSPECT_AFTER: u32 = 3;
 /// How much later a container must have started to count as a new process. The engine's timestamps are converted with
@@ -53,6 +55,8 @@ pub struct Replica {
     pub restarts: u32,
     /// The number of consecutive exits without having been ready for [`backoff::RESET_FAILURES_AFTER`] in between.
     pub failures: u32,
+    /// The number of restarts after a failure, which the restart policy may limit.
+    retry_count: u32,
     /// The number of consecutive failures to fetch, create or start.
     setup_failures: u32,
     /// The number of consecutive starts that have timed out.
@@ -91,7 +95,7 @@ pub enum Stage {
     },
     /// Not running, and awaiting removal.
     Stopped,
-    /// A one-off replica that has finished or will never run.
+    /// A one-off replica that has finished or will never run, or a replica that its restart policy does not restart.
     Ended,
     Gone,
 }
@@ -171,6 +175,7 @@ impl Replica {
             pulling: None,
             restarts: 0,
             failures: 0,
+            retry_count: 0,
             setup_failures: 0,
             start_timeouts: 0,
             last_exit: None,

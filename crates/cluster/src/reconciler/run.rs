@@ -143,6 +143,7 @@ pub(super) mod tests {
                 stop_grace: Deploy::STOP_GRACE,
                 auto_promote: None,
                 min_healthy: None,
+                port_wait: None,
             },
         }
     }

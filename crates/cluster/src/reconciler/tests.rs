@@ -20,6 +20,7 @@ pub(super) fn container() -> DesiredReplica {
         subpath: None,
         backup: None,
         read_only: false,
+        shared: false,
     };
 
     let workload = Workload::Container(Container {

@@ -1,18 +1,114 @@
-//! Converts the `build` of a service to `[service.build]`.
+//! Converts the `build` of a service to `[service.build]`. A service whose `image` is built by another service gets the
+//! same build, and the cluster builds it once for both.
+
+use std::collections::BTreeMap;
 
 use orca_config::toml::Kind;
+use orca_model::build::is_built_image;
+use orca_model::image_access::canonical_name;
+use orca_model::project::SharedImage;
+use orca_model::spec::Source as ServiceSource;
 
 use super::Converter;
 use crate::keys::Section;
+use crate::label;
 use crate::load::{format_path, join};
-use crate::problem::printable;
+use crate::problem::{SourceSpan, printable};
 use crate::reader::{Fields, NoteSeverity};
 use crate::secret::{is_secret, is_secret_part};
 use crate::volumes::Source;
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Text, Value};
 
+/// A service with a build.
+#[derive(Clone, Copy)]
+pub struct Builder<'a> {
+    service: &'a str,
+    build: &'a Entry,
+}
+
+/// The services with a build, by the name that Compose gives their image.
+pub fn index_builders<'a>(services: &[&'a Entry], project: &str) -> BTreeMap<String, Builder<'a>> {
+    let mut builders = BTreeMap::new();
+    for Entry { key: service, node, .. } in services.iter().copied() {
+        let Some(build) = node.map().unwrap_or_default().iter().find(|entry| entry.key == "build") else { continue };
+        let names = match node.get_string("image") {
+            Some(image) => vec![image],
+            // The second form is that of Compose 1.
+            None => vec![format!("{project}-{service}"), format!("{project}_{service}")],
+        };
+        for name in names {
+            builders.entry(canonical_name(&name)).or_insert(Builder { service, build });
+        }
+    }
+    builders
+}
+
 impl Converter<'_> {
+    /// The build of the service that produces this image, for the service `name` that has no build of its own.
+    pub(super) fn convert_shared_build(&mut self, image: &str, name: &str, span: SourceSpan) -> Option<Table> {
+        let Builder { service, build } = *self.builders.get(&canonical_name(image))?;
+        let key = format!("services.{name}.image");
+
+        if self.was_deployed_separately(image, name, service) {
+            let text = format!(
+                "it keeps running an image named `{}`, not the one that `{}` builds: to share that one, give both \
+                 services the same `build`; otherwise give them different `image` names",
+                printable(image),
+                printable(service)
+            );
+            self.report.note(NoteSeverity::ToDo, &key, span, text);
+            return None;
+        }
+
+        let text = format!("it runs the image that is built for `{}`", printable(service));
+        self.report.note(NoteSeverity::Changed, &key, span, text);
+
+        let shared_image = SharedImage { name: canonical_name(image), builder: service.to_owned() };
+        self.service_record(&label(name)).shared_image = Some(shared_image);
+
+        // The errors are reported for the service that has the build.
+        let error_count = self.report.errors.len();
+        let table = self.convert_build(build, &format!("services.{service}.build"), service);
+        self.report.errors.truncate(error_count);
+        Some(table)
+    }
+
+    /// The deployed image of a service whose `image` is no longer built. As under Compose, the service keeps running it;
+    /// a registry may have a stranger's image of that name.
+    pub(super) fn keep_shared_image(&mut self, image: &str, name: &str, span: SourceSpan) -> Option<String> {
+        let deployed = &self.request.deployed;
+        let shared = deployed.service_record(&label(name))?.shared_image.as_ref()?;
+        let ServiceSource::Image(built) = &deployed.service(&label(name))?.source else { return None };
+
+        // If the builder has only lost its `build`, the project has moved to an image from a registry.
+        let has_build = self.builders.values().any(|builder| builder.service == shared.builder);
+        let is_pulled = self.names.contains(&shared.builder) && !has_build;
+        if shared.name != canonical_name(image) || !is_built_image(built) || is_pulled {
+            return None;
+        }
+
+        let text = format!(
+            "no service builds `{0}` any more, so it keeps the last image that was built: add a `build`, or \
+                 `pull_policy: always` to pull the image from a registry",
+            printable(image)
+        );
+        self.report.note(NoteSeverity::ToDo, &format!("services.{name}.image"), span, text);
+        self.service_record(&label(name)).shared_image = Some(shared.clone());
+        Some(built.clone())
+    }
+
+    /// Whether an earlier release deployed the service with this image name beside the service that builds it.
+    fn was_deployed_separately(&self, image: &str, name: &str, builder: &str) -> bool {
+        let deployed = &self.request.deployed;
+        let [own_source, builder_source] =
+            [name, builder].map(|service| deployed.service(&label(service)).map(|service| &service.source));
+
+        // A viewer does not receive the builds of the deployed services.
+        matches!(own_source, Some(ServiceSource::Image(deployed_image)) if deployed_image == image)
+            && matches!(builder_source, Some(ServiceSource::Image(built)) if is_built_image(built))
+    }
+
     pub(super) fn convert_build(&mut self, entry: &Entry, key: &str, service: &str) -> Table {
         let mut fields = Fields::new(&entry.node, Section::Build, key, self.report);
         let mut table = Table::default();
@@ -27,7 +123,7 @@ impl Converter<'_> {
                 }
             }
             if branch.is_empty() {
-                let text = "the branch `main` is built: for another, append `#BRANCH` to the URL";
+                let text = "the branch `main` is built: for another, append `#BRANCH` or `#TAG` to the URL";
                 self.report.note(NoteSeverity::Changed, &fields.key("context"), entry.key_span, text);
             }
         } else {
@@ -41,16 +137,10 @@ impl Converter<'_> {
             table.set("path", Item::text(path));
         }
 
-        for name in ["dockerfile", "target"] {
+        for name in ["dockerfile", "dockerfile_inline", "target"] {
             if let Some(value) = fields.string(name, self.report) {
                 table.set(name, Item::text(value));
             }
-        }
-
-        if let Some(inline) = fields.take("dockerfile_inline") {
-            // This is an error and not a note, because omitting the key would build another Dockerfile.
-            let hint = "save it as a file, and name that in `dockerfile`";
-            self.report.error(inline.key_span, Kind::Value, "`dockerfile_inline` is not supported", Some(hint));
         }
 
         let args = fields.take("args").map(|args| self.build_args(&args.node, &fields.key("args")));

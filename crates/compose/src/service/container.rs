@@ -257,14 +257,9 @@ impl Converter<'_> {
                 let remark = Section::Service.key("networks").map_or("", |key| key.remark);
                 self.report.note(NoteSeverity::NotNeeded, &key, entry.key_span, remark);
             }
-            other => {
-                let mode = printable(other.unwrap_or_default());
-                let text = format!(
-                    "`{mode}` is not supported: the service gets its own network namespace and is \
-                         reachable by name"
-                );
-                self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
-            }
+            // `networks` converts `none`, and `dropped` reports the other modes.
+            Some(_) => {}
+            None => self.report.expected(&entry.node, "a string"),
         }
     }
 

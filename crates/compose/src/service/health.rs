@@ -5,17 +5,19 @@ use orca_config::toml::Kind;
 use super::Converter;
 use super::container::unbrace_shell_variables;
 use crate::keys::Section;
-use crate::label;
 use crate::problem::printable;
 use crate::reader::{Fields, NoteSeverity};
 use crate::units::{number, seconds};
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Value};
+use crate::{label, overrides};
 
 /// The default of `ready_timeout_secs`.
 const DEFAULT_READY_TIMEOUT_SECS: f64 = 120.0;
 const DURATION_SECS_MAX: f64 = 3600.0;
 const FAILURES_MAX: u64 = 100;
+/// Long enough for a database to initialize before its dependents start.
+const GUESSED_PORT_WAIT_SECS: u64 = 30;
 
 impl Converter<'_> {
     pub(super) fn convert_dependencies(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
@@ -104,8 +106,8 @@ impl Converter<'_> {
         &mut self,
         fields: &mut Fields<'_>,
         name: &str,
-        port: Option<u16>,
-        is_job: bool,
+        service: &Node,
+        has_port: bool,
         table: &mut Table,
         deploy: &mut Table,
     ) {
@@ -147,25 +149,23 @@ impl Converter<'_> {
         }
 
         probe.finish(self.report);
-        if is_job {
+        if self.jobs.contains(name) {
             let text = "a job has no health check: it either succeeds or fails";
             return self.report.note(NoteSeverity::Changed, &key, entry.key_span, text);
         }
 
-        if is_off {
-            match port {
-                Some(_) => table.set("readiness", Item::Table(vec![("tcp".to_owned(), Item::Bool(true))])),
-                None => {
-                    let text = "the image's HEALTHCHECK still applies: to override it, set `port` and \
-                             `readiness = { tcp = true }`";
-                    self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
-                }
-            }
-        } else if entries.first().is_some_and(|(name, _)| name == "exec") {
+        let is_overridden = has_readiness_override(service);
+        if is_off && has_port {
+            table.set("readiness", Item::Table(vec![("tcp".to_owned(), Item::Bool(true))]));
+        } else if is_off && !is_overridden {
+            let text =
+                "the image's HEALTHCHECK, if it has one, still applies: to replace it, set `readiness` in `x-orca`";
+            self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
+        } else if !is_off && entries.first().is_some_and(|(name, _)| name == "exec") {
             table.set_table("readiness", entries);
-        } else if !entries.is_empty() {
-            let text = "the image's HEALTHCHECK is used with its own timing: to change the timing, set its \
-                 command as `exec` in `[service.readiness]`";
+        } else if !entries.is_empty() && !is_overridden {
+            let text = "the image's HEALTHCHECK is used with its own timing: to change the timing, add its \
+                 command as `test`";
             self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
         }
     }
@@ -195,6 +195,22 @@ impl Converter<'_> {
             }
         }
     }
+}
+
+/// Keeps a guessed port from deciding readiness. A check from the files makes the limit unnecessary.
+pub(super) fn limit_port_wait(service: &Node, deploy: &mut Table) {
+    let has_test = service.get("healthcheck").is_some_and(|healthcheck| {
+        let is_disabled = healthcheck.get_string("disable").is_some_and(|flag| !flag.eq_ignore_ascii_case("false"));
+        healthcheck.get("test").is_some() && !is_disabled && !is_test_set_to_none(healthcheck)
+    });
+
+    if !has_test && !has_readiness_override(service) {
+        deploy.set("port_wait_secs", Item::Integer(GUESSED_PORT_WAIT_SECS));
+    }
+}
+
+fn has_readiness_override(service: &Node) -> bool {
+    ["readiness", "health"].iter().any(|key| overrides::get(service, key).is_some_and(|node| node.value != Value::Null))
 }
 
 fn parse_probe_duration(text: &str) -> Option<f64> {

@@ -7,6 +7,7 @@ use super::gpu::Gpus;
 use crate::keys::Section;
 use crate::problem::printable;
 use crate::reader::{Fields, NoteSeverity, Report};
+use crate::restart::parse_policy;
 use crate::units::{bytes, memory, number, seconds};
 use crate::write::{Item, Table};
 use crate::yaml::Text;
@@ -68,15 +69,12 @@ impl Converter<'_> {
             if let Some(entry) = deploy_fields.take("restart_policy") {
                 let path = deploy_fields.key("restart_policy");
                 let mut policy = Fields::new(&entry.node, Section::RestartPolicy, &path, self.report);
-                let condition = policy.string("condition", self.report);
-                if condition.is_some_and(|condition| condition != "any") && !is_job {
-                    let remark = Section::RestartPolicy.key("condition").map_or("", |key| key.remark);
-                    self.report.note(NoteSeverity::Changed, &policy.key("condition"), entry.key_span, remark);
-                }
+                // `convert_restart_policy` converts the condition of a service.
+                let condition = policy.string("condition", self.report).unwrap_or_default();
                 if let Some(attempts) = policy.parse("max_attempts", self.report, "a number", parse_count) {
                     if is_job {
                         retries = Some(attempts.min(RETRIES_MAX));
-                    } else {
+                    } else if !condition.ends_with("failure") {
                         let remark = Section::RestartPolicy.key("max_attempts").map_or("", |key| key.remark);
                         self.report.note(NoteSeverity::Changed, &policy.key("max_attempts"), entry.key_span, remark);
                     }
@@ -107,29 +105,20 @@ impl Converter<'_> {
         table.set_table("resources", memory_limit.into_iter().chain(cpu).chain(gpu).collect());
     }
 
-    /// A job's retry count, if `restart` specifies one.
+    /// A job's retry count, if `restart` specifies one. The value of a service is only validated.
     fn convert_restart(&mut self, fields: &mut Fields<'_>, is_job: bool) -> Option<u64> {
         let entry = fields.take("restart")?;
         let policy = entry.node.text().map(Text::expanded).unwrap_or_default();
-        let (policy, count) = policy.split_once(':').unwrap_or((&policy, ""));
-        let text = match (policy, is_job) {
-            ("on-failure", true) => return Some(count.parse().unwrap_or(RETRIES_MAX).min(RETRIES_MAX)),
-            (_, true) | ("always" | "unless-stopped", false) => return None,
-            ("no" | "false", false) => {
-                "Orca restarts a service whenever it exits. For a one-off task, use `[[job]]` \
-                     instead of `[[service]]`"
-            }
-            ("on-failure", false) => "Orca also restarts it when it exits successfully",
-            _ => {
-                let message = format!("`{}` is not a restart policy", printable(policy));
-                let hint = "use no, always, on-failure or unless-stopped";
-                self.report.error(entry.node.span, Kind::Value, message, Some(hint));
-                return None;
-            }
-        };
+        if is_job {
+            let count = policy.strip_prefix("on-failure")?.trim_start_matches(':');
+            return Some(count.parse().unwrap_or(RETRIES_MAX).min(RETRIES_MAX));
+        }
 
-        let severity = if policy == "on-failure" { NoteSeverity::Changed } else { NoteSeverity::ToDo };
-        self.report.note(severity, &fields.key("restart"), entry.key_span, text);
+        if parse_policy(&policy).is_none() {
+            let message = format!("`{}` is not a restart policy", printable(&policy));
+            let hint = "use no, always, on-failure or unless-stopped";
+            self.report.error(entry.node.span, Kind::Value, message, Some(hint));
+        }
         None
     }
 

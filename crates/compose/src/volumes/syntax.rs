@@ -1,6 +1,7 @@
 //! Parses the entries of a service's `volumes`, in Compose's short and long syntax.
 
 use orca_config::toml::Kind;
+use orca_model::project::mounts::MountMode;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
@@ -13,7 +14,7 @@ pub struct Mount {
     pub span: SourceSpan,
     pub kind: MountKind,
     pub target: String,
-    pub read_only: bool,
+    pub mode: MountMode,
     pub subpath: Option<String>,
 }
 
@@ -41,13 +42,14 @@ pub fn parse_short_syntax(text: &str, span: SourceSpan) -> Option<Mount> {
         Some(target) => (Some(first), target),
         None => (None, first),
     };
-    let read_only = parts.next().is_some_and(|options| options.split(',').any(|option| option == "ro"));
+    let options: Vec<&str> = parts.next().unwrap_or_default().split(',').collect();
+    let mode = mount_mode(["ro", "rw"].into_iter().find(|flag| options.contains(flag)).map(|flag| flag == "ro"));
     let kind = match source {
         Some(source) if source.starts_with(['.', '/', '~']) => MountKind::Bind(source.to_owned()),
         source => MountKind::Volume(source.map(str::to_owned)),
     };
 
-    Some(Mount { span, kind, target: target.to_owned(), read_only, subpath: None })
+    Some(Mount { span, kind, target: target.to_owned(), mode, subpath: None })
 }
 
 pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<Mount> {
@@ -55,7 +57,7 @@ pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<
     let kind = fields.string("type", report);
     let source = fields.string("source", report);
     let target = fields.string("target", report);
-    let read_only = fields.bool("read_only", report).unwrap_or(false);
+    let mode = mount_mode(fields.bool("read_only", report));
     let volume = fields.take("volume");
     let subpath = volume.and_then(|entry| entry.node.get("subpath")?.text()).map(Text::expanded);
 
@@ -99,5 +101,13 @@ pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<
         }
     };
 
-    Some(Mount { span: item.span, kind, target, read_only, subpath })
+    Some(Mount { span: item.span, kind, target, mode, subpath })
+}
+
+fn mount_mode(read_only: Option<bool>) -> MountMode {
+    match read_only {
+        Some(true) => MountMode::ReadOnly,
+        Some(false) => MountMode::ReadWrite,
+        None => MountMode::Unspecified,
+    }
 }

@@ -31,7 +31,7 @@ fn unknown_ports_and_ranges_stay_published() {
 
 #[test]
 fn a_one_shot_service_is_a_job_and_a_reservation_is_not_a_limit() {
-    let (text, notes) = converted("services: {a: {image: a, command: seed, restart: 'no', mem_reservation: 32m}}");
+    let (text, notes) = converted("services: {seed: {image: a, command: seed, mem_reservation: 32m}}");
     assert!(text.contains("[[job]]") && !text.contains("memory"), "{text}");
     assert_contains(&text, &["run_on_deploy = true"]);
     assert_contains(&notes, &["this is a job", "mem_reservation"]);
@@ -66,7 +66,10 @@ fn a_writable_directory_gets_the_same_volume_whether_or_not_it_is_empty() {
     assert_eq!(empty.text, filled.text);
     assert_contains(&empty.text, &["name = \"db-1cc694\"\npath = \"/etc/app\""]);
     assert!(empty.seeds.is_empty());
-    assert_eq!(filled.seeds["db-1cc694"], SeedSource::Directory { path: "/srv/db".to_owned(), is_data: true });
+    assert_eq!(
+        filled.seeds["db-1cc694"],
+        SeedSource::Directory { path: "/srv/db".to_owned(), is_data: true, excluded: [].into() }
+    );
 }
 
 /// The name of the volume for a read-only directory with one file of this length.
@@ -136,9 +139,8 @@ fn every_form_of_build_is_converted() {
 
     let git = service_with_build("'https://example.com/org/app.git#next:api'").build.unwrap();
     assert_eq!((git.repo.as_ref().unwrap().branch.as_str(), git.path.as_str()), ("next", "api"));
-    let inline =
-        import_text("services: {a: {build: {dockerfile_inline: FROM a}}}", &MemoryFiles::default()).unwrap_err();
-    assert_contains(&inline[0].message, &["dockerfile_inline"]);
+    let inline = service_with_build(r#"{dockerfile_inline: "FROM a\nRUN echo $${B}\n"}"#).build.unwrap();
+    assert_eq!(inline.dockerfile_inline.as_deref(), Some("FROM a\nRUN echo ${B}\n"));
 }
 
 #[test]

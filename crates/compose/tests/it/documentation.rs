@@ -237,12 +237,13 @@ fn the_importer_handles_each_key_as_documented() {
                 continue;
             }
 
-            // It is an error, because the build would use another Dockerfile.
-            if key.name == "dockerfile_inline" {
-                continue;
-            }
-
             let (with_key, without_key) = files_with_and_without_key(section, key.name, value(section, key.name));
+
+            let acknowledgement = format!("    x-orca: {{acknowledge: [{}]}}\n    image: ", key.name);
+            let with_key = match key.harmful_uses {
+                Some(_) => with_key.replacen("    image: ", &acknowledgement, 1),
+                None => with_key,
+            };
 
             let (with_key, without_key) = match (import_text(&with_key, &files), import_text(&without_key, &files)) {
                 (Ok(with_key), Ok(without_key)) => (with_key, without_key),

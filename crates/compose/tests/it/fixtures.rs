@@ -16,9 +16,9 @@ fn assert_fixture_imports(name: &str, file: &str) {
     let path = fixtures().join(name);
     let text = std::fs::read_to_string(path.join(file)).expect("the fixture exists");
     let sources = vec![SourceFile { name: file.to_owned(), text }];
-    let request = Request { sources, profiles: Vec::new(), default_name: name.to_owned() };
+    let request = Request { sources, default_name: name.to_owned(), ..Request::default() };
     let files = Directory { path: path.clone(), name: name.to_owned() };
-    let imported = import(request, &files).unwrap_or_else(|problems| panic!("{problems:#?}"));
+    let imported = import(&request, &files).unwrap_or_else(|problems| panic!("{problems:#?}"));
     expect_file![path.join("service.toml")].assert_eq(&imported.text);
     expect_file![path.join("notes.txt")].assert_eq(&notes(&imported));
 

@@ -1,6 +1,119 @@
 //! The conversion of a service's `networks`.
 
-use crate::support::{MemoryFiles, import_text, notes};
+use orca_compose::{ImportResult, Request, import};
+use orca_config::toml::{Problem, SourceFile};
+use orca_model::project::DeployedProject;
+use orca_model::version::ClusterVersion;
+
+use crate::support::{MemoryFiles, converted, import_text, notes};
+
+const INTERNAL: &str = "services:\n  db:\n    image: a\n    networks: [back]\n    ports: ['5432:5432', '80:80']\n  \
+                        api:\n    image: a\n    networks: [back, default]\n  web:\n    image: a\n\
+                        networks:\n  back: {internal: true}\n";
+
+/// A project that runs the services of this service.toml.
+fn deployed(text: &str) -> DeployedProject {
+    let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+    let project = orca_config::toml::project(&file, &"shop".parse().expect("a label")).expect("valid TOML");
+    DeployedProject { services: project.services, ..DeployedProject::default() }
+}
+
+fn import_into(deployed: DeployedProject, text: &str) -> Result<ImportResult, Vec<Problem>> {
+    let sources = vec![SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() }];
+    let request = Request { sources, default_name: "shop".to_owned(), deployed, ..Request::default() };
+    import(&request, &MemoryFiles::default())
+}
+
+fn warnings(imported: &ImportResult) -> String {
+    imported.deploy_inputs().warnings.join("\n")
+}
+
+fn blocked_services(imported: &ImportResult) -> Vec<String> {
+    let services = deployed(&imported.text).services.into_values();
+    services.filter(|spec| spec.container.is_internet_blocked).map(|spec| spec.name.to_string()).collect()
+}
+
+#[test]
+fn a_new_service_on_internal_networks_has_no_internet_access_and_no_open_port_in_any_deploy() {
+    let first = import_into(DeployedProject::default(), INTERNAL).unwrap();
+    assert_eq!(blocked_services(&first), ["db"]);
+    assert!(!first.text.contains("expose") && !first.text.contains("routes"), "{}", first.text);
+    assert!(notes(&first).contains("can reach each other in Orca: `db` and `web`. "), "{}", notes(&first));
+
+    let second = import_into(DeployedProject { record: first.record.clone(), ..deployed(&first.text) }, INTERNAL);
+    assert_eq!(second.unwrap().text, first.text);
+
+    let (text, _) = converted("services:\n  a:\n    image: a\n    network_mode: none\n");
+    assert!(text.contains("internet = false"), "{text}");
+}
+
+#[test]
+fn a_deployed_service_keeps_its_internet_access_with_a_warning() {
+    let running = deployed("[[service]]\nname = \"db\"\nimage = \"a\"\nexpose = [\"5432/tcp\"]\n");
+    let older_cluster = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
+
+    for project in [running, older_cluster] {
+        let imported = import_into(project.clone(), INTERNAL).unwrap();
+        assert!(blocked_services(&imported).is_empty() && imported.text.contains("5432/tcp"), "{}", imported.text);
+        assert!(warnings(&imported).contains("`x-orca: {internet: false}`"), "{}", warnings(&imported));
+
+        let accepted = INTERNAL.replacen("    image", "    x-orca: {internet: true}\n    image", 1);
+        assert!(!warnings(&import_into(project, &accepted).unwrap()).contains("internet"));
+    }
+}
+
+#[test]
+fn a_harmful_dropped_key_refuses_a_new_service_and_warns_a_deployed_one_until_it_is_acknowledged() {
+    for (name, service_key, declarations) in [
+        ("network_mode", "network_mode: service:vpn", ""),
+        ("network_mode", "network_mode: container:vpn", ""),
+        ("volumes_from", "volumes_from: [vpn]", ""),
+        ("external_links", "external_links: [db]", ""),
+        ("ipc", "ipc: service:vpn", ""),
+        ("pid", "pid: container:vpn", ""),
+        ("runtime", "runtime: runsc", ""),
+        ("image", "volumes: [{type: image, source: b, target: /b}]", ""),
+        ("driver", "volumes: ['data:/data']", "volumes: {data: {driver: rclone}}"),
+        ("driver_opts", "volumes: [{source: data, target: /data}]", "volumes: {data: {driver_opts: {type: zfs}}}"),
+        ("driver", "networks: [lan]", "networks: {lan: {driver: macvlan}}"),
+        ("external", "networks: [databases]", "networks: {databases: {external: true}}"),
+    ] {
+        let text =
+            format!("services:\n  app:\n    image: a\n    {service_key}\n  vpn:\n    image: a\n{declarations}\n");
+        let block = format!("x-orca: {{acknowledge: [{name}]}}");
+        let acknowledged = text.replacen("    image", &format!("    {block}\n    image"), 1);
+        let running = deployed("[[service]]\nname = \"app\"\nimage = \"a\"\n");
+
+        let problems = import_into(DeployedProject::default(), &text).unwrap_err();
+        assert!(problems.len() == 1 && problems[0].hint.as_ref().unwrap().contains(&block), "{problems:#?}");
+
+        let warned = import_into(running.clone(), &text).unwrap();
+        assert!(warnings(&warned).contains(&block), "{text}{}", notes(&warned));
+
+        for project in [DeployedProject::default(), running] {
+            assert_eq!(warnings(&import_into(project, &acknowledged).unwrap()), "", "{acknowledged}");
+        }
+    }
+}
+
+#[test]
+fn harmless_and_acknowledged_keys_cause_no_warning() {
+    for (service_keys, declarations) in [
+        ("network_mode: bridge", ""),
+        ("security_opt: ['no-new-privileges:true']", ""),
+        ("volumes: ['data:/data']", "volumes: {data: {driver: local}}"),
+        ("networks: [shared]", "networks: {shared: {external: true, name: traefik_default}}"),
+        ("networks: [shared]\n    labels: [traefik.enable=true]", "networks: {shared: {external: true}}"),
+        ("dns: 10.0.0.1\n    x-orca: {acknowledge: [dns, ipam]}", "networks: {default: {ipam: {driver: default}}}"),
+    ] {
+        let text = format!("services:\n  app:\n    image: a\n    {service_keys}\n{declarations}\n");
+        assert_eq!(warnings(&import_into(DeployedProject::default(), &text).unwrap()), "", "{text}");
+    }
+
+    let misspelt = "services:\n  app:\n    image: a\n    x-orca: {acknowledge: [network_mod]}\n";
+    let problems = import_into(DeployedProject::default(), misspelt).unwrap_err();
+    assert!(problems[0].hint.as_ref().unwrap().contains("network_mode"), "{problems:#?}");
+}
 
 #[test]
 fn a_second_internal_port_is_reported_as_reachable_without_a_placement_constraint() {

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use orca_compose::{Files, ImportResult, PathKind, Request, import};
+use aws_lc_rs::digest::{SHA256, digest};
+use orca_compose::directory::ProjectDirectory;
+use orca_compose::{EntryFilter, FileDigest, Files, ImportResult, PathKind, Request, import};
 use orca_config::toml::{Problem, SourceFile};
 
 /// A directory of the repository, which appears as /srv/NAME in the output.
@@ -34,6 +36,15 @@ impl Files for Directory {
 
     fn fingerprint(&self, _: &str) -> Option<String> {
         None
+    }
+
+    fn digest_files(
+        &self,
+        path: &str,
+        bytes_max: u64,
+        filter: EntryFilter<'_>,
+    ) -> Option<BTreeMap<String, FileDigest>> {
+        ProjectDirectory { directory: self.path.clone() }.digest_files(path, bytes_max, filter)
     }
 
     fn absolute(&self, path: &str) -> String {
@@ -82,6 +93,18 @@ impl Files for MemoryFiles {
         )
     }
 
+    fn digest_files(&self, path: &str, _: u64, filter: EntryFilter<'_>) -> Option<BTreeMap<String, FileDigest>> {
+        let mut digests = BTreeMap::new();
+        for (name, text) in &self.0 {
+            let Ok(relative) = Path::new(name).strip_prefix(path) else { continue };
+            let relative = relative.to_str()?;
+            if filter(relative, false) {
+                digests.insert(relative.to_owned(), digest(&SHA256, text.as_bytes()).as_ref().try_into().ok()?);
+            }
+        }
+        Some(digests)
+    }
+
     fn absolute(&self, path: &str) -> String {
         if path.starts_with('/') { path.to_owned() } else { format!("/srv/{path}") }
     }
@@ -94,7 +117,7 @@ impl Files for MemoryFiles {
 /// Imports one file that is called compose.yaml.
 pub fn import_text(text: &str, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
-    import(Request { sources: vec![source], profiles: Vec::new(), default_name: "shop".to_owned() }, files)
+    import(&Request { sources: vec![source], default_name: "shop".to_owned(), ..Request::default() }, files)
 }
 
 /// The import's notes as text.

@@ -21,7 +21,7 @@ fn a_number_sign_in_a_command_does_not_start_a_comment() {
 #[test]
 fn dotenv_names_the_project_and_its_files() {
     let files = MemoryFiles(BTreeMap::from([(".env", "COMPOSE_PROJECT_NAME=prod\nCOMPOSE_FILE=a.yaml:b.yaml\n")]));
-    assert_eq!(orca_compose::listed_files(&files), ["a.yaml", "b.yaml"]);
+    assert_eq!(orca_compose::listed_files(&files, &[]), ["a.yaml", "b.yaml"]);
     let imported =
         import_text("name: x\nvolumes: {v: {}}\nservices: {a: {image: a, volumes: ['v:/v']}}", &files).unwrap();
     assert_eq!(imported.project, "prod");

@@ -1,6 +1,7 @@
 //! Writes the container options of a service.
 
 use orca_model::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
+use orca_model::spec::merge::Merge;
 
 use super::section::{Section, integer, size};
 
@@ -18,6 +19,7 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
         cap_add,
         cap_drop,
         extra_hosts,
+        is_internet_blocked,
         labels,
         pull_policy,
         log,
@@ -25,9 +27,13 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
         shared_paths,
         ephemeral_paths,
         create_paths,
+        merges,
+        volume_files,
         docker_socket,
         devices,
         sysctls,
+        restart,
+        host_pid,
     } = options;
 
     table.set_optional("entrypoint", entrypoint.clone());
@@ -57,6 +63,7 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
     table.set_strings("cap_add", cap_add);
     table.set_strings("cap_drop", cap_drop);
     table.set_inline("extra_hosts", Section::from_entries(extra_hosts));
+    table.set_unless_default("internet", !*is_internet_blocked, true);
     table.add_table("labels", Section::from_entries(labels));
 
     let policy = match pull_policy {
@@ -69,7 +76,11 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
     table.set_optional("docker_socket", docker_socket.as_deref());
     table.set_strings("devices", devices);
     table.set_inline("sysctls", Section::from_entries(sysctls));
+    table.set_inline("volume_files", Section::from_entries(volume_files));
+    table.set_optional("restart", (!restart.is_always()).then(|| restart.to_string()));
+    table.set_optional("pid", host_pid.then_some("host"));
     table.add_tables("file", files.iter().map(file_table));
+    table.add_tables("merge", merges.iter().map(merge_table));
 }
 
 fn write_ulimit(limits: &mut Section, name: &str, Ulimit { soft, hard }: Ulimit) {
@@ -87,6 +98,15 @@ fn log_limits_table(LogLimits { max_size, max_files }: LogLimits) -> Section {
     let mut table = Section::default();
     table.set_unless_default("max_size", size(max_size), size(defaults.max_size));
     table.set_unless_default("max_files", max_files, defaults.max_files);
+    table
+}
+
+fn merge_table(Merge { from, into, subpath, keep }: &Merge) -> Section {
+    let mut table = Section::default();
+    table.set("from", from.as_str());
+    table.set("into", into.as_str());
+    table.set_unless_default("subpath", subpath.as_str(), "");
+    table.set_strings("keep", keep);
     table
 }
 

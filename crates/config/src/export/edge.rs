@@ -32,10 +32,12 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
         forward_auth,
         error_pages,
         port_routes,
+        tls_passthrough,
     } = edge;
 
     match tls {
         Tls::Auto => {}
+        Tls::Off if tls_passthrough.is_some() => {}
         Tls::Off => table.set("tls", "off"),
         Tls::Custom { certificate, key } => {
             let mut custom = Section::default();
@@ -45,6 +47,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
         }
     }
 
+    table.set_optional("tls_passthrough", tls_passthrough.map(i64::from));
     table.set_optional("hsts", hsts.map(format_hsts_duration));
     table.set_unless_default("protocol", protocol.name(), Protocol::default().name());
     table.set_list("redirects", redirects.iter().map(redirect));

@@ -120,7 +120,8 @@ pub(super) fn section(service: &Service) -> Section {
     table
 }
 
-fn build_table(BuildSpec { path, repo, dockerfile, target, args, secrets, timeout }: &BuildSpec) -> Section {
+fn build_table(build: &BuildSpec) -> Section {
+    let BuildSpec { path, repo, dockerfile, dockerfile_inline, target, args, secrets, timeout } = build;
     let mut table = Section::default();
     table.set("path", path.as_str());
 
@@ -131,6 +132,7 @@ fn build_table(BuildSpec { path, repo, dockerfile, target, args, secrets, timeou
     }
 
     table.set_optional("dockerfile", dockerfile.as_deref());
+    table.set_optional("dockerfile_inline", dockerfile_inline.as_deref());
     table.set_optional("target", target.as_deref());
     table.set_inline("args", Section::from_entries(args));
     let secrets: BTreeMap<String, String> =
@@ -293,6 +295,7 @@ fn deploy_table(deploy: &Deploy, is_exclusive: bool) -> Section {
         max_surge,
         ready_timeout,
         min_healthy,
+        port_wait,
         drain_timeout,
         websocket_drain,
         hold,
@@ -321,6 +324,7 @@ fn deploy_table(deploy: &Deploy, is_exclusive: bool) -> Section {
     }
 
     table.set_optional("min_healthy_secs", min_healthy.map(seconds));
+    table.set_optional("port_wait_secs", port_wait.map(seconds));
     for (key, duration, default) in [
         ("ready_timeout_secs", ready_timeout, Deploy::READY_TIMEOUT),
         ("drain_timeout_secs", drain_timeout, Deploy::DRAIN_TIMEOUT),
@@ -350,17 +354,22 @@ fn registry_table(Registry { username, password }: &Registry) -> Section {
     table
 }
 
-fn volume_table(Volume { source, path, subpath, backup, read_only }: &Volume) -> Section {
+fn volume_table(Volume { source, path, subpath, backup, read_only, shared }: &Volume) -> Section {
     let mut table = Section::default();
     match source {
         VolumeSource::Named(name) => table.set("name", name.as_str()),
         VolumeSource::Host(host) => table.set("host", host.as_str()),
+        VolumeSource::Nfs(export) => {
+            table.set("nfs", export.address.as_str());
+            table.set_unless_default("nfs_options", export.options.as_str(), "");
+        }
     }
 
     table.set("path", path.as_str());
     table.set_optional("subpath", subpath.as_deref());
     table.set_unless_default("read_only", *read_only, false);
     table.set_optional("backup", *backup);
+    table.set_unless_default("shared", *shared, false);
     table
 }
 

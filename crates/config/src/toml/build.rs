@@ -17,6 +17,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Box<BuildSpec>> {
             path: build.string("path").unwrap_or(".").to_owned(),
             repo: repo(build),
             dockerfile: build.string("dockerfile").map(str::to_owned),
+            dockerfile_inline: build.string("dockerfile_inline").map(str::to_owned),
             target: build.string("target").map(str::to_owned),
             args: string_map(build, "args", |item| item.free_form_string().map(str::to_owned)),
             secrets: string_map(build, "secrets", secret_name),

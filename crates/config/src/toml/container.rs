@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ::toml::de::DeValue;
 use orca_model::spec::check::KeyPath;
 use orca_model::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
+use orca_model::spec::merge::Merge;
+use orca_model::spec::restart::RestartPolicy;
 
 use super::table::{Item, Table};
 use super::value::memory_size;
@@ -26,6 +28,7 @@ pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<KeyPath>) {
         cap_add: capabilities(table, "cap_add"),
         cap_drop: capabilities(table, "cap_drop"),
         extra_hosts: string_map(table, "extra_hosts"),
+        is_internet_blocked: table.flag("internet") == Some(false),
         labels: string_map(table, "labels"),
         pull_policy: match table.get("pull_policy").and_then(|item| item.word(&["missing", "always", "never"])) {
             Some("always") => PullPolicy::Always,
@@ -37,9 +40,13 @@ pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<KeyPath>) {
         shared_paths: paths(table, "shared_paths"),
         ephemeral_paths: paths(table, "ephemeral_paths"),
         create_paths: paths(table, "create_paths"),
+        merges: table.tables("merge", read_merge).into_iter().flatten().collect(),
+        volume_files: string_map(table, "volume_files"),
         docker_socket: table.string("docker_socket").map(str::to_owned),
         devices: paths(table, "devices"),
         sysctls: string_map(table, "sysctls"),
+        restart: table.get("restart").and_then(|item| restart_policy(&item)).unwrap_or_default(),
+        host_pid: table.get("pid").and_then(|item| item.word(&["host"])).is_some(),
     };
 
     (options, key_paths)
@@ -47,6 +54,10 @@ pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<KeyPath>) {
 
 fn owned_strings(items: Vec<(Item<'_>, &str)>) -> Vec<String> {
     items.into_iter().map(|(_, text)| text.to_owned()).collect()
+}
+
+fn restart_policy(item: &Item<'_>) -> Option<RestartPolicy> {
+    item.parse(str::parse::<RestartPolicy>, Some("use \"always\", \"on-failure\", \"on-failure:3\" or \"no\""))
 }
 
 /// Also accepts an integer, as in `user = 1000`.
@@ -119,6 +130,20 @@ fn string_map(table: &mut Table<'_>, key: &'static str) -> BTreeMap<String, Stri
             .filter_map(|(name, item)| Some((name.to_owned(), item.free_form_string()?.to_owned())))
             .collect()
     })
+}
+
+fn read_merge(merge: &mut Table<'_>) -> Option<Merge> {
+    for key in ["from", "into"] {
+        if merge.get(key).is_none() {
+            merge.report_missing(key, &format!("this merge has no `{key}`"), "add the `path` of a volume");
+        }
+    }
+
+    let from = merge.string("from").map(str::to_owned);
+    let into = merge.string("into").map(str::to_owned);
+    let subpath = merge.string("subpath").unwrap_or_default().to_owned();
+    let keep = paths(merge, "keep");
+    Some(Merge { from: from?, into: into?, subpath, keep })
 }
 
 fn log(table: &mut Table<'_>) -> LogLimits {

@@ -34,10 +34,11 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
     let (redirects, redirect_paths) = redirects(table).into_iter().unzip();
     let (basic_auth, users) = basic_auth(table).into_iter().unzip();
     let (rate_limit, port_limits, port_limit_path) = rate_limit(table).unwrap_or_default();
+    let tls_passthrough = table.get("tls_passthrough").and_then(|item| port_number(&item));
 
     let edge = Edge {
         protocol: protocol(table),
-        tls: tls(table),
+        tls: tls(table, if tls_passthrough.is_some() { Tls::Off } else { Tls::Auto }),
         hsts: table.get("hsts").and_then(|item| hsts(&item)),
         redirects,
         strip_prefix: table.get("strip_prefix").and_then(|item| item.parse(path_prefix, Some("for example \"/api\""))),
@@ -57,6 +58,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         forward_auth: table.table("forward_auth", forward_auth).map(Box::new),
         error_pages: table.table("error_pages", error_pages),
         port_routes: port_routes(table),
+        tls_passthrough,
     };
 
     ParsedEdge { edge, redirects: redirect_paths, users, port_limits, port_limit_path }
@@ -91,8 +93,8 @@ fn protocol(table: &mut Table<'_>) -> Protocol {
     }
 }
 
-fn tls(table: &mut Table<'_>) -> Tls {
-    let Some(item) = table.get("tls") else { return Tls::Auto };
+fn tls(table: &mut Table<'_>, default: Tls) -> Tls {
+    let Some(item) = table.get("tls") else { return default };
     if item.value.is_table() {
         return table.table("tls", |tls_table| {
             let certificate = certificate_part(tls_table, "cert", "${secrets.CERT}");
@@ -310,6 +312,16 @@ fn port_routes(table: &mut Table<'_>) -> Vec<PortRoute> {
     table.tables("port_routes", port_route).into_iter().collect::<Option<_>>().unwrap_or_default()
 }
 
+fn port_number(item: &Item<'_>) -> Option<u16> {
+    let number = item.count()?;
+    let Ok(port) = u16::try_from(number) else {
+        item.report_invalid(format!("{number} is out of range: 1 to 65535"), None);
+        return None;
+    };
+
+    Some(port)
+}
+
 fn port_route(table: &mut Table<'_>) -> Option<PortRoute> {
     let domain = table.get("domain");
     let path = table.get("path");
@@ -326,12 +338,7 @@ fn port_route(table: &mut Table<'_>) -> Option<PortRoute> {
         return None;
     };
 
-    let number = port.count()?;
-    let Ok(number) = u16::try_from(number) else {
-        port.report_invalid(format!("{number} is out of range: 1 to 65535"), None);
-        return None;
-    };
-
+    let number = port_number(&port)?;
     let domain = match domain {
         Some(item) => Some(exact_domain(&item)?),
         None => None,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use orca_model::spec::host::{
     Allowance, HostAccess, HostAccessRequest, UnmountableReason, check_allowable, check_mountable,
 };
-use orca_model::spec::{Service, Settings, Volume, VolumeSource};
+use orca_model::spec::{NfsExport, Service, Settings, Volume, VolumeSource};
 
 use crate::toml;
 
@@ -21,7 +21,14 @@ fn service(change: impl FnOnce(&mut Service)) -> Service {
 fn service_mounting(path: &str) -> Service {
     let source = VolumeSource::Host(path.to_owned());
     service(|service| {
-        service.volumes.push(Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: true })
+        service.volumes.push(Volume {
+            source,
+            path: "/data".to_owned(),
+            subpath: None,
+            backup: None,
+            read_only: true,
+            shared: false,
+        })
     })
 }
 
@@ -32,6 +39,7 @@ fn host_volume(path: &str) -> Volume {
         subpath: None,
         backup: None,
         read_only: true,
+        shared: false,
     }
 }
 
@@ -141,4 +149,36 @@ fn the_socket_a_device_and_a_kernel_parameter_each_need_their_own_entry() {
         settings(&["docker-socket", "device:/dev/dri", "sysctl:net.ipv4.ip_forward"]).forbidden_access(&service),
         []
     );
+}
+
+#[test]
+fn only_the_monitoring_entry_allows_system_directories_and_host_processes() {
+    let other_entries = settings(&["/", "/proc", "/sys", "/var", "/run", "privileged", "docker-socket", "network"]);
+    let mounting = ["/", "/proc", "/sys/fs/cgroup", "/var/run", "/var/lib/docker"].map(service_mounting);
+
+    for monitor in mounting.into_iter().chain([service(|service| service.container.host_pid = true)]) {
+        assert_eq!(other_entries.forbidden_access(&monitor), [HostAccessRequest::Monitoring]);
+        assert_eq!(settings(&["monitoring"]).forbidden_access(&monitor), []);
+    }
+    assert_eq!(
+        settings(&["monitoring"]).forbidden_access(&service_mounting("/srv")),
+        [HostAccessRequest::Path("/srv")]
+    );
+}
+
+#[test]
+fn an_nfs_entry_allows_the_directories_of_one_export() {
+    let source = VolumeSource::Nfs(NfsExport { address: "nas:/srv/media".to_owned(), options: String::new() });
+    let client = service(|service| service.volumes.push(Volume { source, ..host_volume("/media") }));
+
+    for (entry, is_allowed) in [
+        ("nfs:nas:/srv/media", true),
+        ("nfs:nas:/", true),
+        ("nfs:nas:/srv/med", false),
+        ("nfs:other:/srv", false),
+        ("/srv", false),
+        ("network", false),
+    ] {
+        assert_eq!(settings(&[entry]).forbidden_access(&client).is_empty(), is_allowed, "{entry}");
+    }
 }

@@ -13,14 +13,14 @@ use orca_model::spec::expose::{PortError, PortMapping};
 use orca_model::spec::template::Template;
 use orca_model::spec::{
     AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module,
-    ModuleLimits, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs,
-    Service, Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
+    ModuleLimits, NfsExport, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme,
+    SecretsAs, Service, Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
 };
 
 use super::budget::ROUTE_BYTES;
 use super::table::{Item, Part, Table};
 use super::value::{arguments, memory_size};
-use super::{backup, build, container, depends_on, edge, release, scheduling, timezone};
+use super::{backup, build, container, depends_on, edge, release, scheduling, suggestion, timezone};
 use crate::env_file;
 
 /// A service as far as it could be read.
@@ -136,6 +136,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
             stop_grace: Deploy::STOP_GRACE,
             auto_promote: None,
             min_healthy: None,
+            port_wait: None,
         },
         placement: read_placement(table),
         volumes,
@@ -646,6 +647,8 @@ fn read_volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
         .tables("volume", |volume| {
             let name = volume.get("name");
             let host = volume.get("host");
+            let nfs = volume.get("nfs");
+            let nfs_options = volume.get("nfs_options");
 
             if let Some(size) = volume.get("size")
                 && memory_size(&size).is_some()
@@ -653,7 +656,20 @@ fn read_volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
                 size.report_unsupported("`size` of a volume", "remove it: a volume can grow as large as its disk");
             }
 
+            if let Some(options) = nfs_options.as_ref().filter(|_| nfs.is_none()) {
+                options
+                    .report_conflict("`nfs_options` needs `nfs`", "add `nfs = \"SERVER:/PATH\"`, or remove this key");
+            }
+
             let source = match (&name, &host) {
+                _ if nfs.is_some() => {
+                    if let Some(other) = name.as_ref().or(host.as_ref()) {
+                        other.report_conflict("a volume with `nfs` has no `name` or `host`", "remove this key");
+                    }
+                    let options = nfs_options.as_ref().and_then(Item::string).unwrap_or_default().to_owned();
+                    let address = nfs.as_ref().and_then(Item::string);
+                    address.map(|address| VolumeSource::Nfs(NfsExport { address: address.to_owned(), options }))
+                }
                 (Some(_), Some(host)) => {
                     host.report_conflict(
                         "a volume can have `name` or `host`, not both",
@@ -686,8 +702,9 @@ fn read_volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
 
             let read_only = volume.flag("read_only").unwrap_or_default();
             let backup = volume.flag("backup");
+            let shared = volume.flag("shared").unwrap_or_default();
             let subpath = volume.string("subpath").map(str::to_owned);
-            Some((Volume { source: source?, path: path?, subpath, backup, read_only }, volume.key_path.clone()))
+            Some((Volume { source: source?, path: path?, subpath, backup, read_only, shared }, volume.key_path.clone()))
         })
         .into_iter()
         .flatten()
@@ -915,6 +932,7 @@ fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
             max_surge: deploy.count("max_surge").unwrap_or(1),
             ready_timeout: deploy.seconds("ready_timeout_secs").unwrap_or(Deploy::READY_TIMEOUT),
             min_healthy: deploy.seconds("min_healthy_secs"),
+            port_wait: deploy.seconds("port_wait_secs"),
             drain_timeout: deploy.seconds("drain_timeout_secs").unwrap_or(Deploy::DRAIN_TIMEOUT),
             websocket_drain: deploy.seconds("websocket_drain_secs").unwrap_or(Deploy::WEBSOCKET_DRAIN),
             hold: deploy.seconds("hold_secs").unwrap_or(Deploy::REQUEST_HOLD_TIMEOUT),
@@ -1018,8 +1036,18 @@ fn port_mappings(item: &Item<'_>) -> Option<Vec<PortMapping>> {
 fn host_access(table: &mut Table<'_>) -> HostAccess {
     HostAccess {
         privileged: table.flag("privileged").unwrap_or_default(),
-        network: table.get("network").is_some_and(|item| item.word(&["host"]).is_some()),
+        network: table.get("network").is_some_and(|item| is_host_network(&item)),
     }
+}
+
+fn is_host_network(item: &Item<'_>) -> bool {
+    if let Some(name) = item.value.as_str().filter(|name| suggestion(name, ["host"]).is_none() && *name != "host") {
+        let hint =
+            "remove it: the services of a project share one network, and `internal = true` admits other projects";
+        item.report_invalid(format!("`{name}` is not \"host\""), Some(hint));
+        return false;
+    }
+    item.word(&["host"]).is_some()
 }
 
 fn read_strings(table: &mut Table<'_>, key: &'static str) -> Vec<String> {

@@ -12,11 +12,11 @@ use super::{edge, observability};
 
 pub(super) fn read(root: &mut Table<'_>) -> Settings {
     let mut settings = root.table("cluster", |cluster| {
-        // `name` and `log_level` are parsed here, but validation rejects them as not supported yet.
         let log_level = cluster.get("log_level").and_then(|item| item.word(&check::LOG_LEVELS));
         Settings {
             name: cluster.get("name").and_then(|item| item.parse(Label::new, Some("for example \"prod\""))),
             domain: cluster.get("domain").and_then(|item| domain(&item)),
+            apps_domain: cluster.get("apps_domain").and_then(|item| domain(&item)),
             log_level: log_level.map(|level| level.to_owned()),
             acme_email: cluster.string("acme_email").map(str::to_owned),
             // The default value is treated as unset.

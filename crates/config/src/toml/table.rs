@@ -12,6 +12,7 @@ use orca_model::expansion::Budget;
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 
+use super::alternative::hint;
 use super::budget::new_budget;
 use super::compose::ComposeEquivalentTable;
 use super::problem::{Problem, printable};
@@ -382,12 +383,24 @@ impl<'r> Table<'r> {
         if self.allows_any_key.get() {
             return;
         }
-        for key in self.inner.into_iter().flat_map(DeTable::keys) {
+        for (key, value) in self.inner.into_iter().flat_map(DeTable::iter) {
             let key: &str = key.get_ref();
             if self.report.is_full() {
                 return;
             }
             if self.known_keys.contains(&key) {
+                continue;
+            }
+
+            let key_path = self.key_path.key(key.to_owned());
+            if let Some(hint) = hint::find(&key_path, value.get_ref()) {
+                self.report.add(
+                    &key_path,
+                    Part::Key,
+                    Kind::UnknownKey,
+                    &format!("`{key}` cannot be used here"),
+                    Some(hint),
+                );
                 continue;
             }
 
@@ -400,7 +413,7 @@ impl<'r> Table<'r> {
                 None => (Kind::UnknownKey, unknown, self.unknown_key_hint(key)),
             };
 
-            self.report.add(&self.key_path.key(key.to_owned()), Part::Key, kind, &message, hint.as_deref());
+            self.report.add(&key_path, Part::Key, kind, &message, hint.as_deref());
         }
     }
 

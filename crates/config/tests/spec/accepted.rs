@@ -203,6 +203,7 @@ fn settings_are_read() {
             domain: Some(
                 "orca.example.com",
             ),
+            apps_domain: None,
             log_level: None,
             acme_email: Some(
                 "ops@example.com",

@@ -2,6 +2,7 @@
 
 mod accepted;
 mod acme;
+mod alternative;
 mod build;
 mod change;
 mod edge;

@@ -88,6 +88,7 @@ fn invalid_service_keys_are_reported_at_their_line() {
         ("port_routes = [{ path = \"/ws\", port = 70000 }]", "out of range"),
         ("port_routes = [{ domain = \"other.test\", port = 81 }]", "no request for"),
         ("port_routes = [{ path = \"/a\", port = 81 }, { path = \"/a/b\", port = 82 }]", "an earlier entry"),
+        ("tls_passthrough = 70000", "out of range"),
         ("error_pages = { 503 = \"missing.html\" }", "cannot be read"),
     ] {
         let text = format!("{WEB}{line}");
@@ -101,5 +102,26 @@ fn error_pages_are_read_from_files_and_validated() {
     for (key, bytes, cause) in [("200", 2, "has no page"), ("maintenance", 70_000, "the limit is")] {
         let (text, projects) = read_with_error_page(key, bytes);
         assert_reported(&text, &projects.unwrap_err(), cause);
+    }
+}
+
+#[test]
+fn tls_passthrough_and_a_blocked_internet_exclude_the_keys_that_they_would_break() {
+    let service = "[[service]]\nname = \"web\"\nimage = \"a\"\nport = 80\ntls_passthrough = 443\ninternet = false\n";
+    let valid = format!("{service}domain = \"a.test\"\nallow = [\"10.0.0.0/8\"]\n");
+    let spec = project(&valid).unwrap().services.into_values().next().unwrap();
+    assert_eq!((spec.edge.tls_passthrough, spec.edge.tls), (Some(443), orca_model::spec::edge::Tls::Off));
+
+    for (text, cause) in [
+        (service.to_owned(), "needs a domain"),
+        (format!("{valid}routes = [\"/api/*\"]"), "the path is encrypted"),
+        (format!("{valid}tls = \"auto\""), "its own certificate"),
+        (format!("{valid}forward_auth = {{ service = \"sso/auth\" }}"), "needs the decrypted request"),
+        (format!("{valid}basic_auth = [\"ann:${{secrets.HASH}}\"]"), "needs the decrypted request"),
+        (format!("{valid}expose = [\"53/udp\"]"), "exposed port"),
+        (format!("{valid}network = \"host\""), "cannot be enforced"),
+    ] {
+        let problems = project(&text).unwrap_err();
+        assert!(problems.iter().any(|problem| problem.message.contains(cause)), "{text}: {problems:#?}");
     }
 }

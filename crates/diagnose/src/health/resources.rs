@@ -43,7 +43,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             [(Code::OutOfMemory, killed, oom, "memory"), (Code::CpuThrottled, throttled, cpu, "cpu")]
         {
             if !evidence.is_empty() {
-                let fix = format!("raise `{key}` in [service.resources], and deploy");
+                let mut fix = format!("raise `{key}` in [service.resources], and deploy");
+                crate::compose_hints::adapt(inputs.view.state, name, [&mut fix]);
                 let finding = warning(code, name, service_cause(name, cause), fix);
                 check.findings.push(HealthFinding { services: vec![name.clone()], evidence, ..finding });
             }

@@ -494,7 +494,13 @@ fn a_failed_push_is_reported_until_one_succeeds() {
     cluster.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
     cluster.state.webhooks.polled = cluster.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
-        let last = Some(PushResult { at: NOW, commit: None, status: ending, summary: String::new() });
+        let last = Some(PushResult {
+            at: NOW,
+            commit: None,
+            status: ending,
+            failed_after_apply: false,
+            summary: String::new(),
+        });
         cluster.state.webhooks.polled.as_mut().unwrap().progress.last = last;
         cluster.assert_findings(expected);
     }

@@ -1,7 +1,8 @@
 //! Volumes whose copies have diverged. Each write to the wrong copy makes the choice harder, so the finding is critical
-//! even while the services are serving.
+//! even while the services are serving. The check also reports deployed files that could not be merged into a volume.
 
-use orca_model::diagnosis::health::{HealthFinding, HealthSeverity, VOLUME_DIVERGED};
+use orca_cluster::merge_conflicts::{self, CONFLICT_HINT};
+use orca_model::diagnosis::health::{HealthFinding, HealthSeverity, MERGE_CONFLICT, VOLUME_DIVERGED};
 
 use super::check::{Check, Inputs, warning};
 use crate::why::diagnose_conflict;
@@ -16,6 +17,13 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
             services: state.services_using(volume).into_iter().collect(),
             ..warning(VOLUME_DIVERGED, volume, diagnosis.cause, diagnosis.fix.unwrap_or_default())
         });
+    }
+
+    for service in state.services.keys() {
+        for cause in merge_conflicts::describe(inputs.view, service) {
+            let finding = warning(MERGE_CONFLICT, service, cause, CONFLICT_HINT.to_owned());
+            check.findings.push(HealthFinding { services: vec![service.clone()], ..finding });
+        }
     }
 
     (!check.findings.is_empty()).then_some(check)

@@ -29,6 +29,7 @@ fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
 
     let declared = deployed.spec().volumes.iter().find(|mount| declared_name(name, &mount.source) == *volume)?;
     Some(match (&declared.source, declared.backup) {
+        (VolumeSource::Nfs(export), _) => format!("{export} is an NFS export; back it up on its server"),
         (VolumeSource::Host(host), None) => format!("{host} is a host path; set `backup = true` on the volume"),
         (VolumeSource::Host(host), Some(true)) => format!("{host} is not a directory that only one replica writes to"),
         (VolumeSource::Host(_), Some(false)) | (VolumeSource::Named(_), _) => "it has `backup = false`".to_owned(),

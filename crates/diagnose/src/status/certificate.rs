@@ -11,12 +11,14 @@ use orca_model::state::State;
 use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
 
-/// The routes of a service whose host has a certificate from the ACME CA or from a service.
+/// The routes of a service whose host has a certificate from the ACME CA or from a service, or whose
+/// replicas serve TLS themselves.
 pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
     let services = state.services.values().filter(|deployed| deployed.removal.is_none());
     let supplied_hosts = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
     let routes = spec.routes.iter().filter(|route| {
-        spec.edge.tls != Tls::Off && (supplied_hosts.contains(&route.host) || has_acme_certificate(state, &route.host))
+        let has_certificate = supplied_hosts.contains(&route.host) || has_acme_certificate(state, &route.host);
+        spec.edge.tls_passthrough.is_some() || (spec.edge.tls != Tls::Off && has_certificate)
     });
     routes.map(ToString::to_string).collect()
 }

@@ -13,6 +13,12 @@ use super::{diagnose_unready, placement_failure, replica, replica_failure, volum
 
 /// The [`Explain`](orca_cluster::plan::cause::Explain) function of a leader.
 pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
+    let mut failure = describe_cause(view, name, cause);
+    crate::compose_hints::adapt(view.state, name, &mut failure.fix);
+    failure
+}
+
+fn describe_cause(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
     match cause {
         FailureCause::Replica { spec, id, report } => replica_failure(view, name, spec, id, report),
         FailureCause::Start { spec, report, cause } => {

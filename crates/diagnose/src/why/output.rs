@@ -55,6 +55,7 @@ pub fn with_logs(view: View<'_>, name: &ServiceName, mut diagnosis: Diagnosis, l
     diagnosis.cause = format!("{}; according to its log, {}", diagnosis.cause, advice.cause);
     if decisive_line.is_recognized() {
         diagnosis.fix = Some(advice.fix);
+        crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
     }
     if printed.is_empty() {
         diagnosis.evidence.push(Evidence::LogLine(line::sanitize(&lines[decisive_line.index])));

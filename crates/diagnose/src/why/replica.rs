@@ -38,7 +38,8 @@ pub fn replica(
         return Some(diagnosis);
     }
 
-    if matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
+    let has_completed = report.phase == Phase::Ended && report.current_error.is_none();
+    if has_completed || matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
         return None;
     }
     if report.phase == Phase::Pulling
@@ -498,7 +499,8 @@ fn foreground_fix(spec: &Service, exit: &Exit) -> String {
     let text = words.map(|word| word.to_lowercase()).collect::<Vec<_>>().join(" ");
     match DAEMONS.iter().find(|(daemon, _)| text.contains(daemon)) {
         Some((_, step)) => format!("keep its command in the foreground: {step}"),
-        None => "keep its command in the foreground; for a job that ends, use a module with a schedule".to_owned(),
+        None => "keep its command in the foreground; for a task that ends, set `restart` to \"on-failure\" or \"no\""
+            .to_owned(),
     }
 }
 

@@ -105,6 +105,7 @@ impl World {
             awaited_dependencies: Default::default(),
             scaled: false,
             promoted: false,
+            commit: None,
         };
 
         let deployed = DeployedService {
@@ -122,6 +123,7 @@ impl World {
             is_down: false,
             maintenance: false,
             autoscaled: None,
+            finished: Default::default(),
         };
 
         self.state.services.insert(name(service), deployed);
@@ -721,7 +723,7 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
         crash-looping: it exits with code 0 after 0.3 s, 3 times in a row (crash-looping): the command succeeded, but a service must keep running
           it wrote nothing
           next try after 4 s
-          fix: keep its command in the foreground; for a job that ends, use a module with a schedule
+          fix: keep its command in the foreground; for a task that ends, set `restart` to "on-failure" or "no"
     "#]],
     );
     check_exit(

@@ -45,6 +45,10 @@ pub enum ClaimConflict {
     HostProcess { node: String },
     /// Orca uses the port. No grant overrides this.
     OrcaPort { purpose: String },
+    /// This service has the same domain, and one of the two has `tls_passthrough`.
+    SharedPassthrough { other: ServiceName },
+    /// The service has `tls_passthrough`, and the cluster's API has the same domain.
+    PassthroughOnApiHost,
 }
 
 impl RefusedClaim {
@@ -68,6 +72,13 @@ impl RefusedClaim {
                 format!("`{name}` is in use by a process on node {node}, or was in the last few minutes")
             }
             ClaimConflict::OrcaPort { purpose } => format!("`{name}` is reserved for Orca's {purpose}"),
+            ClaimConflict::SharedPassthrough { other } => format!(
+                "`{name}` cannot be shared with `{other}`: with `tls_passthrough`, one service receives all TLS \
+                 connections for a domain"
+            ),
+            ClaimConflict::PassthroughOnApiHost => {
+                format!("`{name}` cannot have `tls_passthrough`, because the cluster's API is served there")
+            }
         }
     }
 
@@ -75,6 +86,9 @@ impl RefusedClaim {
     pub fn hint(&self) -> String {
         if matches!(self.conflict, ClaimConflict::OrcaPort { .. }) {
             return Exposure::PORT_CONFLICT_HINT.to_owned();
+        }
+        if matches!(self.conflict, ClaimConflict::SharedPassthrough { .. } | ClaimConflict::PassthroughOnApiHost) {
+            return "use another domain, or remove `tls_passthrough`".to_owned();
         }
 
         let noun = match self.name {

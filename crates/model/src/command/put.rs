@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::image::{ResolvedImage, newest, resolve};
 use crate::certificate::UntrustedReason;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
-use crate::secret::{SealedValue, SecretName};
+use crate::project::ProjectRecord;
+use crate::secret::{SealedDataKey, SealedValue, SecretName};
 use crate::spec::image::{LocalImage, is_mutable_tag};
-use crate::spec::{Allowance, Project, Service, Settings, Source};
+use crate::spec::{Allowance, ExposedPort, Project, Service, Settings, Source};
 use crate::state::{DeployedService, RolloutFailure, State};
 
 /// Creates or updates the services of one project.
@@ -51,6 +52,21 @@ pub struct PutServices {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "addresses")]
     pub allocates_addresses: bool,
+    /// The new record of the project, if it differs from the stored one. It is stored even if no service changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<Box<ProjectRecord>>,
+    /// New values of secrets that these services use. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<Box<PutSecrets>>,
+}
+
+/// Secrets that are set in the same entry as their services, so that no replica starts with only one of the two changes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PutSecrets {
+    /// The key that seals the values, unless the project has it already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_key: Option<SealedDataKey>,
+    pub values: BTreeMap<SecretName, SealedValue>,
 }
 
 impl PutServices {
@@ -68,6 +84,8 @@ impl PutServices {
             built_images: BTreeMap::new(),
             resolved_images: BTreeMap::new(),
             allocates_addresses: true,
+            record: None,
+            secrets: None,
         }
     }
 
@@ -195,12 +213,22 @@ pub struct PutOutcome {
     /// Hosts of changed services that will not have a trusted certificate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untrusted: BTreeMap<String, UntrustedReason>,
+    /// The node ports that the deploy opens, or whose target or clients it changes. Only present in a plan.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "BTreeMap<String, Vec<String>>"))]
+    pub opened_ports: BTreeMap<ServiceName, Vec<ExposedPort>>,
     /// Services with too few eligible nodes, and the reason. Only present in a plan.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unplaced: BTreeMap<ServiceName, RolloutFailure>,
-    /// Changes that put data at risk. Only present in a plan.
+    /// The secrets whose passwords changed in the files, and that keep their stored values. Only present in a plan.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub changed_secrets: BTreeSet<String>,
+    /// Changes that put data at risk, and values that have no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The operation that records the deploy. Absent in a plan, if nothing changed, and before cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<crate::id::OperationId>,
 }
 
 /// The effect of a deploy on one service.

@@ -32,6 +32,7 @@ pub const AUTOSCALE: Requirement = Requirement::new(ClusterVersion::V2, "`autosc
 pub const BACKUP_READERS: Requirement = Requirement::new(ClusterVersion::V3, "the nodes that can read a backup");
 pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building images");
 pub const CONDITIONAL_ROLLBACK: Requirement = Requirement::new(ClusterVersion::V3, "a rollback for one generation");
+pub const DEPLOY_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "the record of a deploy");
 pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
 pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an image that belongs to a project");
@@ -85,6 +86,10 @@ pub fn command(value: &Command) -> Requirement {
         Command::Webhook(update) => webhook_update(update),
         Command::Work(_) => Requirement::new(ClusterVersion::V3, "the record of started work"),
         Command::Operation(_) => Requirement::new(ClusterVersion::V3, "the record of an operation"),
+        Command::StartDeploy { start: _, commands } => {
+            Requirement::all(commands.iter().map(command)).max(DEPLOY_RECORDS)
+        }
+        Command::FinishDeploy { id: _, result: _ } => DEPLOY_RECORDS,
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
         Command::Volume(VolumeUpdate::Rename { volume: _, to: _ }) => VOLUME_RENAME,
@@ -129,6 +134,7 @@ fn step(value: &Step) -> Requirement {
         }
         Step::Volume { volume: _, step: VolumeStep::Copy(_) } => VOLUME_COPIES,
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
+        Step::FinishReplica { replica: _, failure: _ } => Requirement::new(ClusterVersion::V3, "`restart`"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
         Step::RecordNodeLabels { node: _, labels: _ } => Requirement::new(ClusterVersion::V3, "stored node labels"),
         Step::PlaceSettled { service: _, node: _ } => {
@@ -229,6 +235,8 @@ fn role(value: &Role) -> Requirement {
     }
 }
 
+pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
+
 fn put_services(value: &PutServices) -> Requirement {
     let PutServices {
         project: _,
@@ -242,9 +250,13 @@ fn put_services(value: &PutServices) -> Requirement {
         built_images: _,
         resolved_images: resolved,
         allocates_addresses: _,
+        record,
+        secrets,
     } = value;
 
     Requirement::all([
+        Requirement::all(record.as_ref().map(|_| PROJECT_RECORDS)),
+        Requirement::all(secrets.as_ref().map(|_| PROJECT_RECORDS)),
         Requirement::all(resolved.values().map(resolved_image)),
         Requirement::all(services.values().map(spec::service)),
         Requirement::all(settings.as_deref().map(spec::settings)),
@@ -331,6 +343,7 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
         webhook::WebhookUpdate::Publish { id: _, fingerprint: _ } => {
             Requirement::new(ClusterVersion::V2, "a delivery from a registry")
         }
+        webhook::WebhookUpdate::SetStatusReporting { id: _, reporting: _ } => webhook::status::STATUS_REPORTING,
         webhook::WebhookUpdate::Confirm { id: _ }
         | webhook::WebhookUpdate::Edit { id: _, settings: _, keeps_confirmation: true } => WEBHOOK_CONFIRMATION,
         webhook::WebhookUpdate::Edit { id: _, settings, keeps_confirmation: false } => {
@@ -338,8 +351,10 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
         }
         webhook::WebhookUpdate::Remove { id: _ }
         | webhook::WebhookUpdate::AcceptPush { id: _, delivery: _, push: _ }
-        | webhook::WebhookUpdate::RequestSync { id: _ }
-        | webhook::WebhookUpdate::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
+        | webhook::WebhookUpdate::RequestSync { id: _ } => Requirement::NONE,
+        webhook::WebhookUpdate::Finish { id: _, since: _, handled } => {
+            Requirement::all(handled.failed_after_apply.then_some(DEPLOY_RECORDS))
+        }
     }
 }
 

@@ -60,6 +60,11 @@ pub enum Step {
         replica: ReplicaId,
         erase: bool,
     },
+    /// Records that a replica has exited and is not restarted, and drains it. Without `failure`, it has completed.
+    FinishReplica {
+        replica: ReplicaId,
+        failure: Option<RolloutFailure>,
+    },
     /// The replica is stopped while these TCP connections to it are open.
     #[serde(rename = "cut")]
     CutConnections {
@@ -289,6 +294,7 @@ impl Step {
             | Step::PlaceSettled { .. }
             | Step::Start { .. }
             | Step::Drain { .. }
+            | Step::FinishReplica { .. }
             | Step::Stop { .. }
             | Step::StartMove { .. }
             | Step::Forget { .. } => true,

@@ -38,11 +38,15 @@ impl Container {
                 VolumeSource::Host(host) if target.exclusive_host_paths().any(|path| path == host) => {
                     state.current_volume(&VolumeName::of_host_path(service, host))
                 }
-                VolumeSource::Host(_) => None,
+                VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
             };
             let is_shared = is_command && matches!(volume.source, VolumeSource::Host(_));
             let exclusive = !volume.read_only && !is_shared;
-            self.mounts.extend(record.map(|record| (volume.path.clone(), mount_of(record, exclusive))));
+            let is_merged = self.options.merges.iter().any(|merge| merge.into == volume.path);
+            if let Some(record) = record {
+                let created = is_merged.then_some(record.created);
+                self.mounts.insert(volume.path.clone(), Mount { created, ..mount_of(record, exclusive) });
+            }
         }
 
         for (_, record) in state.detected_volumes(service, target).filter(|_| !is_command) {
@@ -64,7 +68,7 @@ impl Container {
 
 /// The mount of a volume's current copy.
 fn mount_of(record: &VolumeRecord, exclusive: bool) -> Mount {
-    Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive }
+    Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive, created: None }
 }
 
 /// The current and retained copies on a node.

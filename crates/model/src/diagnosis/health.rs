@@ -15,6 +15,7 @@ pub const HOST_UNWRITABLE: &str = "host-unwritable";
 pub const CLOCK_SKEW: &str = "clock-skew";
 pub const BACKUP_FAILED: &str = "backup-failed";
 pub const BACKUP_OVERDUE: &str = "backup-overdue";
+pub const MERGE_CONFLICT: &str = "merge-conflict";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 
 const SERVICE_KEY: &str = "service:";

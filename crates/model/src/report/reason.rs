@@ -10,6 +10,7 @@ const CLAUSE_SEPARATOR: &str = "; ";
 /// The space is significant, because the names of Wasm interfaces contain a colon.
 const DETAILS_SEPARATOR: &str = ": ";
 const HOST_PATH_PREFIX: &str = "the host path ";
+const NFS_EXPORT_PREFIX: &str = "the NFS export ";
 
 /// Why a container's command cannot be run: `PROBLEM[; DETAILS]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,11 +19,12 @@ pub struct CommandReason {
     pub details: Option<String>,
 }
 
-/// Why a container was refused: `PROBLEM`, or `the host path PATH PROBLEM[; FIX]`.
+/// Why a container was refused: `PROBLEM`, `the host path PATH PROBLEM[; FIX]` or
+/// `the NFS export ADDRESS PROBLEM; FIX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusalReason {
     problem: String,
-    /// Only a host path has a fix. Other texts may come from the engine, where a semicolon has no defined meaning.
+    /// Only a mount has a fix. Other texts may come from the engine, where a semicolon has no defined meaning.
     fix: Option<String>,
 }
 
@@ -64,8 +66,13 @@ impl RefusalReason {
         RefusalReason { problem: format!("{HOST_PATH_PREFIX}{path} {problem}"), fix }
     }
 
+    /// `problem` is the reason why the export cannot be mounted.
+    pub fn nfs_export(address: &str, problem: &str, fix: String) -> RefusalReason {
+        RefusalReason { problem: format!("{NFS_EXPORT_PREFIX}{address} cannot be mounted: {problem}"), fix: Some(fix) }
+    }
+
     pub fn decode(text: &str) -> RefusalReason {
-        let (problem, fix) = match text.starts_with(HOST_PATH_PREFIX) {
+        let (problem, fix) = match text.starts_with(HOST_PATH_PREFIX) || text.starts_with(NFS_EXPORT_PREFIX) {
             true => split(text, CLAUSE_SEPARATOR),
             false => (text, None),
         };

@@ -23,6 +23,9 @@ pub struct BuildSpec {
     /// Relative to the context. The default is `Dockerfile` if it exists, and otherwise a generated one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dockerfile: Option<String>,
+    /// The text of the Dockerfile, in place of a file. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dockerfile_inline: Option<String>,
     /// The stage of a multi-stage Dockerfile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
@@ -38,6 +41,7 @@ pub struct BuildSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildRepo {
     pub url: Repo,
+    /// A branch, or else a tag or the ID of a commit.
     pub branch: Branch,
     /// The name of the secret with which a private repository is read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -66,6 +70,7 @@ impl Default for BuildSpec {
             path: ".".to_owned(),
             repo: None,
             dockerfile: None,
+            dockerfile_inline: None,
             target: None,
             args: BTreeMap::new(),
             secrets: BTreeMap::new(),

@@ -265,12 +265,15 @@ fn compare_build(change: &mut Change, old: Option<&BuildSpec>, new: Option<&Buil
         (None, None) => {}
         (None, Some(_)) => change.note(Effect::Remember, "build added"),
         (Some(_), None) => change.note(Effect::Remember, "build removed"),
-        (Some(old), Some(BuildSpec { path, repo, dockerfile, target, args, secrets, timeout })) => {
+        (Some(old), Some(BuildSpec { path, repo, dockerfile, dockerfile_inline, target, args, secrets, timeout })) => {
             change.compare(Effect::Remember, "build path", &old.path, path, String::clone);
             if old.repo != *repo {
                 change.note(Effect::Remember, "build repository changed");
             }
             change.compare(Effect::Remember, "dockerfile", &old.dockerfile, dockerfile, or_none);
+            if old.dockerfile_inline != *dockerfile_inline {
+                change.note(Effect::Remember, "dockerfile_inline changed");
+            }
             change.compare(Effect::Remember, "build target", &old.target, target, or_none);
             change.compare_maps(Effect::Remember, "build argument", &old.args, args);
             change.compare_maps(Effect::Remember, "build secret", &old.secrets, secrets);
@@ -334,6 +337,7 @@ fn compare_deploy(change: &mut Change, old: &Deploy, new: &Deploy) {
         max_surge,
         ready_timeout,
         min_healthy,
+        port_wait,
         drain_timeout,
         websocket_drain,
         hold,
@@ -356,6 +360,9 @@ fn compare_deploy(change: &mut Change, old: &Deploy, new: &Deploy) {
 
     change.compare(Effect::Remember, "min_healthy", &old.min_healthy, min_healthy, |period| {
         period.map_or_else(|| "default".to_owned(), |period| format!("{period:?}"))
+    });
+    change.compare(Effect::Remember, "port_wait", &old.port_wait, port_wait, |limit| {
+        limit.map_or_else(|| "none".to_owned(), |limit| format!("{limit:?}"))
     });
     change.compare(Effect::Remember, "max_unavailable", &old.max_unavailable, max_unavailable, u32::to_string);
     change.compare(Effect::Remember, "max_surge", &old.max_surge, max_surge, u32::to_string);
@@ -473,10 +480,11 @@ fn check_text(check: &Check) -> String {
 }
 
 fn volume_text(volume: &Volume) -> String {
-    let Volume { source, path, subpath: _, backup: _, read_only: _ } = volume;
+    let Volume { source, path, subpath: _, backup: _, read_only: _, shared: _ } = volume;
     match source {
         VolumeSource::Named(name) => format!("{name} at {path}"),
         VolumeSource::Host(host) => format!("host path {host} at {path}"),
+        VolumeSource::Nfs(export) => format!("NFS export {export} at {path}"),
     }
 }
 

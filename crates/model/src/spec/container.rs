@@ -7,6 +7,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::merge::Merge;
+use super::restart::RestartPolicy;
 use super::template::{Template, argument_secrets};
 use crate::resource::Memory;
 
@@ -36,6 +38,9 @@ pub struct ContainerOptions {
     pub cap_drop: BTreeSet<String>,
     /// Names that the container finds in its `/etc/hosts`, each with an address or [`HOST_GATEWAY`].
     pub extra_hosts: BTreeMap<String, String>,
+    /// `internet = false`: the container can open connections only to services.
+    #[serde(rename = "internet_blocked", skip_serializing_if = "std::ops::Not::not")]
+    pub is_internet_blocked: bool,
     /// Labels for tools that inspect containers.
     pub labels: BTreeMap<String, String>,
     pub pull_policy: PullPolicy,
@@ -50,6 +55,12 @@ pub struct ContainerOptions {
     /// Paths of host mounts whose directory the node creates if it is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub create_paths: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub merges: Vec<Merge>,
+    /// Files that are stored in named volumes. Each is the [`CONTENT_FILE`](super::merge::CONTENT_FILE) of the volume
+    /// at the given path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_files: BTreeMap<String, String>,
     /// Where the socket of the node's engine is mounted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub docker_socket: Option<String>,
@@ -59,6 +70,11 @@ pub struct ContainerOptions {
     /// Kernel parameters of the container's namespaces.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "RestartPolicy::is_always")]
+    pub restart: RestartPolicy,
+    /// Whether the container runs in the host's PID namespace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_pid: bool,
 }
 
 /// The address of the node, as its containers see it.
@@ -168,6 +184,7 @@ impl ContainerOptions {
             cap_add,
             cap_drop,
             extra_hosts,
+            is_internet_blocked,
             labels,
             pull_policy,
             log,
@@ -175,9 +192,13 @@ impl ContainerOptions {
             shared_paths,
             ephemeral_paths,
             create_paths,
+            merges,
+            volume_files,
             docker_socket,
             devices,
             sysctls,
+            restart,
+            host_pid,
         } = self;
 
         let keys = [
@@ -193,6 +214,7 @@ impl ContainerOptions {
             (!cap_add.is_empty(), "cap_add"),
             (!cap_drop.is_empty(), "cap_drop"),
             (!extra_hosts.is_empty(), "extra_hosts"),
+            (*is_internet_blocked, "internet"),
             (!labels.is_empty(), "labels"),
             (*pull_policy != PullPolicy::default(), "pull_policy"),
             (*log != LogLimits::default(), "log"),
@@ -200,9 +222,13 @@ impl ContainerOptions {
             (!shared_paths.is_empty(), "shared_paths"),
             (!ephemeral_paths.is_empty(), "ephemeral_paths"),
             (!create_paths.is_empty(), "create_paths"),
+            (!merges.is_empty(), "merge"),
+            (!volume_files.is_empty(), "volume_files"),
             (docker_socket.is_some(), "docker_socket"),
             (!devices.is_empty(), "devices"),
             (!sysctls.is_empty(), "sysctls"),
+            (!restart.is_always(), "restart"),
+            (*host_pid, "pid"),
         ];
 
         keys.into_iter().filter(|(is_set, _)| *is_set).map(|(_, key)| key)

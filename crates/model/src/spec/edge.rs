@@ -64,6 +64,10 @@ pub struct Edge {
     /// The requests that go to another port than `port`. The first match applies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub port_routes: Vec<PortRoute>,
+    /// The replicas' port to which TLS connections for the service's domains are relayed without being decrypted. The
+    /// proxy itself then serves only plain HTTP, so `tls` is [`Tls::Off`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_passthrough: Option<u16>,
 }
 
 /// A service that authorizes each request before it is forwarded.

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::device::{Device, is_device_path};
+use super::nfs::is_within_export;
 use super::paths::{check_file_path, is_within};
 use super::{Service, VolumeSource};
 
@@ -27,6 +28,10 @@ pub enum HostAccessRequest<'a> {
     Device(&'a str),
     DockerSocket,
     Sysctl(&'a str),
+    /// A read-only [system path](is_monitoring_mount), or the host's PID namespace.
+    Monitoring,
+    /// The address of an NFS export.
+    Nfs(&'a str),
 }
 
 /// One entry of `[policy] allow_host`. It is validated by [`check::settings`](super::check::settings), not when it is
@@ -42,7 +47,12 @@ pub enum Allowance {
     /// `device:/dev/dri`: this device, or those in this directory.
     Device(String),
     DockerSocket,
+    /// Read-only system paths and the host's PID namespace. They expose the engine's socket and Orca's secrets, so they
+    /// amount to root access, and no other entry grants them.
+    Monitoring,
     Network,
+    /// `nfs:nas:/srv`: this export and the directories in it.
+    Nfs(String),
     Privileged,
     /// `sysctl:net.ipv4.ip_forward`.
     Sysctl(String),
@@ -51,6 +61,7 @@ pub enum Allowance {
 /// The prefix of a capability allowance.
 const CAPABILITY_PREFIX: &str = "cap:";
 pub(super) const DEVICE_PREFIX: &str = "device:";
+pub(super) const NFS_PREFIX: &str = "nfs:";
 pub(super) const SYSCTL_PREFIX: &str = "sysctl:";
 
 impl Service {
@@ -64,10 +75,17 @@ impl Service {
             requests.push(HostAccessRequest::Network);
         }
 
+        let mut needs_monitoring = self.container.host_pid;
         for volume in &self.volumes {
-            if let VolumeSource::Host(path) = &volume.source {
-                requests.push(HostAccessRequest::Path(path));
+            match &volume.source {
+                VolumeSource::Host(path) if is_monitoring_mount(path, volume.read_only) => needs_monitoring = true,
+                VolumeSource::Host(path) => requests.push(HostAccessRequest::Path(path)),
+                VolumeSource::Nfs(export) => requests.push(HostAccessRequest::Nfs(&export.address)),
+                VolumeSource::Named(_) => {}
             }
+        }
+        if needs_monitoring {
+            requests.push(HostAccessRequest::Monitoring);
         }
 
         requests.extend(self.container.non_default_capabilities().map(HostAccessRequest::Capability));
@@ -112,7 +130,13 @@ const READ_ONLY_PATHS: [&str; 11] = [
     "/etc/timezone",
 ];
 
-/// The reason why a host path can never be mounted, regardless of the cluster's policy.
+/// The protected directories that monitoring agents read, together with everything in them.
+const MONITORING_TREES: [&str; 7] =
+    ["/proc", "/sys", "/var/lib/docker", "/var/lib/containerd", "/run/containerd", "/run/systemd", "/run/dbus"];
+/// The directories that monitoring agents read, and that contain a protected path.
+const MONITORING_PARENTS: [&str; 3] = ["/", "/run", "/var/run"];
+
+/// The reason why no path entry of the cluster's policy can allow a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnmountableReason {
     #[error("it is the host's root directory")]
@@ -136,6 +160,11 @@ pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableRea
         Some(protected) => Err(UnmountableReason::Exposes(protected)),
         None => Ok(()),
     }
+}
+
+/// Whether [`Allowance::Monitoring`] permits this mount, which [`check_mountable`] refuses.
+pub fn is_monitoring_mount(path: &str, read_only: bool) -> bool {
+    read_only && (MONITORING_PARENTS.contains(&path) || MONITORING_TREES.iter().any(|tree| is_within(path, tree)))
 }
 
 /// Checks that allowing a path would have an effect. It has none if neither the path nor anything below it can be
@@ -196,15 +225,29 @@ impl Allowance {
             (Allowance::Sysctl(allowed), HostAccessRequest::Sysctl(name)) => {
                 allowed.strip_prefix(SYSCTL_PREFIX) == Some(name)
             }
+            (Allowance::Nfs(allowed), HostAccessRequest::Nfs(address)) => {
+                allowed.strip_prefix(NFS_PREFIX).is_some_and(|allowed| is_within_export(address, allowed))
+            }
+            (Allowance::Monitoring, request) => request == HostAccessRequest::Monitoring,
             (Allowance::Network, request) => request == HostAccessRequest::Network,
             (Allowance::DockerSocket, request) => request == HostAccessRequest::DockerSocket,
             (Allowance::Privileged, request) => {
                 matches!(request, HostAccessRequest::Privileged | HostAccessRequest::Capability(_))
             }
-            (Allowance::PathTree(_) | Allowance::Capability(_) | Allowance::Device(_) | Allowance::Sysctl(_), _) => {
-                false
-            }
+            (
+                Allowance::PathTree(_)
+                | Allowance::Capability(_)
+                | Allowance::Device(_)
+                | Allowance::Sysctl(_)
+                | Allowance::Nfs(_),
+                _,
+            ) => false,
         }
+    }
+
+    /// Whether a container with this access can take control of its node.
+    pub fn is_root_access(&self) -> bool {
+        matches!(self, Allowance::DockerSocket | Allowance::Monitoring | Allowance::Privileged)
     }
 
     /// Describes the access from the requester's point of view.
@@ -213,6 +256,8 @@ impl Allowance {
             Allowance::Privileged => "to be privileged".to_owned(),
             Allowance::Network => "the host's network".to_owned(),
             Allowance::DockerSocket => "the Docker socket".to_owned(),
+            Allowance::Monitoring => "root access to monitor its node".to_owned(),
+            Allowance::Nfs(text) => format!("the NFS export {}", text.strip_prefix(NFS_PREFIX).unwrap_or(text)),
             Allowance::Device(text) => format!("the device {}", text.strip_prefix(DEVICE_PREFIX).unwrap_or(text)),
             Allowance::Sysctl(text) => {
                 format!("the kernel parameter {}", text.strip_prefix(SYSCTL_PREFIX).unwrap_or(text))
@@ -229,7 +274,9 @@ impl Allowance {
             Allowance::PathTree(text)
             | Allowance::Capability(text)
             | Allowance::Device(text)
+            | Allowance::Nfs(text)
             | Allowance::Sysctl(text) => text,
+            Allowance::Monitoring => "monitoring",
             Allowance::DockerSocket => "docker-socket",
             Allowance::Network => "network",
             Allowance::Privileged => "privileged",
@@ -244,6 +291,8 @@ impl From<HostAccessRequest<'_>> for Allowance {
             HostAccessRequest::Privileged => Allowance::Privileged,
             HostAccessRequest::Network => Allowance::Network,
             HostAccessRequest::DockerSocket => Allowance::DockerSocket,
+            HostAccessRequest::Monitoring => Allowance::Monitoring,
+            HostAccessRequest::Nfs(address) => Allowance::Nfs(format!("{NFS_PREFIX}{address}")),
             HostAccessRequest::Device(path) => Allowance::Device(format!("{DEVICE_PREFIX}{path}")),
             HostAccessRequest::Sysctl(name) => Allowance::Sysctl(format!("{SYSCTL_PREFIX}{name}")),
             HostAccessRequest::Path(path) => Allowance::PathTree(path.to_owned()),
@@ -259,6 +308,8 @@ impl From<String> for Allowance {
             "privileged" => Allowance::Privileged,
             name if name.starts_with(CAPABILITY_PREFIX) => Allowance::Capability(text),
             "docker-socket" => Allowance::DockerSocket,
+            "monitoring" => Allowance::Monitoring,
+            name if name.starts_with(NFS_PREFIX) => Allowance::Nfs(text),
             name if name.starts_with(DEVICE_PREFIX) => Allowance::Device(text),
             name if name.starts_with(SYSCTL_PREFIX) => Allowance::Sysctl(text),
             _ => Allowance::PathTree(text),

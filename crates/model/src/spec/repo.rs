@@ -60,6 +60,11 @@ impl Repo {
         &self.host
     }
 
+    /// The part of the URL after the host, without a trailing slash.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
     pub fn port(&self) -> u16 {
         self.port.unwrap_or(match self.scheme {
             Scheme::Https => 443,

@@ -24,11 +24,14 @@ use crate::secret::SecretName;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Settings {
-    /// Earlier versions stored this and `log_level`. They have no effect, and validation rejects them.
+    /// This and `log_level` have no effect, and a plan warns about them.
     #[cfg_attr(feature = "openapi", schemars(skip))]
     pub name: Option<Label>,
     /// The domain at which the proxy serves the cluster's HTTP API.
     pub domain: Option<String>,
+    /// The wildcard domain below which new Compose projects are served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apps_domain: Option<String>,
     #[cfg_attr(feature = "openapi", schemars(skip))]
     pub log_level: Option<String>,
     /// The contact address for certificates. Setting it accepts the authority's terms; without it, no certificate is

@@ -102,5 +102,7 @@ pub fn declared_name(service: &ServiceName, source: &VolumeSource) -> VolumeName
     match source {
         VolumeSource::Named(volume) => VolumeName::of(service, volume),
         VolumeSource::Host(host) => VolumeName::of_host_path(service, host),
+        // The name is only displayed, because an export has no record.
+        VolumeSource::Nfs(export) => VolumeName::of_host_path(service, &export.address),
     }
 }

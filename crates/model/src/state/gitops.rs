@@ -37,9 +37,8 @@ impl State {
     /// The `[gitops]` repository, represented as a webhook that receives no deliveries.
     pub fn gitops_webhook(&self) -> Option<Webhook> {
         let gitops = self.settings.gitops.as_ref()?;
-        let configured = PolledRepo::from_settings(gitops)?;
-        let stored = self.webhooks.polled.as_ref().filter(|polled| polled.is_same(&configured));
-        let PolledRepo { repo, branch, path, progress } = stored.cloned().unwrap_or(configured);
+        let PolledRepo { repo, branch, path, status_reporting, progress } =
+            PolledRepo::continuing(self.webhooks.polled.as_ref(), gitops)?;
         let cluster = self.cluster.as_ref()?;
 
         Some(Webhook {
@@ -49,6 +48,7 @@ impl State {
             // The secret is only a placeholder, because nothing is signed with it.
             secret: cluster.ca_key.clone(),
             credential: gitops.credential.clone(),
+            status_reporting,
             role: Role::Deployer,
             project: None,
             is_confirmed: false,

@@ -86,7 +86,11 @@ impl State {
 
     /// The tables of `cluster.toml` and the webhooks that contain this reference.
     pub fn settings_containing_reference(&self, name: &SecretName) -> Vec<String> {
-        let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
+        let polled = self.gitops_webhook().filter(|polled| polled.status_reporting.credential() == Some(name));
+        let webhooks = self.webhooks.hooks.values().filter(|webhook| {
+            webhook.credential.as_ref() == Some(name) || webhook.status_reporting.credential() == Some(name)
+        });
+        let webhooks = webhooks.chain(&polled);
         let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
         self.settings.tables_using(name).into_iter().map(str::to_owned).chain(webhooks).collect()
     }

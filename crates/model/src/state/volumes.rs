@@ -167,7 +167,7 @@ impl Service {
     pub fn written_host_paths(&self) -> impl Iterator<Item = &String> {
         self.volumes.iter().filter(|volume| !volume.read_only).filter_map(|volume| match &volume.source {
             VolumeSource::Host(host) => Some(host),
-            VolumeSource::Named(_) => None,
+            VolumeSource::Named(_) | VolumeSource::Nfs(_) => None,
         })
     }
 
@@ -179,7 +179,7 @@ impl Service {
             .filter(move |volume| self.replicas_max() <= 1 && !volume.read_only && !self.declares_path(&volume.path));
         exclusive.filter_map(|volume| match &volume.source {
             VolumeSource::Host(host) => Some(host),
-            VolumeSource::Named(_) => None,
+            VolumeSource::Named(_) | VolumeSource::Nfs(_) => None,
         })
     }
 }

@@ -74,6 +74,11 @@ impl StartedWork {
         self.find(source)?.process
     }
 
+    /// The input of the work that a process has started, and has neither finished nor released.
+    pub fn input_of(&self, source: &WorkSource) -> Option<&str> {
+        self.find(source).filter(|record| record.process.is_some()).map(|record| record.input.as_str())
+    }
+
     pub fn apply(&mut self, update: WorkUpdate) {
         match update {
             WorkUpdate::Start { source, input, process } => self.start(source, input, process),

@@ -33,11 +33,12 @@ impl Volume {
 }
 
 impl Service {
-    /// The writable mounts, except host paths that are declared shared or ephemeral.
+    /// The writable mounts, except NFS exports, and host paths that are declared shared or ephemeral.
     pub fn data_mounts(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.iter().filter(|mount| match mount.source {
             VolumeSource::Named(_) => !mount.read_only,
             VolumeSource::Host(_) => !mount.read_only && !self.declares_path(&mount.path),
+            VolumeSource::Nfs(_) => false,
         })
     }
 

@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
-use crate::id::{Label, OperationId};
+use crate::id::{Label, OperationId, ServiceName};
+use crate::operation::deploy::{DeployOrigin, DeployStatus, SourceCommit};
 use crate::operation::{OperationError, OperationStatus};
 use crate::time::Timestamp;
 
-/// A long operation, such as a backup, a restore or a volume move.
+/// A long operation, such as a deploy, a backup, a restore or a volume move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct OperationSummary {
     pub id: OperationId,
-    /// Such as `backup`, `drill`, `restore`, `move`, `preview_copy` or `seed`.
+    /// Such as `deploy`, `rollback`, `backup`, `drill`, `restore`, `move`, `preview_copy` or `seed`.
     pub kind: String,
     /// Such as "the restore of shop/db".
     pub description: String,
@@ -34,6 +35,22 @@ pub struct OperationSummary {
     pub started_at: Option<Timestamp>,
     pub finished_at: Option<Timestamp>,
     pub error: Option<OperationError>,
+    /// Only for a deploy and for the rollback of a project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deploy: Option<Box<DeploySummary>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct DeploySummary {
+    pub origin: DeployOrigin,
+    pub commit: Option<SourceCommit>,
+    /// The services that it created, changed or removed.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
+    pub services: Vec<ServiceName>,
+    pub warnings: Vec<String>,
+    /// Null while it runs. The status of a superseded deploy's operation is `cancelled`.
+    pub result: Option<DeployStatus>,
 }
 
 /// The amount of data that the current step has processed.

@@ -10,6 +10,7 @@ use super::label::{CopyLabel, FoundCopy};
 use super::{Location, VolumeId};
 use crate::backup::VolumeName;
 use crate::id::{ReplicaId, Revision, ServiceName};
+use crate::time::Timestamp;
 
 /// The storage behind one path of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,9 @@ pub struct Mount {
     /// Only one container of the service may run with it at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exclusive: bool,
+    /// When the volume was created, if files are merged into it. Older files are from its initial content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<Timestamp>,
 }
 
 /// The volume part of a node's desired state.
@@ -64,6 +68,9 @@ pub struct VolumeReport {
     /// is in neither `leftovers` nor `unrecorded`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub found: Vec<FoundCopy>,
+    /// The first few paths in each copy that its last merge did not update, because a container had changed them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub merge_conflicts: Vec<(Location, Vec<String>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

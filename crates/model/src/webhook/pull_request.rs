@@ -126,6 +126,10 @@ impl PullRequests {
         self.0.is_empty()
     }
 
+    pub fn records(&self) -> &[PullRequest] {
+        &self.0
+    }
+
     pub fn get(&self, number: u64) -> Option<&PullRequest> {
         self.0.iter().find(|record| record.number == number)
     }

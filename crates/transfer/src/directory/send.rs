@@ -8,23 +8,27 @@
 //!   pages, so that the next write updates the timestamps. On file systems that do not guarantee this, every pass
 //!   reads every file.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use orca_model::spec::merge::CONTENT_FILE;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::format::{BLOCK_LENGTH, Checksum, DEPTH_MAX, Frame, Name, block_range, checksum};
+use super::format::{Attributes, BLOCK_LENGTH, Checksum, DEPTH_MAX, Frame, Name, block_range, checksum};
 use super::inode::{Inode, with_path};
 
 /// Longer than the coarsest timestamp tick of the file systems below, which is one second.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// `statfs` types of ext4, XFS and Btrfs.
 const RELIABLE_CHANGE_TIMES: [u32; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
+
+/// The type and permissions of the directory around a single file.
+const FILE_DIRECTORY_MODE: u32 = 0o040_755;
 
 /// Receives the stream of a pass, and its progress.
 pub trait Sink: Write {
@@ -35,6 +39,8 @@ pub trait Sink: Write {
 #[derive(Debug)]
 pub struct TreeSender {
     directory: PathBuf,
+    /// Paths relative to the directory that are not sent.
+    excluded: BTreeSet<Vec<u8>>,
     /// The regular files that the receiver has, by the checksum of their path.
     sent: HashMap<Checksum, SentFile>,
 }
@@ -58,6 +64,7 @@ struct FileVersion {
 /// The state of one pass on the sending side.
 struct Pass<'a, S> {
     sink: &'a mut S,
+    excluded: &'a BTreeSet<Vec<u8>>,
     /// In the final pass, any concurrent change of the tree is an error.
     is_final: bool,
     /// Files whose change time is before this one, in seconds since the epoch, are settled.
@@ -71,13 +78,21 @@ struct Pass<'a, S> {
 }
 
 impl TreeSender {
+    /// A regular file is sent as a directory that has only the [`CONTENT_FILE`].
     pub fn new(directory: PathBuf) -> TreeSender {
-        TreeSender { directory, sent: HashMap::new() }
+        TreeSender { directory, excluded: BTreeSet::new(), sent: HashMap::new() }
+    }
+
+    #[must_use]
+    pub fn without(self, excluded: &BTreeSet<String>) -> TreeSender {
+        TreeSender { excluded: excluded.iter().map(|path| path.as_bytes().to_vec()).collect(), ..self }
     }
 
     /// Sends one pass. The final pass fails if it notices a concurrent change; the others tolerate any.
     pub fn pass(&mut self, sink: &mut impl Sink, is_final: bool) -> io::Result<()> {
-        let root = Inode::root(&self.directory)?;
+        let is_file = self.directory.is_file();
+        let root =
+            if is_file { Inode::from_file(File::open(&self.directory)?)? } else { Inode::root(&self.directory)? };
 
         let mut settled_before = i64::MIN;
         if !is_final && RELIABLE_CHANGE_TIMES.contains(&(rustix::fs::fstatfs(&root)?.f_type as u32)) {
@@ -88,6 +103,7 @@ impl TreeSender {
 
         let mut pass = Pass {
             sink,
+            excluded: &self.excluded,
             is_final,
             settled_before,
             previous: std::mem::take(&mut self.sent),
@@ -96,7 +112,8 @@ impl TreeSender {
             path: Vec::new(),
             buffer: vec![0; BLOCK_LENGTH as usize],
         };
-        pass.send_directory(&root).map_err(|error| with_path(&pass.path, &error))?;
+        let result = if is_file { pass.send_only_file(&root) } else { pass.send_directory(&root) };
+        result.map_err(|error| with_path(&pass.path, &error))?;
 
         self.sent = pass.sent;
         sink.flush()
@@ -118,8 +135,9 @@ impl<S: Sink> Pass<'_, S> {
 
         for name in entry_names(directory)? {
             self.path.push(name.clone());
+            let is_excluded = !self.excluded.is_empty() && self.excluded.contains(&self.path.join(&b'/'));
             // An entry that was deleted meanwhile has also changed its directory.
-            if let Some(entry) = directory.child(&name)? {
+            if !is_excluded && let Some(entry) = directory.child(&name)? {
                 self.send_entry(name, &entry)?;
             }
             self.path.pop();
@@ -127,6 +145,13 @@ impl<S: Sink> Pass<'_, S> {
 
         self.check_unchanged(directory)?;
         Frame::Leave { attributes: directory.attributes()? }.write(self.sink)
+    }
+
+    fn send_only_file(&mut self, file: &Inode) -> io::Result<()> {
+        self.send_file(CONTENT_FILE.into(), file)?;
+
+        let attributes = Attributes { mode: FILE_DIRECTORY_MODE, xattrs: Vec::new(), ..file.attributes()? };
+        Frame::Leave { attributes }.write(self.sink)
     }
 
     fn send_entry(&mut self, name: Name, entry: &Inode) -> io::Result<()> {

@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bollard::query_parameters::{ListContainersOptions, ListContainersOptionsBuilder, ListVolumesOptions};
+use bollard::query_parameters::{ListContainersOptions, ListContainersOptionsBuilder, ListVolumesOptionsBuilder};
 use orca_model::volume::Location;
 
 use super::{DockerApi, Error};
@@ -36,8 +36,11 @@ impl DockerApi {
 
     /// The names that are Docker volumes of this engine.
     pub async fn existing_volumes(&self, names: &BTreeSet<String>) -> Result<BTreeSet<String>, Error> {
-        let all = self.client()?.list_volumes(None::<ListVolumesOptions>).await.map_err(|error| self.cause(error))?;
-        Ok(all.volumes.into_iter().flatten().map(|volume| volume.name).filter(|name| names.contains(name)).collect())
+        // Docker 20 blocks while it lists a mounted NFS volume whose server is down. The filter also matches longer names.
+        let filters = HashMap::from([("name", names.iter().map(String::as_str).collect::<Vec<_>>())]);
+        let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
+        let listed = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
+        Ok(listed.volumes.into_iter().flatten().map(|volume| volume.name).filter(|name| names.contains(name)).collect())
     }
 
     /// The directory from which a new volume gets its initial content: `subpath` in a Docker volume that no running

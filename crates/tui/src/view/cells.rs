@@ -220,6 +220,7 @@ fn digits(number: u64) -> usize {
 fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let (style, symbol, label) = match service.state {
         ServiceState::Running if service.job => (DIM, "○", "job"),
+        ServiceState::Running if service.is_completed() => (DIM, "○", "completed"),
         state => labels::state(state),
     };
     let recent = &service.recent_traffic;

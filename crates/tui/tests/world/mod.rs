@@ -70,6 +70,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         digest: None,
         strategy: Strategy::Rolling,
         desired_replicas: u32::try_from(replicas.len()).unwrap(),
+        completed_replicas: 0,
         ready: u32::try_from(ready).unwrap(),
         replicas,
         routes: Vec::new(),

@@ -85,6 +85,7 @@ pub fn operation(id: u64, is_cancellable: bool) -> OperationRow {
         started_at: None,
         finished_at: None,
         error: None,
+        deploy: None,
     };
     let title = "move of shop/data".to_owned();
     OperationRow { summary, title, status: "running".into(), detail: "copying data".into() }

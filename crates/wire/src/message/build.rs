@@ -38,6 +38,9 @@ pub struct BuildRequest {
     /// Build without the cache, even if the cluster has the image. The new image takes its name.
     #[serde(default)]
     pub rebuild: bool,
+    /// `[gitops] allow_hosts` of the settings that are deployed with this build. Only an admin's list has an effect.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow_hosts: BTreeSet<String>,
 }
 
 /// From the leader to the client.
@@ -66,6 +69,9 @@ pub struct BuildResult {
     pub outcome: BuildOutcome,
     /// Present if the source is a repository.
     pub commit: Option<String>,
+    /// The warnings about files that the server checked out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,6 +36,7 @@ use orca_model::time::Timestamp;
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_model::volume::label::CopyId;
 use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::status::{STATUS_REPORTING, StatusReporting};
 
 use self::table_macros::{request_struct, request_variant, requests};
 use super::agent::{AttachOutput, ExecOutput, LogLine};
@@ -109,6 +110,13 @@ requests! {
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: deploy.requirement(),
+    }
+    DeployedProject { project: Label } => {
+        response: orca_model::project::DeployedProject,
+        permissions: [Verb::Plan.on(project)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: requirement::PROJECT_RECORDS,
     }
     PlanSettings(settings: Settings) => {
         response: Planned,
@@ -321,6 +329,13 @@ requests! {
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: Requirement::NONE,
+    }
+    RollbackProject { project: Label, allow_empty_volumes: bool } => {
+        response: Deployed,
+        permissions: [Verb::Operate.on(project)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::DEPLOY_RECORDS,
     }
     SetMaintenance { service: ServiceName, enabled: bool } => {
         response: Change,
@@ -560,6 +575,13 @@ requests! {
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: requirement::WEBHOOK_CONFIRMATION,
+    }
+    SetStatusReporting { webhook: String, reporting: StatusReporting } => {
+        response: Change,
+        permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: STATUS_REPORTING,
     }
     RemoveWebhook { webhook: String } => {
         response: Change,
@@ -819,11 +841,15 @@ impl client::Deploy {
             allow_host: _,
             allow_empty_volumes: _,
             omitted: _,
+            inputs,
+            context: _,
         } = self;
 
         let Project { name: _, services } = project;
         let service_requirements = services.values().map(requirement::spec::service);
-        Requirement::all(service_requirements.chain(settings.iter().map(requirement::spec::settings)))
+        let settings = settings.iter().map(requirement::spec::settings);
+        let inputs = inputs.iter().map(|_| requirement::PROJECT_RECORDS);
+        Requirement::all(service_requirements.chain(settings).chain(inputs))
     }
 }
 

@@ -16,6 +16,7 @@ use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, NodeId, OperationId, ReplicaId, Revision, ServiceName};
 use orca_model::input::InputMode;
+use orca_model::operation::deploy::{DeployOrigin, DeployResult, SourceCommit};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName, TokenId};
 use orca_model::spec::{Project, Service, Settings, Update};
 use orca_model::state::preview::PreviewParams;
@@ -34,6 +35,7 @@ use orca_model::webhook::filter::EventFilter;
 use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
 use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::status::StatusReporting;
 use orca_model::webhook::{PushOutcome, PushResult, WebhookTarget};
 use serde::{Deserialize, Serialize};
 
@@ -171,6 +173,11 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         allow_empty_volumes: bool,
     },
+    /// Undoes the project's last deploy.
+    RollbackProject {
+        project: Label,
+        allow_empty_volumes: bool,
+    },
     SetSecrets {
         secrets: Vec<SetSecret>,
     },
@@ -250,6 +257,11 @@ pub enum Request {
     ConfirmWebhook {
         webhook: String,
     },
+    /// Selects how a webhook reports commit statuses. It has no HTTP route.
+    SetStatusReporting {
+        webhook: String,
+        reporting: StatusReporting,
+    },
     /// Removes a webhook, by its name or ID.
     RemoveWebhook {
         webhook: String,
@@ -280,6 +292,10 @@ pub enum Request {
     /// The specification of a service's current revision.
     Spec {
         service: ServiceName,
+    },
+    /// The services and the record of a project, which need not exist.
+    DeployedProject {
+        project: Label,
     },
     /// A natural-language question about the cluster.
     Ask(Box<Ask>),
@@ -360,6 +376,24 @@ pub struct Deploy {
     /// any unchanged service without listing it here, after a plan of all services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted: Option<std::collections::BTreeSet<Label>>,
+    /// Describes the files of a converted project. It needs cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Box<orca_model::project::DeployInputs>>,
+    /// An older server ignores it.
+    #[serde(default)]
+    pub context: Box<DeployContext>,
+}
+
+/// The facts about a deploy that only its record needs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeployContext {
+    /// The server that receives the request sets it.
+    #[serde(skip)]
+    pub origin: DeployOrigin,
+    pub commit: Option<SourceCommit>,
+    /// The warnings of the client's plan, which may have included services that the deploy omits.
+    pub planned_warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -543,6 +577,9 @@ pub enum Response {
     Deployed {
         generation: Generation,
         outcome: PutOutcome,
+        /// Only after `wait=true`, and only if the deploy finished during the wait.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        result: Option<Box<DeployResult>>,
     },
     Revised {
         generation: Generation,
@@ -691,6 +728,8 @@ pub enum Response {
         revision: Revision,
         spec: Box<Service>,
     },
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    DeployedProject(Box<orca_model::project::DeployedProject>),
     #[serde(rename = "answered")]
     AskResponse(Box<AskResponse>),
     Generated(Generated),
@@ -847,6 +886,9 @@ pub struct RevisionInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Revision"))]
     pub rescale_of: Option<Revision>,
+    /// The commit from which it was deployed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<SourceCommit>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -915,6 +957,14 @@ pub struct WebhookInfo {
     /// Whether a push is being deployed, or is waiting for the repository to become readable.
     pub busy: bool,
     pub last: Option<PushResult>,
+    /// The secret with whose token commit statuses are reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "SecretName"))]
+    pub status_credential: Option<SecretName>,
+    /// Why the last commit status was not reported, and the next step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    pub status_error: Option<String>,
 }
 
 impl WebhookInfo {
@@ -978,6 +1028,7 @@ pub(super) mod tests {
             digest: None,
             strategy: Strategy::Rolling,
             desired_replicas: 1,
+            completed_replicas: 0,
             ready,
             replicas: Vec::new(),
             routes: Vec::new(),

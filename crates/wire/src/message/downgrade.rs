@@ -7,6 +7,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Event, EventKind};
 use orca_model::report::replica::{Cause, ReplicaError};
 use orca_model::report::waiting::{NodeRejection, WaitReason};
+use orca_model::spec::VolumeSource;
 use orca_model::status::ServiceStatus;
 use orca_model::version::ClusterVersion;
 
@@ -40,6 +41,13 @@ impl Downgrade for Response {
             status.services.iter_mut().for_each(Downgrade::downgrade_to_v2);
         } else if let Response::Why { service, .. } = self {
             service.downgrade_to_v2();
+        } else if let Response::Spec { spec, .. } = self {
+            for volume in &mut spec.volumes {
+                // The address is not a valid host path, so the client cannot deploy the substitute by mistake.
+                if let VolumeSource::Nfs(export) = &volume.source {
+                    volume.source = VolumeSource::Host(export.address.clone());
+                }
+            }
         } else if let Response::Refused(refused) = self
             && refused.conflicts.iter().any(|conflict| matches!(conflict, Refusal::ClaimRefused(_)))
         {

@@ -6,6 +6,8 @@ use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::id::{Generation, Label, Revision, ServiceName};
+use orca_model::operation::deploy::DeployResult;
+use orca_model::project::DeployedProject;
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Service, Update};
 use orca_model::state::{Receipt, Role};
@@ -101,6 +103,7 @@ from_response! {
     }
     AskResponse { Response::AskResponse(response) => *response }
     BackupList { Response::Backups(list) => *list }
+    DeployedProject { Response::DeployedProject(project) => *project }
     Generated { Response::Generated(generated) => generated }
     JoinResponse { Response::Joined(joined) => *joined }
     MetricHistory { Response::Metrics(history) => *history }
@@ -131,7 +134,7 @@ output_structs! {
     CreatedToken = Token { id: TokenId, text: String }
     CreatedWebhook = Webhook { id: TokenId, name: String, url: String, secret: Option<String> }
     DataPlane = DataPlane { description: Option<String> }
-    Deployed = Deployed { generation: Generation, outcome: PutOutcome }
+    Deployed = Deployed { generation: Generation, outcome: PutOutcome, result: Option<Box<DeployResult>> }
     Explanation = Why { service: Box<ServiceStatus>, diagnosis: Option<Diagnosis>, checks: Vec<HealthCheck> }
     History = History { service: ServiceName, revisions: Vec<RevisionInfo>, receipts: Vec<Receipt> }
     MissingModules = MissingModules { digests: Vec<String> }

@@ -51,6 +51,8 @@ pub enum Refusal {
     PlainHttpOnTlsPort(String),
     /// The service is not served by TLS.
     TlsOff,
+    /// The service serves TLS itself, but the proxy terminated this connection.
+    TlsPassthrough,
     /// The service is served only over TLS.
     TlsRequired,
     /// A proxy that is not trusted has forwarded an HTTPS request over HTTP.
@@ -88,7 +90,9 @@ impl Refusal {
             | Refusal::AmbiguousPath(_)
             | Refusal::IncompleteBody
             | Refusal::PlainHttpOnTlsPort(_) => StatusCode::BAD_REQUEST,
-            Refusal::TlsOff | Refusal::TlsRequired | Refusal::RedirectLoop => StatusCode::MISDIRECTED_REQUEST,
+            Refusal::TlsOff | Refusal::TlsPassthrough | Refusal::TlsRequired | Refusal::RedirectLoop => {
+                StatusCode::MISDIRECTED_REQUEST
+            }
             Refusal::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::AuthFailed(cause) if cause.status().is_server_error() => cause.status(),
             Refusal::NoAuthService | Refusal::AuthFailed(_) => StatusCode::BAD_GATEWAY,
@@ -128,6 +132,7 @@ impl Refusal {
             Refusal::TooLarge(_) => "body_too_large",
             Refusal::PlainHttpOnTlsPort(_) => "http_on_https_port",
             Refusal::TlsOff => "tls_off",
+            Refusal::TlsPassthrough => "tls_passthrough",
             Refusal::TlsRequired => "tls_needed",
             Refusal::RedirectLoop => "redirect_loop",
             Refusal::Maintenance => "maintenance",
@@ -164,6 +169,7 @@ impl Refusal {
             | Refusal::NoRoute
             | Refusal::PlainHttpOnTlsPort(_)
             | Refusal::TlsOff
+            | Refusal::TlsPassthrough
             | Refusal::TlsRequired
             | Refusal::IncompleteBody => Rejection::BadRequest,
             Refusal::RedirectLoop => Rejection::RedirectLoop,
@@ -221,6 +227,7 @@ impl Refusal {
             Refusal::TooLarge(max) => format!("{service} accepts request bodies of at most {}", Memory(*max)),
             Refusal::PlainHttpOnTlsPort(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
             Refusal::TlsOff => format!("{service} is served over plain HTTP only (`tls = \"off\"`); use http://"),
+            Refusal::TlsPassthrough => format!("{service} serves TLS itself; open a new connection for this host"),
             Refusal::TlsRequired => format!("{service} is served over HTTPS only; use https://"),
             Refusal::RedirectLoop => {
                 "a redirect to HTTPS would loop, because a proxy forwards HTTPS requests over HTTP; the operator must \

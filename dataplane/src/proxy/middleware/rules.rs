@@ -175,9 +175,9 @@ impl RuleCompiler {
 
 /// Whether a service has settings that affect requests after they arrive.
 fn has_rules(upstream: &Upstream) -> bool {
-    let Edge { protocol, tls, hsts, port_routes, .. } = upstream.edge.clone();
+    let Edge { protocol, tls, hsts, port_routes, tls_passthrough, .. } = upstream.edge.clone();
     !upstream.revision_overrides.is_empty()
-        || upstream.edge != Edge { protocol, tls, hsts, port_routes, ..Edge::default() }
+        || upstream.edge != Edge { protocol, tls, hsts, port_routes, tls_passthrough, ..Edge::default() }
 }
 
 /// The users who may log in. Unreadable entries grant no access.
@@ -304,6 +304,14 @@ impl Rules {
             None => Affinity::Any,
             Some(Sticky::Cookie(sessions)) => sessions.affinity(&client_info.cookies),
             Some(Sticky::Address) => Affinity::for_address(client_info.client),
+        }
+    }
+
+    /// The affinity of a connection whose requests are encrypted.
+    pub fn connection_affinity(&self, client: IpAddr) -> Affinity {
+        match &self.sticky {
+            Some(Sticky::Address) => Affinity::for_address(client),
+            Some(Sticky::Cookie(_)) | None => Affinity::Any,
         }
     }
 

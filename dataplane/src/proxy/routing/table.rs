@@ -56,6 +56,8 @@ pub struct Table {
     challenges: HashMap<String, String>,
     api: Option<Api>,
     pub ingress: Arc<Ingress>,
+    /// Whether any service has `tls_passthrough`. Otherwise no ClientHello is inspected before the handshake.
+    pub has_passthrough: bool,
 }
 
 /// Maps a request to the position of its route. Consecutive tables with the same routes share it.
@@ -268,6 +270,7 @@ impl Table {
                 .collect(),
             api,
             ingress,
+            has_passthrough: tables.services.values().any(|upstream| upstream.edge.tls_passthrough.is_some()),
         }
     }
 
@@ -288,6 +291,12 @@ impl Table {
         let (_, position) = found?;
         let service = &self.destinations[*position];
         Some(service.at_other_port(host, path).unwrap_or(service))
+    }
+
+    /// The service that receives the TLS connections for a server name undecrypted. It never gets those for the API.
+    pub fn find_passthrough(&self, host: &str) -> Option<Rc<Service>> {
+        let is_api_host = self.api.as_ref().is_some_and(|api| api.host == host);
+        self.find(Some(host), b"/").filter(|service| service.has_passthrough() && !is_api_host).cloned()
     }
 
     /// This table's version of a service from an earlier table, for the same requests.
@@ -363,6 +372,14 @@ fn static_label(text: &'static str) -> Label {
 }
 
 impl Service {
+    pub fn has_passthrough(&self) -> bool {
+        self.source.as_ref().is_some_and(|upstream| upstream.edge.tls_passthrough.is_some())
+    }
+
+    pub fn passthrough_port(&self, revision: Revision) -> Option<u16> {
+        self.source.as_ref()?.passthrough_port(revision)
+    }
+
     fn at_other_port(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
         self.port_routes.iter().find(|other| other.scope.as_ref().is_some_and(|scope| scope.contains(host, path)))
     }

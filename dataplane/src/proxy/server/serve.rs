@@ -10,8 +10,11 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use super::connection::{Connection, Security};
+use super::passthrough;
+use crate::proxy::routing::table::Service;
 use crate::proxy::telemetry::metrics::RequestSource;
-use crate::proxy::tls::handshake::{HandshakeResult, perform_handshake};
+use crate::proxy::tls::handshake::{HandshakeError, HandshakeResult, perform_handshake};
+use crate::proxy::tls::server_name::peek_server_name;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
 /// The protocol of a listening port.
@@ -23,6 +26,17 @@ pub enum Scheme {
 
 /// Serves one connection until it closes. It is boxed, because a future keeps a copy of each argument.
 pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: Scheme, request_source: RequestSource) {
+    if scheme == Scheme::Https && connection.worker.table().has_passthrough {
+        // Boxed, to keep the future small for other connections.
+        match Box::pin(find_passthrough(&connection, &stream)).await {
+            Ok(Some(service)) => {
+                return Box::pin(passthrough::serve(&connection, stream, service, request_source)).await;
+            }
+            Ok(None) => {}
+            Err(failure) => return record_failure(&connection, failure),
+        }
+    }
+
     let stream = match scheme {
         Scheme::Http => Socket::Plain(stream),
         // Boxed, because the handshake future is larger than the rest of this one.
@@ -41,6 +55,17 @@ pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: S
     {
         Box::pin(h2::serve(connection, transport, request_source)).await;
     }
+}
+
+/// The service with `tls_passthrough` whose domain the client requests, if any.
+async fn find_passthrough(connection: &Connection, stream: &TcpStream) -> Result<Option<Rc<Service>>, HandshakeError> {
+    let name = tokio::select! {
+        biased;
+        () = connection.worker.wait_for_abort() => return Err(HandshakeError::Disconnected),
+        name = peek_server_name(stream) => name?,
+    };
+
+    Ok(name.and_then(|name| connection.worker.table().find_passthrough(&name)))
 }
 
 async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<Socket> {
@@ -64,9 +89,13 @@ async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<So
         }
         Ok(HandshakeResult::ChallengeServed) => None,
         Err(failure) => {
-            worker.metrics.record_refusal(failure.reason());
-            tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");
+            record_failure(connection, failure);
             None
         }
     }
+}
+
+fn record_failure(connection: &Connection, failure: HandshakeError) {
+    connection.worker.metrics.record_refusal(failure.reason());
+    tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");
 }

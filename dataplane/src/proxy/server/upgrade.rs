@@ -17,6 +17,7 @@ use std::task::{Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
 use super::context::PendingUpgrade;
@@ -79,6 +80,18 @@ pub async fn run(
     };
 
     if is_cut { exchange.abort() } else { exchange.finish() }
+}
+
+/// Relays a connection of an unknown protocol until it closes or the worker aborts it.
+pub async fn relay_opaque(worker: &Worker, client: TcpStream, replica: Stream) {
+    let client = PrefixedStream { stream: Socket::Plain(client), prefix: Bytes::new() };
+    let replica = PrefixedStream { stream: replica, prefix: Bytes::new() };
+
+    tokio::select! {
+        biased;
+        () = worker.wait_for_abort() => {}
+        _ = copy(worker, client, replica, None) => {}
+    }
 }
 
 enum CloseReason {

@@ -19,7 +19,7 @@ use tokio_rustls::server::TlsStream;
 use super::certificate::Certificates;
 
 /// The handshake timeout, measured from the accept. An incomplete handshake uses a few KiB and counts as a connection.
-const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The number of local addresses that are cached. A machine has only a few.
 const ADDRESSES_MAX: usize = 64;
 /// The first byte that a TLS client sends: the handshake record type.

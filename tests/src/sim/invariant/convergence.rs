@@ -5,7 +5,7 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Check, Service};
-use orca_model::state::PlacementState;
+use orca_model::state::{DeployedService, PlacementState};
 
 use crate::sim::World;
 
@@ -56,7 +56,7 @@ pub fn check(world: &World) {
                         .is_some_and(|report| report.phase == Phase::Ready)
             })
             .count();
-        if ready_count != deployed.desired_replicas() as usize || placements.len() != ready_count {
+        if ready_count != deployed.runnable_replicas() as usize || placements.len() != ready_count {
             world.fail(&format!("{name} is not as asked:\n{}", world.describe()));
         }
 
@@ -85,10 +85,14 @@ fn has_failing_probe(spec: &Service) -> bool {
     spec.readiness.as_ref().is_some_and(|probe| probe.check == Check::Http("/broken".to_owned()))
 }
 
-/// Whether a service that another depends on has a replica that serves.
+/// Whether a service that another depends on has a replica that serves, or has completed.
 fn has_ready_replica(world: &World, project: &Label, service: &Label) -> bool {
     let name = ServiceName::new(project.clone(), service.clone());
     let Some(leader) = &world.leader else { return false };
+    if world.state.services.get(&name).is_some_and(DeployedService::has_completed_replicas) {
+        return true;
+    }
+
     world.state.placements_of(&name).any(|(id, placement)| {
         placement.state == PlacementState::Serve
             && leader.inventory().replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)

@@ -125,7 +125,10 @@ pub fn write(world: &mut World, service: &ServiceName) {
 }
 
 fn is_single_writer(spec: &Service) -> bool {
-    spec.replicas <= 1 && spec.container.shared_paths.is_empty() && spec.container.ephemeral_paths.is_empty()
+    spec.replicas <= 1
+        && spec.volumes.iter().all(|volume| !volume.shared)
+        && spec.container.shared_paths.is_empty()
+        && spec.container.ephemeral_paths.is_empty()
 }
 
 /// Records which data loss a user's command permits.

@@ -2,6 +2,7 @@
 //! plan needs, and builds nothing. The second runs once the plan is accepted and before the deploy is sent, so a failed
 //! build creates no revision.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -38,6 +39,8 @@ struct Build {
     /// Absent for a repository, which a server checks out.
     context: Option<Context>,
     rebuild: bool,
+    /// The Git hosts that the settings of this deploy allow.
+    allow_hosts: BTreeSet<String>,
 }
 
 #[derive(Serialize)]
@@ -72,6 +75,8 @@ impl Builds {
         rebuild: bool,
     ) -> Result<Builds, Failure> {
         let mut builds = Vec::new();
+        let gitops = deploys.iter().find_map(|deploy| deploy.settings.as_ref()?.gitops.as_ref());
+        let allow_hosts = gitops.map(|gitops| gitops.allow_hosts.clone()).unwrap_or_default();
         for Deploy { project, only, .. } in deploys {
             for service in project.services.values().filter(|service| only.is_empty() || only.contains(&service.name)) {
                 let Some(spec) = service.build.as_deref() else { continue };
@@ -81,8 +86,14 @@ impl Builds {
                     None => Some(read_context(name.clone(), spec.clone(), files.directory(&project.name)).await?),
                 };
 
-                let build =
-                    Build { service: name, spec: spec.clone(), placement: service.placement.clone(), context, rebuild };
+                let build = Build {
+                    service: name,
+                    spec: spec.clone(),
+                    placement: service.placement.clone(),
+                    context,
+                    rebuild,
+                    allow_hosts: allow_hosts.clone(),
+                };
                 let (built, _) = Box::pin(build.request(session, output, true)).await?;
                 files.set_image(&build.service, &built.image);
                 builds.push((build, built));
@@ -96,6 +107,15 @@ impl Builds {
         Ok(Builds(builds))
     }
 
+    /// The warnings about the sources. Services with the same source have the same ones.
+    pub fn warnings(&self) -> BTreeSet<String> {
+        let lists = self.0.iter().map(|(build, planned)| match &build.context {
+            Some(context) => &context.warnings,
+            None => &planned.warnings,
+        });
+        lists.flatten().cloned().collect()
+    }
+
     /// Whether the cluster lacks an image.
     pub fn is_needed(&self) -> bool {
         self.needed().next().is_some()
@@ -107,7 +127,14 @@ impl Builds {
 
     /// Lists the images that a deploy would build, with the plans that nixpacks generated.
     pub fn show(&self, output: &Output) {
-        for (Build { service, spec, context, .. }, _) in self.needed() {
+        for (Build { service, spec, context, .. }, planned) in self.needed() {
+            if let Some((first, _)) = self.needed().find(|(_, other)| other.image == planned.image)
+                && first.service != *service
+            {
+                output.print_notice(&Text::plain(format!("{service} will use the image of {}", first.service)));
+                continue;
+            }
+
             let source = match &spec.repo {
                 Some(repo) => format!("{} ({})", repo.url, repo.branch),
                 None => spec.path.clone(),
@@ -122,14 +149,23 @@ impl Builds {
 
     /// Builds the missing images. The image of a repository is set again, because its branch may have moved.
     pub async fn run(self, session: &Session, output: &Output, files: &mut ProjectFiles) -> Result<(), Failure> {
+        let mut rebuilt: Vec<(String, Placement)> = Vec::new();
         for (build, planned) in self.0 {
             let service = &build.service;
             let started = Instant::now();
+            // Without `--rebuild`, the server finds the image that was built for an earlier service.
+            let key = (planned.image.clone(), build.placement.clone());
             let (built, bytes_sent) = match planned.outcome {
+                BuildOutcome::Needed if rebuilt.contains(&key) => {
+                    (BuildResult { outcome: BuildOutcome::Unchanged, ..planned }, 0)
+                }
                 BuildOutcome::Needed => Box::pin(build.request(session, output, false)).await?,
                 BuildOutcome::Built | BuildOutcome::Unchanged => (planned, 0),
             };
             files.set_image(service, &built.image);
+            if build.rebuild {
+                rebuilt.push((built.image.clone(), build.placement.clone()));
+            }
 
             let is_new = built.outcome == BuildOutcome::Built;
             if output.json {
@@ -157,6 +193,7 @@ impl Build {
             manifest: self.context.as_ref().map(|context| context.manifest.clone()),
             dry_run,
             rebuild: self.rebuild,
+            allow_hosts: self.allow_hosts.clone(),
         };
         let mut stream = session.stream(&Request::Build(Box::new(request))).await?;
         stream.allow_long_pauses();

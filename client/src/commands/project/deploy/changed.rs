@@ -23,9 +23,17 @@ pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Opt
         // A build may produce another image than the plan assumed.
         outcome.is_some_and(|outcome| !outcome.is_settled() || service.build.is_some())
     });
-    let only: Vec<Label> = needed.map(|(label, _)| label.clone()).collect();
+    let mut only: Vec<Label> = needed.map(|(label, _)| label.clone()).collect();
     if only.is_empty() {
         return None;
+    }
+
+    // The result of the deploy also depends on unchanged jobs.
+    for (label, service) in &project.services {
+        let is_planned = planned.services.contains_key(&project.service_name(label));
+        if service.job.is_some() && is_planned && !only.contains(label) {
+            only.push(label.clone());
+        }
     }
 
     // The server checks that the files declare all writers of a volume.
@@ -81,7 +89,9 @@ mod tests {
             settings: None,
             allow_host: BTreeSet::new(),
             allow_empty_volumes: false,
+            context: Box::default(),
             omitted: None,
+            inputs: None,
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! Nothing is stored until the rest of the plan is known to be valid. A stored secret is replaced only on request: a
 //! checkout without its `.env` would otherwise overwrite a password with a default, and values cannot be read back.
+//!
+//! From cluster version 3, the values are part of the deploy, and the server stores them. This module then stores only the
+//! secrets of builds, which precede the deploy.
 
 pub mod seed;
 
@@ -12,6 +15,7 @@ use orca_compose::{Note, NoteSeverity};
 use orca_model::command::Refusal;
 use orca_model::command::put::PutOutcome;
 use orca_model::id::Generation;
+use orca_model::project::inputs::SecretUpdate;
 use orca_model::secret::SecretName;
 use orca_model::spec::Allowance;
 use orca_model::version::ClusterVersion;
@@ -76,7 +80,7 @@ pub async fn plan(
     options: &DeployOptions,
 ) -> Result<Preparation, Failure> {
     let imported = &converted.imported;
-    show_notes(output, &imported.notes);
+    show_notes(output, &imported.notes, converted.deployed.supports_records());
 
     let target = DeployTarget::of(files, options)?;
     let mut allow_host = BTreeSet::new();
@@ -97,11 +101,15 @@ pub async fn plan(
         first_plan
     } else {
         let assumed = DeployOptions { allow_host: allow_host.clone(), ..options.clone() };
-        let target = DeployTarget::of(&files.without_secrets(&missing)?, &assumed)?;
+        let mut target = DeployTarget::of(&files.without_secrets(&missing)?, &assumed)?;
+        if let DeployTarget::Projects(deploys) = &mut target {
+            deploys.iter_mut().for_each(|deploy| deploy.inputs = files.deploy_inputs(None, options.secret_update));
+        }
         target.plan(session).await
     };
     let (index, outcome) = planned.map_err(|failure| files.locate_conflicts(failure))?;
 
+    let keeps_stored = options.secret_update == SecretUpdate::None;
     let mut secrets = Vec::new();
     let mut kept = Vec::new();
     let mut empty = Vec::new();
@@ -111,8 +119,13 @@ pub async fn plan(
         let project = Some(deploy.project.name.clone());
         let services = deploy.project.services.iter();
         let selected = services.filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
-        let used: BTreeSet<&str> =
-            selected.flat_map(|(_, service)| service.secrets().into_iter().chain(service.build_secrets())).collect();
+        let mut used = BTreeSet::new();
+        for (_, service) in selected {
+            used.extend(service.build_secrets());
+            if deploy.inputs.is_none() {
+                used.extend(service.secrets());
+            }
+        }
         if used.is_empty() {
             continue;
         }
@@ -121,8 +134,8 @@ pub async fn plan(
             let name = SecretName::new(project.clone(), text)
                 .map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?;
             match imported.secrets.get(text).and_then(Option::as_ref) {
-                Some(_) if !options.update_secrets && stored.iter().any(|secret| secret.name == name) => {
-                    kept.push(text)
+                Some(_) if keeps_stored && stored.iter().any(|secret| secret.name == name) => {
+                    kept.extend(deploy.inputs.is_none().then_some(text));
                 }
                 Some(value) => secrets.push(SetSecret { name, value: value.clone() }),
                 None if missing.contains(text) => {
@@ -143,12 +156,13 @@ pub async fn plan(
     Ok(Preparation { index, outcome, allow_host, secrets, seeds })
 }
 
-fn show_notes(output: &Output, notes: &[Note]) {
+/// If the cluster stores records, the notes that are warnings return with the plan.
+fn show_notes(output: &Output, notes: &[Note], plan_has_warnings: bool) {
     let width = output.stderr_screen(crate::time::now()).width;
-    // The notes for these two keys list the host access and the existing data, which a direct deploy handles.
-    let important = notes.iter().filter(|note| {
-        note.severity != NoteSeverity::NotNeeded && !matches!(note.key.as_str(), "services" | "volumes")
-    });
+    let warnings = notes.iter().filter(|note| note.is_deploy_warning() && !plan_has_warnings);
+    warnings.for_each(|note| output.warn(&note.to_string()));
+
+    let important = notes.iter().filter(|note| note.severity == NoteSeverity::Changed && note.applies_to_deploy());
     let important: Vec<_> = important.cloned().collect();
     crate::commands::project::import::render_notes(&important, width).iter().for_each(|line| output.print_notice(line));
 
@@ -163,14 +177,14 @@ fn show_names(output: &Output, label: &str, names: Vec<&str>) {
 }
 
 impl Preparation {
-    /// Asks for the host access, stores the secrets, and returns the options for the deploy.
+    /// Asks about the host access and changed passwords, stores the secrets, and returns the options for the deploy.
     pub async fn apply(
         self,
         session: &Session,
         output: &Output,
         options: &DeployOptions,
     ) -> Result<DeployOptions, Failure> {
-        let Preparation { allow_host, secrets, seeds, .. } = self;
+        let Preparation { outcome, allow_host, secrets, seeds, .. } = self;
         if options.if_index.is_some() && !seeds.is_empty() {
             return Err(Failure::invalid_input(
                 "copying data into a new volume changes the index that --if-index checks",
@@ -187,6 +201,9 @@ impl Preparation {
         }
 
         let mut options = DeployOptions { allow_host, seeds, ..options.clone() };
+        if confirms_secret_update(output, &outcome.changed_secrets) {
+            options.secret_update = SecretUpdate::Changed;
+        }
         if !secrets.is_empty() {
             let change = session.call(call::SetSecrets { secrets }).await?;
             // The plan has checked the caller's index, and storing a secret advances it.
@@ -196,9 +213,20 @@ impl Preparation {
     }
 }
 
+/// `-y` is no confirmation here: a database keeps the password that it was created with.
+fn confirms_secret_update(output: &Output, changed: &BTreeSet<String>) -> bool {
+    let names: Vec<&str> = changed.iter().map(String::as_str).collect();
+    let question = format!(
+        "The passwords of these secrets changed in the files: {}. A database may still need the stored one. Replace the \
+         stored values, and restart the services that use them?",
+        names.join(", ")
+    );
+    !changed.is_empty() && output.is_interactive && !output.assume_yes && output.confirm(&question).is_ok()
+}
+
 fn host_access_question(allow_host: &BTreeSet<Allowance>) -> String {
     let entries: Vec<&str> = allow_host.iter().map(Allowance::as_str).collect();
-    let is_root = allow_host.contains(&Allowance::DockerSocket) || allow_host.contains(&Allowance::Privileged);
+    let is_root = allow_host.iter().any(Allowance::is_root_access);
     let warning = if is_root { " This gives a container root access to its node." } else { "" };
     format!("This project needs host access: {}.{warning} Add it to `[policy] allow_host`?", entries.join(", "))
 }

@@ -16,14 +16,17 @@ use crate::session::Session;
 /// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the warnings that it has printed.
 pub(super) async fn show(
     session: &Session,
     output: &Output,
     files: &ProjectFiles,
     deployed: &ServiceOutcomes,
     shown_warnings: &[String],
-) {
-    let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else { return };
+) -> Vec<String> {
+    let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else {
+        return Vec::new();
+    };
     for deploy in &mut deploys {
         deploy.only = replaced_services_with_data(&deploy.project, deployed);
         deploy.settings = None;
@@ -32,11 +35,12 @@ pub(super) async fn show(
 
     // If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
     let target = DeployTarget::Projects(deploys);
-    if let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await {
-        for warning in outcome.warnings.iter().filter(|warning| !shown_warnings.contains(warning)) {
-            output.warn(warning);
-        }
-    }
+    let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await else { return Vec::new() };
+
+    let mut warnings = outcome.warnings;
+    warnings.retain(|warning| !shown_warnings.contains(warning));
+    warnings.iter().for_each(|warning| output.warn(warning));
+    warnings
 }
 
 fn replaced_services_with_data(project: &Project, deployed: &ServiceOutcomes) -> Vec<Label> {

@@ -6,7 +6,7 @@ use orca_model::certificate::UntrustedReason;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::human::{count, short_source};
 use orca_model::id::{Generation, Label, ServiceName};
-use orca_model::spec::{Allowance, Deploy, Service, Source, Strategy};
+use orca_model::spec::{Allowance, Deploy, ExposedPort, Service, Source, Strategy};
 use orca_model::state::RolloutFailure;
 
 use crate::output::text::{Align, Text, TextStyle, table};
@@ -47,7 +47,6 @@ pub fn render_plan(generation: Generation, changes: &Changes<'_>, settings: &[St
     let timeout_warnings =
         changes.iter().filter_map(|(name, (outcome, spec))| hold_timeout_warning(name, outcome, (*spec)?));
     lines.extend(timeout_warnings.map(|text| Text::styled(TextStyle::Yellow, format!("  {text}"))));
-    lines.extend(opened_port_notices(changes));
     lines.extend(shared_volume_notices(changes));
     lines
 }
@@ -117,29 +116,19 @@ fn untrusted_notice(reason: UntrustedReason, hosts: &[&str]) -> Text {
 }
 
 /// The ports that will be opened on every node, with their allowed clients.
-fn opened_port_notices(changes: &Changes<'_>) -> Vec<Text> {
+pub fn opened_port_notices(changes: &Changes<'_>, opened: &BTreeMap<ServiceName, Vec<ExposedPort>>) -> Vec<Text> {
     let mut lines = Vec::new();
-    for (name, (outcome, spec)) in changes {
-        let Some(spec) = spec else { continue };
-        for (port, exposure) in &spec.expose {
-            let is_new = match outcome {
-                ServiceOutcome::Created { .. } => true,
-                ServiceOutcome::Changed { differences, .. } => {
-                    let prefix = format!("exposed port {port} ");
-                    differences.iter().any(|difference| difference.starts_with(&prefix))
-                }
-                ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
+    for (name, ports) in opened {
+        let Some((_, Some(spec))) = changes.get(name) else { continue };
+        for (port, exposure) in spec.expose.iter().filter(|(port, _)| ports.contains(port)) {
+            let clients = match exposure.from.is_empty() {
+                true => "all clients".to_owned(),
+                false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
             };
-            if is_new {
-                let clients = match exposure.from.is_empty() {
-                    true => "all clients; use `from` to restrict access".to_owned(),
-                    false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
-                };
-                lines.push(Text::styled(
-                    TextStyle::Yellow,
-                    format!("  {name} opens port {port} on every node, for {clients}"),
-                ));
-            }
+            lines.push(Text::styled(
+                TextStyle::Yellow,
+                format!("  {name} opens port {port} on every node, for {clients}"),
+            ));
         }
     }
     lines

@@ -82,9 +82,12 @@ impl LocalProject {
             settings: None,
             allow_host: Default::default(),
             allow_empty_volumes: false,
+            context: Box::default(),
             omitted: None,
+            inputs: None,
         }];
         let builds = Builds::resolve(session, output, &mut self.0, &deploys, false).await?;
+        builds.warnings().iter().for_each(|warning| output.warn(warning));
         builds.run(session, output, &mut self.0).await?;
         for label in &deploys[0].only {
             if let Source::Image(image) = &self.project().services[label].source {

@@ -1,6 +1,6 @@
 //! The text of operations, which the CLI and both dashboards share.
 
-use orca_model::human::age;
+use orca_model::human::{age, count};
 use orca_model::operation::OperationStatus;
 use orca_model::status::operation::OperationSummary;
 
@@ -56,7 +56,9 @@ pub fn render_detail(operation: &OperationSummary) -> Text {
         let duration = finished_at.since(operation.started_at.unwrap_or(finished_at));
         return match &operation.error {
             Some(error) => Text::plain(&error.message),
-            None => Text::styled(TextStyle::Dim, format!("took {}", age(duration))),
+            None => {
+                Text::styled(TextStyle::Dim, format!("took {}", age(duration))).concat(render_warning_count(operation))
+            }
         };
     }
     if let Some(other) = operation.waiting_for {
@@ -70,6 +72,13 @@ pub fn render_detail(operation: &OperationSummary) -> Text {
         Some(percent) => format!("{step}: {done} of {} ({}%)", format_bytes(progress.total_bytes), percent.min(100)),
         None => format!("{step}: {done}"),
     })
+}
+
+fn render_warning_count(operation: &OperationSummary) -> Text {
+    match operation.deploy.as_ref().map_or(0, |deploy| deploy.warnings.len()) {
+        0 => Text::new(),
+        warning_count => Text::styled(TextStyle::Yellow, format!(", {}", count(warning_count as u64, "warning"))),
+    }
 }
 
 #[cfg(test)]
@@ -101,6 +110,7 @@ pub mod tests {
             started_at: Some(seconds_ago(20)),
             finished_at: None,
             error: None,
+            deploy: None,
         }
     }
 

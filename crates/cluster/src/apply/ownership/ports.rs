@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use orca_model::command::Refusal;
-use orca_model::command::claim::{ClaimConflict, SharedName};
+use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
 use orca_model::id::ServiceName;
 use orca_model::network::{CONTROL_PORT, MESH_PORTS};
 use orca_model::spec::{ExposedPort, Service, Transport};
@@ -37,6 +37,25 @@ impl<'a> PortOwners<'a> {
         let new_ports = self.new_ports(spec).into_iter();
         let blocked = new_ports.filter_map(|port| Some((SharedName::Port(port), self.find_conflict(port)?)));
         self.claimant.refuse(service, blocked.collect()).map_or(Ok(()), Err)
+    }
+
+    /// Why a port that the project does not expose yet should stay closed. Orca's own ports do for an admin too.
+    pub fn refuse_optional_port(&self, service: &ServiceName, port: ExposedPort) -> Option<RefusedClaim> {
+        if self.own_ports.contains(&port) {
+            return None;
+        }
+
+        let conflict = match self.find_orca_purpose(port) {
+            Some(purpose) => ClaimConflict::OrcaPort { purpose: purpose.to_owned() },
+            None => self.find_conflict(port)?,
+        };
+        Some(RefusedClaim {
+            service: service.clone(),
+            project: self.claimant.owner().clone(),
+            name: SharedName::Port(port),
+            conflict,
+            missing_grants: vec![port.to_string()],
+        })
     }
 
     /// Warnings about new ports that the caller may claim, but that are in use.

@@ -5,10 +5,13 @@ use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::rights::Rights;
+use orca_model::secret::SealedValue;
 use orca_model::spec::size;
 use orca_model::state::State;
 
 use super::certificates::uncertified_wildcards;
+use super::passthrough::find_shared_hosts;
+use super::secrets::value_after;
 use crate::apply::ownership::Claimant;
 use crate::apply::ownership::domains::DomainOwners;
 
@@ -37,13 +40,12 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
             ConflictRules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
         };
         for secret in secrets {
-            if state.secret(&put.project, secret).is_none() {
+            if value_after(state, put, secret).is_none() {
                 missing.push((name.clone(), secret.to_owned()));
             }
         }
 
-        let secret_length =
-            |secret: &str| state.secret(&put.project, secret).map_or(0, |(_, record)| record.value.length());
+        let secret_length = |secret: &str| value_after(state, put, secret).map_or(0, SealedValue::length);
         if rules == ConflictRules::Current
             && let Some(too_long) = size::find_too_long(spec, secret_length)
         {
@@ -80,6 +82,10 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
                 conflicts.push(Refusal::NoDependency { service: name.clone(), needs: dependency.clone() });
             }
         }
+    }
+
+    if rules == ConflictRules::Current {
+        conflicts.extend(find_shared_hosts(state, put));
     }
 
     if !missing.is_empty() {
@@ -135,6 +141,6 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
 }
 
 /// Whether this put changes or removes `owner`, which may then release its routes and ports.
-fn changes_or_removes(put: &PutServices, owner: &ServiceName) -> bool {
+pub(super) fn changes_or_removes(put: &PutServices, owner: &ServiceName) -> bool {
     owner.project == put.project && (put.services.contains_key(&owner.service) || put.prune)
 }

@@ -77,6 +77,8 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
                     Allowance::Device(_) => KeyPath::of("devices"),
                     Allowance::DockerSocket => KeyPath::of("docker_socket"),
                     Allowance::Sysctl(_) => KeyPath::of("sysctls"),
+                    Allowance::Monitoring if spec.container.host_pid => KeyPath::of("pid"),
+                    Allowance::Monitoring | Allowance::Nfs(_) => KeyPath::of("volume"),
                     Allowance::PathTree(path) => {
                         let index = spec
                             .volumes
@@ -149,9 +151,10 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
 
 /// Describes how to grant this allowance.
 pub fn allowance_hint(allowance: &Allowance) -> String {
+    let warning = if *allowance == Allowance::Monitoring { "; this grants root access to the nodes" } else { "" };
     format!(
         "ask an administrator to add \"{allowance}\" to the list `allow_host` under [policy] in cluster.toml and to \
-         deploy it"
+         deploy it{warning}"
     )
 }
 

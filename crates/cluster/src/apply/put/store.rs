@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
-use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::id::{Label, NodeId, Revision, ServiceName};
 use orca_model::rights::Rights;
 use orca_model::spec::{Service, Source};
 use orca_model::state::{DeployedService, Removal, RevisionRecord};
@@ -23,7 +23,7 @@ impl StateChange<'_> {
     pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         // The caller's rights were already checked against this state, because a project-scoped put sets `if_generation`.
         let outcome = dry_run_with_rules(ConflictRules::FirstRelease, self.state, &put, &Rights::CLUSTER_ADMIN)?;
-        if !outcome.changes_anything() {
+        if !outcome.changes_anything() && put.record.is_none() {
             return Ok(None);
         }
 
@@ -40,7 +40,16 @@ impl StateChange<'_> {
             built_images: built,
             resolved_images: resolved,
             allocates_addresses: addresses,
+            record,
+            secrets,
         } = put;
+
+        if let Some(secrets) = secrets {
+            if let Some(key) = secrets.new_key {
+                self.new_data_key(key, false)?;
+            }
+            self.set_secrets(secrets.values)?;
+        }
 
         if let Some(settings) = settings {
             self.set_settings(*settings)?;
@@ -82,9 +91,26 @@ impl StateChange<'_> {
         if addresses {
             self.state.allocate_addresses();
         }
+        if let Some(record) = record {
+            self.state.projects.insert(project.clone(), *record);
+            self.prune_project_record(&project);
+        }
 
         debug_assert!(outcome.services.keys().all(|name| name.project == project));
-        Ok(Some(CommandDetail::Put(outcome)))
+        Ok(Some(CommandDetail::Put(Box::new(outcome))))
+    }
+
+    /// Removes the entries of services that do not exist, and the whole record if the project has no service.
+    pub(in crate::apply) fn prune_project_record(&mut self, project: &Label) {
+        let Some(mut record) = self.state.projects.get(project).cloned() else { return };
+        let services = &self.state.services;
+        record.services.retain(|label, _| services.contains_key(&ServiceName::new(project.clone(), label.clone())));
+
+        if services.keys().any(|name| name.project == *project) {
+            self.state.projects.insert(project.clone(), record);
+        } else {
+            self.state.projects.remove(project);
+        }
     }
 
     /// Records the dependencies whose rollouts each new template waits for. See
@@ -118,6 +144,7 @@ impl StateChange<'_> {
             awaits_release_command,
             scaled: false,
             promoted: false,
+            commit: None,
             awaited_dependencies: BTreeMap::new(),
         };
 
@@ -136,6 +163,7 @@ impl StateChange<'_> {
             is_down: false,
             maintenance: false,
             autoscaled: None,
+            finished: BTreeMap::new(),
         };
 
         self.state.services.insert(name.clone(), deployed);
@@ -171,6 +199,7 @@ impl StateChange<'_> {
             awaits_release_command,
             scaled: false,
             promoted: false,
+            commit: None,
             awaited_dependencies: if replaces || deployed.target_uses_settled_template() {
                 BTreeMap::new()
             } else {

@@ -26,6 +26,8 @@ pub(crate) fn put(name: &str, text: &str) -> PutServices {
         settings: None,
         cancels_removal: true,
         allocates_addresses: true,
+        record: None,
+        secrets: None,
         images: BTreeMap::new(),
         built_images: BTreeMap::new(),
         resolved_images: BTreeMap::new(),
@@ -51,6 +53,23 @@ fn all_conflicts_are_reported_together() {
     let unproven =
         ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: true, is_known_to_become_ready: false };
     assert_eq!(again, Some(unproven));
+}
+
+#[test]
+fn a_domain_with_tls_passthrough_is_not_shared_in_either_order() {
+    let service = "[[service]]\nname = \"web\"\nimage = \"a\"\nport = 80\ndomain = \"a.test\"\n";
+    let passthrough = put("one", &format!("{service}tls_passthrough = 443\n"));
+    let path_route = put("two", &format!("{service}routes = [\"/api/*\"]\n"));
+
+    for [first, second] in [[&passthrough, &path_route], [&path_route, &passthrough]] {
+        let mut state = State { version: orca_model::version::ClusterVersion::NEWEST, ..State::default() };
+        let command = Command::PutServices(first.clone());
+        state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+
+        let refusal = dry_run(&state, second, &Rights::CLUSTER_ADMIN).unwrap_err().to_string();
+        assert!(refusal.contains("`a.test` cannot be shared with"), "{refusal}");
+        dry_run(&state, first, &Rights::CLUSTER_ADMIN).unwrap();
+    }
 }
 
 #[test]

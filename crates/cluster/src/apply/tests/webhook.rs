@@ -57,6 +57,7 @@ fn webhook(target: WebhookTarget) -> Webhook {
         filter: EventFilter::default(),
         secret: SealedValue { key, version: 1, value: ciphertext },
         credential: None,
+        status_reporting: status::StatusReporting::Automatic,
         role: Role::Deployer,
         project: None,
         is_confirmed: false,
@@ -105,7 +106,8 @@ impl Fixture {
     /// Completes the pending push.
     fn finish(&mut self, at: u64, ending: PushOutcome) {
         let PendingPush { since, commit } = self.webhook().progress.pending.clone().unwrap();
-        let handled = PushResult { at: Timestamp(0), commit, status: ending, summary: String::new() };
+        let handled =
+            PushResult { at: Timestamp(0), commit, status: ending, failed_after_apply: false, summary: String::new() };
         self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
     }
 
@@ -284,6 +286,24 @@ fn newest_commit(fixture: &Fixture) -> String {
 }
 
 #[test]
+fn a_refused_commit_is_retried_and_one_whose_rollout_failed_is_not() {
+    for failed_after_apply in [false, true] {
+        let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V3);
+        let commit = Some(commit(2));
+        let handled = PushResult {
+            at: Timestamp(0),
+            commit,
+            status: PushOutcome::Failed,
+            summary: String::new(),
+            failed_after_apply,
+        };
+        let id = Some(fixture.id.clone());
+        fixture.apply(MINUTE, WebhookUpdate::Finish { id, since: None, handled });
+        assert_eq!(fixture.webhook().progress.has_failed(), !failed_after_apply);
+    }
+}
+
+#[test]
 fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
     for time in [commit(3).at, Timestamp(MINUTE)] {
         let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
@@ -291,7 +311,13 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
         assert!(fixture.receive_push(MINUTE, "push 2", first.clone()));
         assert!(fixture.receive_push(2 * MINUTE, "push 3", push(2, 3)));
         let commit = Some(first.commit.clone());
-        let handled = PushResult { at: Timestamp(0), commit, status: PushOutcome::Failed, summary: String::new() };
+        let handled = PushResult {
+            at: Timestamp(0),
+            commit,
+            status: PushOutcome::Failed,
+            failed_after_apply: false,
+            summary: String::new(),
+        };
         let id = Some(fixture.id.clone());
         let since = Some(Timestamp(MINUTE));
         fixture.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
@@ -359,7 +385,13 @@ fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
     let mut fixture = Fixture::new();
     assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
-    let handled = PushResult { at: Timestamp(0), commit: None, status: PushOutcome::Failed, summary: outcome };
+    let handled = PushResult {
+        at: Timestamp(0),
+        commit: None,
+        status: PushOutcome::Failed,
+        failed_after_apply: false,
+        summary: outcome,
+    };
 
     for later in 1..4 {
         let id = Some(fixture.id.clone());
@@ -393,6 +425,7 @@ fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate 
             at: Timestamp(0),
             commit: Some(commit(number)),
             status: ending,
+            failed_after_apply: false,
             summary: "deployed".to_owned(),
         },
     }
@@ -463,8 +496,13 @@ fn set_gitops(repo: &str, path: Option<&str>) -> Command {
 
 fn finish_poll(number: u32) -> Command {
     let outcome = "deployed".to_owned();
-    let handled =
-        PushResult { at: Timestamp(0), commit: Some(commit(number)), status: PushOutcome::Done, summary: outcome };
+    let handled = PushResult {
+        at: Timestamp(0),
+        commit: Some(commit(number)),
+        status: PushOutcome::Done,
+        failed_after_apply: false,
+        summary: outcome,
+    };
     Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
 }
 

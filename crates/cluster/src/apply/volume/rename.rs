@@ -138,7 +138,14 @@ fn add_mount(spec: &mut Service, name: &Label, path: &str) {
     }
 
     let source = VolumeSource::Named(name.clone());
-    spec.volumes.push(Volume { source, path: path.to_owned(), subpath: None, backup: None, read_only: false });
+    spec.volumes.push(Volume {
+        source,
+        path: path.to_owned(),
+        subpath: None,
+        backup: None,
+        read_only: false,
+        shared: false,
+    });
     spec.container.shared_paths.remove(path);
     spec.container.ephemeral_paths.remove(path);
 

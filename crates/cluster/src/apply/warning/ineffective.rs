@@ -29,6 +29,11 @@ pub fn service_warnings(state: &State, put: &PutServices) -> Vec<String> {
 
 pub fn settings_warnings(settings: &Settings) -> Vec<String> {
     let mut warnings = Warnings::default();
+    let reason = "a cluster keeps the name that it was created with, which `orca status` shows";
+    warnings.add_if_ignored(settings.name.is_some(), "[cluster] name", reason);
+    let reason = "set the ORCA_LOG environment variable on each node instead";
+    warnings.add_if_ignored(settings.log_level.is_some(), "[cluster] log_level", reason);
+
     let is_unused = settings.acme_directory.is_some() && settings.acme_email.is_none();
     warnings.add_if_ignored(is_unused, "acme_directory", "no certificate is ordered without `acme_email`");
     let reason = "`service_cidr` overlaps the default `container_cidr`; change one of the two ranges";
@@ -146,7 +151,7 @@ impl Warnings {
 
     fn check_edge(&mut self, spec: &Service) {
         let edge = &spec.edge;
-        let is_single = edge.sticky != Sticky::Off && spec.writes_named_volume();
+        let is_single = edge.sticky != Sticky::Off && spec.single_writer_volume().is_some();
         self.add_if_ignored(is_single, "sticky", "a service with a writable named volume has only one replica");
         for allowed in &edge.allow {
             let is_denied = edge.deny.iter().any(|denied| denied.contains(allowed));

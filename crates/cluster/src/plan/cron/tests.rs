@@ -81,6 +81,8 @@ impl TestCluster {
             settings: None,
             cancels_removal: true,
             allocates_addresses: false,
+            record: None,
+            secrets: None,
             images: BTreeMap::new(),
             built_images: BTreeMap::new(),
             resolved_images: BTreeMap::new(),

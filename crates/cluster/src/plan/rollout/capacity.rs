@@ -71,8 +71,9 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        let missing =
-            self.retire_surplus(retained, obsolete, min_ready.max(self.deployed.replicas_of(&settled.spec) as usize));
+        let finished = self.deployed.finished_replicas(settled.template) as usize;
+        let desired = min_ready.max(self.deployed.replicas_of(&settled.spec) as usize).saturating_sub(finished);
+        let missing = self.retire_surplus(retained, obsolete, desired);
         if can_start {
             self.place_settled(settled, missing, capacity);
         }

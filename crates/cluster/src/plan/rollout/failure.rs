@@ -10,7 +10,7 @@ use orca_model::command::step::Step;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::WaitReason;
-use orca_model::spec::Strategy;
+use orca_model::spec::{Condition, Strategy};
 use orca_model::state::{Outcome, Placement, PlacementState, Rollout, RolloutFailure};
 use orca_model::time::Timestamp;
 
@@ -47,6 +47,11 @@ impl RolloutPass<'_> {
     pub(super) fn has_failed(&self, replica: &PlacedReplica<'_>) -> bool {
         // The state of a replica on an unreachable node is unknown, and a stopped service need not become ready.
         if replica.is_node_dead || replica.is_node_unreachable || self.deployed.desired_replicas() == 0 {
+            return false;
+        }
+
+        // The exit is evaluated once it has been recorded.
+        if replica.report.is_some_and(|report| report.phase == Phase::Ended) {
             return false;
         }
 
@@ -117,6 +122,17 @@ impl RolloutPass<'_> {
 
         if other.spec().job.is_some() {
             return other.rollout.is_some() || attempts::has_unfinished_run(other);
+        }
+
+        if self.spec.conditions.get(service) == Some(&Condition::Completed) {
+            let mut reports = state
+                .placements_of(&name)
+                .filter_map(|(id, placement)| self.view.inventory.replica(placement.node, id));
+            if reports
+                .any(|report| matches!(report.phase, Phase::Ready | Phase::Ended) && report.failures < FAILURES_MAX)
+            {
+                return true;
+            }
         }
 
         let timeout = other.spec().deploy.ready_timeout;

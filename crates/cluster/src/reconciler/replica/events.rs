@@ -7,7 +7,10 @@ use orca_model::desired::DesiredPhase;
 use orca_model::report::replica::{Cause, Exit, ExitReason, Phase, ReplicaError};
 use orca_model::time::Timestamp;
 
-use super::{INSPECT_AFTER, PendingOperation, RESTART_DETECTION_MIN, Replica, RetryFrom, SIGKILLED, SIGTERMED, Stage};
+use super::{
+    EXIT_BY_POWER_LOSS, INSPECT_AFTER, PendingOperation, RESTART_DETECTION_MIN, Replica, RetryFrom, SIGKILLED,
+    SIGTERMED, Stage,
+};
 use crate::reconciler::{Condition, Exited, backoff};
 
 impl Replica {
@@ -51,10 +54,12 @@ impl Replica {
                 self.mark_running(address, since, now);
                 self.update_detached(now);
             }
-            (Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_), Condition::Exited(exited)) => {
+            (Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_), Condition::Exited(mut exited)) => {
                 // The exit happened during an engine outage. Otherwise an event would have reported it before this
                 // list.
                 let during_outage = matches!(self.stage, Stage::Running(_));
+                exited.is_interrupted |= exited.code == EXIT_BY_POWER_LOSS
+                    || during_outage && !exited.out_of_memory && matches!(exited.code, 0 | SIGKILLED | SIGTERMED);
                 match self.desired_phase() {
                     DesiredPhase::Run | DesiredPhase::RunOnce => self.handle_exit(exited, now),
                     DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
@@ -155,7 +160,8 @@ impl Replica {
         self.exiting_since.get_or_insert(now);
     }
 
-    /// Handles an unrequested exit of the process. This completes a one-off replica.
+    /// Handles an unrequested exit of the process. This completes a one-off replica, and one that its restart policy
+    /// does not restart. An interrupted process is restarted under every policy.
     pub fn handle_exit(&mut self, exited: Exited, now: Timestamp) {
         let (uptime, was_stable) = match &self.stage {
             Stage::Running(running) => {
@@ -167,7 +173,7 @@ impl Replica {
 
         self.failures = if was_stable { 1 } else { self.failures.saturating_add(1) };
         let after_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
-        let Exited { code, out_of_memory, last_lines } = exited;
+        let Exited { code, out_of_memory, is_interrupted, last_lines } = exited;
         self.last_exit =
             Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason: ExitReason::ProcessExited });
         if self.desired_phase() == DesiredPhase::RunOnce {
@@ -175,6 +181,15 @@ impl Replica {
             return self.enter(Stage::Ended, now);
         }
 
+        let has_failed = code != 0;
+        let policy = self.container().map(|container| container.options.restart).unwrap_or_default();
+        if !is_interrupted && !policy.should_restart(has_failed, self.retry_count) {
+            self.error = has_failed.then_some(ReplicaError { at: now, cause: Cause::Exited, retry_at: None });
+            self.failures = if has_failed { self.failures } else { 0 };
+            return self.enter(Stage::Ended, now);
+        }
+
+        self.retry_count = self.retry_count.saturating_add(u32::from(!is_interrupted));
         let until = now + backoff::restart_delay(self.failures);
         self.error = Some(ReplicaError { at: now, cause: Cause::Exited, retry_at: Some(until) });
         self.enter(Stage::BackOff { until, retry_from: RetryFrom::Start }, now);
@@ -202,14 +217,15 @@ impl Replica {
             && matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce)
         {
             // No exit was observed, so the removal killed the process.
-            self.handle_exit(Exited { code: SIGKILLED, ..Exited::default() }, now);
+            self.handle_exit(Exited { code: SIGKILLED, is_interrupted: true, ..Exited::default() }, now);
             if self.desired_phase() == DesiredPhase::RunOnce {
                 self.attribute_exit_to_removal();
             }
         }
 
         match (&self.stage, self.desired_phase()) {
-            (Stage::Ended, DesiredPhase::RunOnce) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
+            (Stage::Ended, DesiredPhase::Run | DesiredPhase::RunOnce)
+            | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
             (
                 Stage::BackOff { retry_from: RetryFrom::Fetch, .. },
                 DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce,

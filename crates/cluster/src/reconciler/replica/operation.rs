@@ -177,7 +177,7 @@ impl Replica {
                 let error = self.error.take();
                 self.expects_exit = self.early_exit.is_none();
                 let exited = self.early_exit.take().unwrap_or(Exited { code: SIGTERMED, ..Exited::default() });
-                self.handle_exit(Exited { out_of_memory: false, ..exited }, now);
+                self.handle_exit(Exited { out_of_memory: false, is_interrupted: true, ..exited }, now);
                 self.record_restart_cause(error);
             }
             (PendingOperation::Stopping, ActionResult::Stopped) => self.enter(Stage::Stopped, now),

@@ -173,8 +173,23 @@ impl Replica {
 
         PROBE_KINDS.into_iter().find_map(|kind| {
             let result = result.filter(|_| !(awaits_exit && kind == ProbeKind::Liveness));
-            Some((kind, running.health(kind)?.outcome(action, result, self.timeout_policy(), now)?))
+            let outcome = running.health(kind)?.outcome(action, result, self.timeout_policy(), now)?;
+            let is_ignored = kind == ProbeKind::Readiness && self.has_port_wait_ended(running, now);
+            Some((kind, if is_ignored { ProbeOutcome::Pass } else { outcome }))
         })
+    }
+
+    /// Whether readiness no longer depends on a port that the process may never open. The wait leaves half of the ready
+    /// timeout unused, so that it cannot fail a rollout.
+    fn has_port_wait_ended(&self, running: &Running, now: Timestamp) -> bool {
+        let Some(desired) = &self.desired else { return false };
+        let Some(port_wait) = desired.deploy.port_wait else { return false };
+        let Some(health) = running.readiness.as_ref().filter(|health| health.probe.check == Check::Tcp) else {
+            return false;
+        };
+
+        let limit = port_wait.min(desired.deploy.ready_timeout / 2);
+        running.ready || running.was_routed || now.since(health.started) >= limit
     }
 
     /// A replacement probe only reports whether it passes.

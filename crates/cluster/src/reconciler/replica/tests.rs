@@ -17,7 +17,7 @@ fn serving_replica() -> Replica {
 }
 
 fn exited(code: i64) -> Condition {
-    Condition::Exited(Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] })
+    Condition::Exited(Exited { code, last_lines: vec!["bye".to_owned()], ..Exited::default() })
 }
 
 fn fail_probes(replica: &mut Replica, times: u32) {

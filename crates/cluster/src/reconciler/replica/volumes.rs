@@ -25,18 +25,19 @@ impl Replica {
         }
     }
 
-    /// Writable named volumes, as the runtime knows them.
-    pub fn volumes(&self) -> Vec<String> {
+    /// The writable named volumes that it cannot use together with another replica of its service. Replicas of one revision
+    /// can use a shared volume together.
+    fn exclusive_volumes(&self, other: &Replica) -> Vec<String> {
         let Some(desired) = &self.desired else { return Vec::new() };
         let Workload::Container(container) = &desired.workload else { return Vec::new() };
 
         container
             .volumes
             .iter()
-            .filter(|volume| !volume.read_only)
+            .filter(|volume| !volume.read_only && !self.shares_path_with(other, &volume.path))
             .filter_map(|volume| match &volume.source {
                 VolumeSource::Named(name) => Some(format!("{}/{name}", self.service.project)),
-                VolumeSource::Host(_) => None,
+                VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
             })
             .collect()
     }
@@ -44,15 +45,17 @@ impl Replica {
     /// The first volume that the two replicas cannot use concurrently. Services that share a volume can use it
     /// together.
     pub fn contended_volume(&self, other: &Replica) -> Option<String> {
-        let other_volumes = if self.service == other.service { other.volumes() } else { Vec::new() };
-        self.volumes().into_iter().find(|volume| other_volumes.contains(volume))
+        let other_volumes = if self.service == other.service { other.exclusive_volumes(self) } else { Vec::new() };
+        self.exclusive_volumes(other).into_iter().find(|volume| other_volumes.contains(volume))
     }
 
     /// The first image volume or host directory that the two replicas cannot use concurrently. These become exclusive
     /// while replicas run, so two may hold one until the leader has stopped one of them.
     pub fn contended_mount(&self, other: &Replica) -> Option<String> {
-        let contended = self
-            .exclusive_mounts()
+        let mounts = self.container().into_iter().flat_map(|container| &container.mounts);
+        let contended = mounts
+            .filter(|(path, mount)| mount.exclusive && !self.shares_path_with(other, path))
+            .map(|(_, mount)| &mount.location)
             .find(|mount| other.exclusive_mounts().any(|other_mount| other_mount == *mount))
             .filter(|_| self.service == other.service);
         contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
@@ -79,6 +82,16 @@ impl Replica {
         let location =
             self.exclusive_mounts().next().filter(|_| other.desired.is_none() && self.service == other.service);
         location.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
+    fn shares_path_with(&self, other: &Replica, path: &str) -> bool {
+        let mut volumes = self.container().into_iter().flat_map(|container| &container.volumes);
+        self.revision == other.revision && volumes.any(|volume| volume.shared && volume.path == path)
+    }
+
+    /// Whether its start may change the merge conflicts that a scan reports.
+    pub fn has_merges(&self) -> bool {
+        self.container().is_some_and(|container| !container.options.merges.is_empty())
     }
 
     fn exclusive_mounts(&self) -> impl Iterator<Item = &Location> {

@@ -15,6 +15,7 @@ use crate::spec::backup::{Repository, RetentionPolicy};
 use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
 use crate::spec::edge::{HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::gitops::GitOps;
+use crate::spec::host::is_monitoring_mount;
 use crate::spec::notify::Email;
 use crate::spec::template::Template;
 use crate::spec::{
@@ -29,6 +30,7 @@ pub fn settings(value: &Settings) -> Requirement {
     let Settings {
         name: _,
         domain: _,
+        apps_domain,
         log_level: _,
         acme_email: _,
         acme_directory: _,
@@ -53,6 +55,7 @@ pub fn settings(value: &Settings) -> Requirement {
     } = value;
 
     Requirement::all([
+        Requirement::when(apps_domain.is_some(), ClusterVersion::V3, "`[cluster] apps_domain`"),
         Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`"),
         Requirement::when(container_cidr.is_some(), ClusterVersion::V2, "`[network] container_cidr`"),
         Requirement::when(!tunnel.is_default(), ClusterVersion::V2, "`[network] tunnel`"),
@@ -95,6 +98,9 @@ fn allowance(value: &Allowance) -> Requirement {
     match value {
         Allowance::PathTree(_) | Allowance::Capability(_) | Allowance::Network | Allowance::Privileged => {
             Requirement::NONE
+        }
+        Allowance::Monitoring | Allowance::Nfs(_) => {
+            Requirement::new(ClusterVersion::V3, "a monitoring or NFS entry in `[policy] allow_host`")
         }
         Allowance::Device(_) | Allowance::DockerSocket | Allowance::Sysctl(_) => {
             Requirement::new(ClusterVersion::V2, "a device, socket or sysctl entry in `[policy] allow_host`")
@@ -332,6 +338,11 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::all(conditions.values().map(condition)),
         Requirement::all(backup.iter().map(service_backup)),
         Requirement::when(build.is_some(), ClusterVersion::V2, "`build`"),
+        Requirement::when(
+            build.as_ref().is_some_and(|build| build.dockerfile_inline.is_some()),
+            ClusterVersion::V3,
+            "`dockerfile_inline`",
+        ),
         Requirement::all(build.iter().filter_map(|build| Some(build.repo.as_ref()?.branch.requirement()))),
     ])
 }
@@ -417,6 +428,7 @@ fn deploy(value: &Deploy) -> Requirement {
         max_surge: _,
         ready_timeout: _,
         min_healthy,
+        port_wait,
         drain_timeout: _,
         websocket_drain: _,
         hold: _,
@@ -426,6 +438,7 @@ fn deploy(value: &Deploy) -> Requirement {
     Requirement::all([
         self::strategy(strategy),
         Requirement::when(min_healthy.is_some(), ClusterVersion::V3, "`deploy.min_healthy_secs`"),
+        Requirement::when(port_wait.is_some(), ClusterVersion::V3, "`deploy.port_wait_secs`"),
         Requirement::all(auto_promote.iter().map(self::auto_promote)),
     ])
 }
@@ -452,9 +465,12 @@ fn placement(value: &Placement) -> Requirement {
 }
 
 fn volume(value: &Volume) -> Requirement {
-    let Volume { source, path: _, subpath, backup, read_only: _ } = value;
+    let Volume { source, path: _, subpath, backup, read_only, shared } = value;
+    let is_monitoring = matches!(source, VolumeSource::Host(host) if is_monitoring_mount(host, *read_only));
     Requirement::all([
         volume_source(source),
+        Requirement::when(*shared, ClusterVersion::V3, "`shared` of a volume"),
+        Requirement::when(is_monitoring, ClusterVersion::V3, "a mount for monitoring"),
         Requirement::when(subpath.is_some(), ClusterVersion::V2, "`subpath` of a volume"),
         Requirement::when(backup.is_some(), ClusterVersion::V2, "`backup` of a volume"),
     ])
@@ -463,6 +479,7 @@ fn volume(value: &Volume) -> Requirement {
 fn volume_source(value: &VolumeSource) -> Requirement {
     match value {
         VolumeSource::Named(_) | VolumeSource::Host(_) => Requirement::NONE,
+        VolumeSource::Nfs(_) => Requirement::new(ClusterVersion::V3, "an NFS volume"),
     }
 }
 
@@ -512,6 +529,7 @@ fn edge(value: &Edge) -> Requirement {
         forward_auth,
         error_pages,
         port_routes,
+        tls_passthrough,
     } = value;
 
     Requirement::all([
@@ -526,6 +544,7 @@ fn edge(value: &Edge) -> Requirement {
         Requirement::when(forward_auth.is_some(), ClusterVersion::V2, "`forward_auth`"),
         Requirement::when(!error_pages.is_empty(), ClusterVersion::V2, "`error_pages`"),
         Requirement::when(!port_routes.is_empty(), ClusterVersion::V2, "`port_routes`"),
+        Requirement::when(tls_passthrough.is_some(), ClusterVersion::V3, "`tls_passthrough`"),
     ])
 }
 
@@ -598,6 +617,7 @@ fn container(value: &ContainerOptions) -> Requirement {
         cap_add: _,
         cap_drop: _,
         extra_hosts: _,
+        is_internet_blocked,
         labels: _,
         pull_policy,
         log,
@@ -605,16 +625,25 @@ fn container(value: &ContainerOptions) -> Requirement {
         shared_paths,
         ephemeral_paths,
         create_paths,
+        merges,
+        volume_files,
         docker_socket,
         devices,
         sysctls,
+        restart,
+        host_pid,
     } = value;
 
     Requirement::all([
         Requirement::when(!create_paths.is_empty(), ClusterVersion::V2, "`create_paths`"),
+        Requirement::when(!merges.is_empty(), ClusterVersion::V3, "`merge`"),
+        Requirement::when(!volume_files.is_empty(), ClusterVersion::V3, "`volume_files`"),
         Requirement::when(docker_socket.is_some(), ClusterVersion::V2, "`docker_socket`"),
         Requirement::when(!devices.is_empty(), ClusterVersion::V2, "`devices`"),
         Requirement::when(!sysctls.is_empty(), ClusterVersion::V2, "`sysctls`"),
+        Requirement::when(*is_internet_blocked, ClusterVersion::V3, "`internet = false`"),
+        Requirement::when(!restart.is_always(), ClusterVersion::V3, "`restart`"),
+        Requirement::when(*host_pid, ClusterVersion::V3, "`pid`"),
         Requirement::when(!shared_paths.is_empty(), ClusterVersion::V2, "`shared_paths`"),
         Requirement::when(!ephemeral_paths.is_empty(), ClusterVersion::V2, "`ephemeral_paths`"),
         Requirement::all(ulimits.values().map(ulimit)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Change, Effect, or_none};
 use crate::spec::container::{ContainerOptions, File, LogLimits, PullPolicy, Ulimit};
+use crate::spec::merge::Merge;
 
 pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &ContainerOptions) {
     let ContainerOptions {
@@ -19,6 +20,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
         cap_add,
         cap_drop,
         extra_hosts,
+        is_internet_blocked,
         labels,
         pull_policy,
         log,
@@ -26,9 +28,13 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
         shared_paths,
         ephemeral_paths,
         create_paths,
+        merges,
+        volume_files,
         docker_socket,
         devices,
         sysctls,
+        restart,
+        host_pid,
     } = new;
 
     const EFFECT: Effect = Effect::Replace;
@@ -50,6 +56,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
     change.compare_sets(EFFECT, "added capability", &old.cap_add, cap_add);
     change.compare_sets(EFFECT, "dropped capability", &old.cap_drop, cap_drop);
     change.compare_maps(EFFECT, "extra host", &old.extra_hosts, extra_hosts);
+    change.compare(EFFECT, "internet", &!old.is_internet_blocked, &!*is_internet_blocked, bool::to_string);
     change.compare_maps(EFFECT, "label", &old.labels, labels);
 
     // The pull policy applies to the next pull, so running containers are unaffected.
@@ -66,9 +73,13 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
     change.compare_sets(Effect::Remember, "shared path", &old.shared_paths, shared_paths);
     change.compare_sets(Effect::Remember, "ephemeral path", &old.ephemeral_paths, ephemeral_paths);
     change.compare_sets(EFFECT, "created path", &old.create_paths, create_paths);
+    change.compare_maps(EFFECT, "merge", &merges_by_description(&old.merges), &merges_by_description(merges));
+    change.compare_maps(EFFECT, "volume file", &old.volume_files, volume_files);
     change.compare(EFFECT, "docker_socket", &old.docker_socket, docker_socket, or_none);
     change.compare_sets(EFFECT, "device", &old.devices, devices);
     change.compare_maps(EFFECT, "sysctl", &old.sysctls, sysctls);
+    change.compare(EFFECT, "restart", &old.restart, restart, ToString::to_string);
+    change.compare(EFFECT, "host PID namespace", &old.host_pid, host_pid, bool::to_string);
 }
 
 fn or_image_default(text: &Option<String>) -> String {
@@ -77,6 +88,10 @@ fn or_image_default(text: &Option<String>) -> String {
 
 fn ulimit_pairs(limits: &BTreeMap<String, Ulimit>) -> BTreeMap<String, (u64, u64)> {
     limits.iter().map(|(name, Ulimit { soft, hard })| (name.clone(), (*soft, *hard))).collect()
+}
+
+fn merges_by_description(merges: &[Merge]) -> BTreeMap<String, &Merge> {
+    merges.iter().map(|merge| (format!("of {} into {}", merge.from, merge.into), merge)).collect()
 }
 
 fn files_by_path(files: &[File]) -> BTreeMap<String, File> {

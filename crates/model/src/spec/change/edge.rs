@@ -30,12 +30,17 @@ pub(super) fn compare(change: &mut Change, old: &Edge, new: &Edge) {
         forward_auth,
         error_pages,
         port_routes,
+        tls_passthrough,
     } = new;
 
     const EFFECT: Effect = Effect::Reroute;
 
     change.compare(EFFECT, "protocol", &old.protocol, protocol, |protocol| protocol.name().to_owned());
-    change.compare(EFFECT, "tls", &old.tls, tls, tls_text);
+    change.compare(EFFECT, "tls_passthrough", &old.tls_passthrough, tls_passthrough, or_none);
+    // Passthrough implies the value of `tls`.
+    if tls_passthrough.is_none() || old.tls_passthrough == *tls_passthrough {
+        change.compare(EFFECT, "tls", &old.tls, tls, tls_text);
+    }
     change.compare(EFFECT, "hsts", &old.hsts, hsts, |duration| duration.map_or_else(|| "none".to_owned(), hsts_text));
     compare_redirects(change, &old.redirects, redirects);
     change.compare(EFFECT, "strip_prefix", &old.strip_prefix, strip_prefix, or_none);

@@ -17,6 +17,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     let Settings {
         name,
         domain,
+        apps_domain,
         log_level,
         acme_email,
         acme_directory,
@@ -44,6 +45,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
 
     change.compare(Effect::Remember, "name", &old.name, name, or_none);
     change.compare(Effect::Remember, "domain of the HTTP API", &old.domain, domain, or_none);
+    change.compare(Effect::Remember, "apps_domain", &old.apps_domain, apps_domain, or_none);
     change.compare(Effect::Remember, "log level", &old.log_level, log_level, or_none);
 
     change.compare(Effect::Remember, "acme_email", &old.acme_email, acme_email, or_none);

@@ -14,6 +14,8 @@ use crate::spec::{Service, gitops};
 /// The arguments are stored with every revision and passed on one command line.
 const ARGS_MAX: usize = 256;
 const ARGS_BYTES_MAX: usize = 64 << 10;
+/// The text is stored with every revision.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Each secret is an in-memory file on the build node.
 const SECRETS_MAX: usize = 32;
 /// Maximum length of a target or a secret ID.
@@ -44,10 +46,19 @@ impl SpecValidator {
     }
 
     fn check_build_keys(&mut self, build: &BuildSpec) {
-        let BuildSpec { path, repo, dockerfile, target, args, secrets, timeout } = build;
+        let BuildSpec { path, repo, dockerfile, dockerfile_inline, target, args, secrets, timeout } = build;
         for (key, path) in [("build.path", Some(path)), ("build.dockerfile", dockerfile.as_ref())] {
             if path.is_some_and(|path| !is_path(path)) {
                 self.add(key, "this is not a valid file path");
+            }
+        }
+
+        if let Some(text) = dockerfile_inline {
+            self.check_count("build.dockerfile_inline", text.len(), INLINE_BYTES_MAX, "bytes in `dockerfile_inline`");
+            if dockerfile.is_some() {
+                self.add("build.dockerfile_inline", "a build can have `dockerfile` or `dockerfile_inline`, not both")
+                    .with_hint("remove one of them")
+                    .point_at_key();
             }
         }
 

@@ -39,6 +39,7 @@ impl SpecValidator {
             cap_add,
             cap_drop,
             extra_hosts,
+            is_internet_blocked: _,
             labels,
             pull_policy: _,
             log,
@@ -46,13 +47,23 @@ impl SpecValidator {
             shared_paths,
             ephemeral_paths,
             create_paths,
+            merges,
+            volume_files: _,
             docker_socket,
             devices,
             sysctls,
+            restart,
+            host_pid: _,
         } = &service.container;
 
         if service.is_module() {
             return self.reject_container_options(&service.container);
+        }
+        self.check_internet(service);
+        if !restart.is_always() && service.autoscale.is_some() {
+            self.add("restart", "an autoscaled service must restart its replicas")
+                .with_hint("set `restart = \"always\"`, or remove `autoscale`")
+                .related_to(&["autoscale"]);
         }
         if let Some(entrypoint) = entrypoint {
             self.check_arguments("entrypoint", entrypoint, service.secrets_as);
@@ -139,6 +150,8 @@ impl SpecValidator {
         }
 
         self.check_files(service, files);
+        self.check_merges(service, merges);
+        self.check_volume_files(service);
         if let Some(path) = docker_socket {
             self.check_mount(KeyPath::of("docker_socket"), path, service, None);
         }
@@ -237,7 +250,7 @@ impl SpecValidator {
     }
 
     /// Checks that a mount point is valid and unique. `file` is the index if the mount is a file.
-    fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file: Option<usize>) {
+    pub(super) fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file: Option<usize>) {
         if let Err(problem) = super::check_file_path(path) {
             self.add_at(key_path, problem.to_string())
                 .with_hint("use an absolute path inside the container: \"/etc/app.conf\"");

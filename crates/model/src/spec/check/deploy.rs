@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{DURATION_MAX, KeyPath, LABELS_MAX, REPLICAS_MAX, ROUTE_KEYS, SpecValidator};
-use crate::spec::{AutoPromote, Deploy, HOST_LENGTH_MAX, Placement, Service, Strategy, VolumeSource};
+use crate::spec::{AutoPromote, Deploy, HOST_LENGTH_MAX, Placement, Service, Strategy};
 
 impl SpecValidator {
     pub(super) fn check_deploy(&mut self, service: &Service, deploy: &Deploy) {
@@ -13,6 +13,7 @@ impl SpecValidator {
             max_surge,
             ready_timeout,
             min_healthy,
+            port_wait,
             drain_timeout,
             websocket_drain,
             hold,
@@ -35,6 +36,12 @@ impl SpecValidator {
         self.check_duration(
             KeyPath::of("deploy.min_healthy_secs"),
             min_healthy.unwrap_or_default(),
+            Duration::ZERO,
+            DURATION_MAX,
+        );
+        self.check_duration(
+            KeyPath::of("deploy.port_wait_secs"),
+            port_wait.unwrap_or_default(),
             Duration::ZERO,
             DURATION_MAX,
         );
@@ -88,11 +95,7 @@ impl SpecValidator {
             .related_to(&["deploy.max_unavailable", "deploy.strategy"]);
         }
 
-        let writable_volume = service.volumes.iter().find_map(|volume| match &volume.source {
-            VolumeSource::Named(name) if !volume.read_only => Some(name),
-            VolumeSource::Named(_) | VolumeSource::Host(_) => None,
-        });
-        if let Some(volume) = writable_volume {
+        if let Some(volume) = service.written_volumes().next() {
             if *strategy != Strategy::Recreate {
                 self.add(
                     "deploy.strategy",
@@ -101,9 +104,14 @@ impl SpecValidator {
                 .with_hint("use strategy \"recreate\" (the default with volumes), or keep the data in another service")
                 .related_to(&["volume"]);
             }
-            if service.replicas > 1 && service.autoscale.is_none() {
+            if let Some(volume) = service.single_writer_volume()
+                && service.replicas > 1
+                && service.autoscale.is_none()
+            {
                 self.add("replicas", format!("{} replicas cannot all use the volume `{volume}`", service.replicas))
-                    .with_hint("use 1 replica, or keep the data in a separate service")
+                    .with_hint(
+                        "use 1 replica, or set `shared = true` on the volume if they can write to it at the same time",
+                    )
                     .related_to(&["volume"]);
             }
         } else if service.is_exclusive() && *strategy != Strategy::Recreate {

@@ -56,6 +56,7 @@ impl SpecValidator {
             forward_auth,
             error_pages,
             port_routes,
+            tls_passthrough,
         } = &service.edge;
 
         if *protocol != Protocol::default() {
@@ -66,7 +67,7 @@ impl SpecValidator {
         self.require_route(
             service,
             &[
-                ("tls", *tls != Tls::default()),
+                ("tls", *tls != Tls::default() && tls_passthrough.is_none()),
                 ("hsts", hsts.is_some()),
                 ("redirects", !redirects.is_empty()),
                 ("strip_prefix", strip_prefix.is_some()),
@@ -84,7 +85,11 @@ impl SpecValidator {
             ],
         );
 
-        self.check_tls(tls, *hsts);
+        match tls_passthrough {
+            Some(port) => self.check_passthrough(service, *port),
+            None => self.check_tls(tls, *hsts),
+        }
+
         self.check_redirects(service, redirects);
         self.check_strip_prefix(service, strip_prefix.as_deref());
         self.check_header_rules(&KeyPath::of("headers.request"), &headers.request, &PROXY_HEADERS);

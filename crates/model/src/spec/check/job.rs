@@ -38,6 +38,7 @@ impl SpecValidator {
             ("liveness", service.liveness.is_some()),
             ("readiness", service.readiness.is_some()),
             ("release", service.release.is_some()),
+            ("restart", !service.container.restart.is_always()),
         ];
 
         for (key, _) in forbidden_keys.into_iter().filter(|(_, is_set)| *is_set) {
@@ -54,19 +55,18 @@ impl SpecValidator {
     }
 }
 
-/// Checks that `condition` can apply to the dependency: jobs complete, but services do not. The error has the problem
-/// and a hint.
+/// Checks that `condition` can apply to the dependency: a service that is always restarted does not complete. The error
+/// has the problem and a hint.
 pub(super) fn check_condition(dependency: &Service, condition: Condition) -> Result<(), (String, &'static str)> {
     let name = &dependency.name;
     match (&dependency.job, condition) {
         (Some(_), Condition::Started) => {
             Err((format!("`{name}` is a job, so a dependency on it must wait for completion"), "write \"completed\""))
         }
-        (None, Condition::Completed) => {
+        (None, Condition::Completed) if dependency.container.restart.is_always() => {
             Err((format!("`{name}` is a service, which does not complete"), "write \"healthy\" or \"started\""))
         }
-        (Some(_), Condition::Healthy | Condition::Completed) | (None, Condition::Healthy | Condition::Started) => {
-            Ok(())
-        }
+        (Some(_), Condition::Healthy | Condition::Completed)
+        | (None, Condition::Healthy | Condition::Started | Condition::Completed) => Ok(()),
     }
 }

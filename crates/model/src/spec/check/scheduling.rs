@@ -40,7 +40,9 @@ impl SpecValidator {
             self.push("autoscale.max", format!("{max} is out of range: {min} to {REPLICAS_MAX}"));
         } else if service.replicas != min {
             self.push("replicas", "with `autoscale`, `replicas` must equal `autoscale.min`".to_owned());
-        } else if max > 1 && service.is_exclusive() {
+        } else if max > 1
+            && (service.single_writer_volume().is_some() || service.host.network && service.port.is_some())
+        {
             self.add("autoscale.max", format!("{max} replicas cannot share a volume or a port on the host network"))
                 .with_hint("remove `autoscale`, or keep the data in a separate service")
                 .related_to(&["volume", "network"]);

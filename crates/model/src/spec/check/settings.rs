@@ -6,26 +6,25 @@ mod grant;
 use super::edge::RATE_MAX;
 use super::registry::check_registries;
 use super::syntax::{check_authority, is_email_address};
-use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
+use super::{KeyPath, LABELS_MAX, SpecValidator, ValidationError, observability};
 use crate::network;
 use crate::spec::ai::Ai;
 use crate::spec::device::{is_device_path, is_namespaced};
 use crate::spec::gitops::GitOps;
-use crate::spec::host::{DEVICE_PREFIX, SYSCTL_PREFIX, check_allowable};
+use crate::spec::host::{DEVICE_PREFIX, NFS_PREFIX, SYSCTL_PREFIX, check_allowable, is_monitoring_mount};
+use crate::spec::nfs::is_export_address;
 use crate::spec::paths::check_file_path;
 use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
-
-const NAME_HINT: &str = "remove it; to name a node, use `orca server --name`";
-const LOG_LEVEL_HINT: &str = "remove it, and set the ORCA_LOG environment variable for the server";
 
 pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
 /// Validates the cluster settings.
 pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     let Settings {
-        name,
+        name: _,
         domain,
-        log_level,
+        apps_domain,
+        log_level: _,
         allow_host,
         allow_outbound,
         grants,
@@ -49,20 +48,10 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     } = settings;
 
     let mut validator = SpecValidator::default();
-    let unsupported = [
-        (name.is_some(), "cluster.name", "a cluster name in the settings", NAME_HINT),
-        (log_level.is_some(), "cluster.log_level", "a cluster-wide log level", LOG_LEVEL_HINT),
-    ];
-    for (_, at, feature, hint) in unsupported.into_iter().filter(|(is_set, ..)| *is_set) {
-        validator
-            .add(at, format!("not supported yet: {feature}"))
-            .point_at_key()
-            .with_kind(Kind::Unsupported)
-            .with_hint(hint);
-    }
-
-    if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
-        validator.push("cluster.domain", "this is not a lowercase host name".to_owned());
+    for (key, domain) in [("cluster.domain", domain), ("cluster.apps_domain", apps_domain)] {
+        if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
+            validator.push(key, "this is not a lowercase host name".to_owned());
+        }
     }
 
     if acme_email.as_ref().is_some_and(|email| !is_email(email)) {
@@ -136,7 +125,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     validator.check_count("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
     for entry in allow_host.iter().take(LABELS_MAX) {
         let problem = match entry {
-            Allowance::Privileged | Allowance::Network | Allowance::DockerSocket => continue,
+            Allowance::Privileged | Allowance::Network | Allowance::DockerSocket | Allowance::Monitoring => continue,
+            Allowance::Nfs(text) if text.strip_prefix(NFS_PREFIX).is_some_and(is_export_address) => continue,
+            Allowance::Nfs(text) => format!("`{text}` is not an NFS export, such as `nfs:nas.example.com:/srv`"),
             Allowance::Device(text) if text.strip_prefix(DEVICE_PREFIX).is_some_and(is_device_path) => continue,
             Allowance::Device(text) => format!("`{text}` is not a path below /dev"),
             Allowance::Sysctl(text) if text.strip_prefix(SYSCTL_PREFIX).is_some_and(is_namespaced) => continue,
@@ -150,6 +141,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
                 Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
                 Ok(()) => match check_allowable(path) {
                     Ok(()) => continue,
+                    Err(_) if is_monitoring_mount(path, true) => {
+                        format!("`{path}` is allowed only by the entry \"monitoring\", which grants root access")
+                    }
                     Err(unmountable) => format!("`{path}` can never be mounted: {unmountable}"),
                 },
             },

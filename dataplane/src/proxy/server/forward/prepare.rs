@@ -246,7 +246,7 @@ impl ProxyRequest<'_> {
                 Ok(response)
             }
             HttpsDecision::Misdirected if self.request_context.connection().tls_info().is_some() => {
-                Err(Refusal::TlsOff)
+                Err(if service.has_passthrough() { Refusal::TlsPassthrough } else { Refusal::TlsOff })
             }
             HttpsDecision::Misdirected => Err(Refusal::TlsRequired),
         }

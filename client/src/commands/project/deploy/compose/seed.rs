@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
 use orca_compose::SeedSource;
+use orca_compose::new_volumes::{NewVolumes, colocated_services, is_unused_copy};
 use orca_model::backup::VolumeName;
-use orca_model::id::Label;
 use orca_model::spec::Service;
-use orca_model::volume::{UNUSED_SEED_GENERATION, VolumeStatus};
+use orca_transfer::directory::TreeSender;
 use orca_transfer::docker::{DockerApi, socket_from_environment};
 use orca_wire::Stream;
 use orca_wire::message::call;
@@ -45,6 +45,7 @@ enum Origin {
         path: PathBuf,
         /// Whether containers write to it. Other directories are copied even with `--no-seed`.
         is_data: bool,
+        excluded: BTreeSet<String>,
     },
     LocalVolume {
         name: String,
@@ -123,76 +124,30 @@ pub async fn plan(
     skips_data: bool,
 ) -> Result<Vec<PlannedSeed>, Failure> {
     let project_services = &deploy.project.services;
-    let selected = project_services.iter().filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
-    let mounted: BTreeSet<&Label> = selected.flat_map(|(_, service)| service.named_volumes()).collect();
-    let mut new_volumes: BTreeMap<VolumeName, &SeedSource> = mounted
-        .into_iter()
-        .filter_map(|label| Some((volume_name(deploy, label), sources.get(label.as_str())?)))
-        .collect();
-    new_volumes.retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
-    if new_volumes.is_empty() {
+    let mut new_volumes = NewVolumes::mounted_by(&deploy.project, &deploy.only, sources);
+    new_volumes
+        .sources
+        .retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
+    if new_volumes.sources.is_empty() {
         return Ok(Vec::new());
     }
 
     let listed = session.call(call::ListVolumes).await.map_err(|failure| failure.with_fix(SKIP_HINT))?;
+    let warnings = new_volumes.remove_existing(&listed).map_err(|error| {
+        Failure::general(error.to_string()).with_fix("deploy again when `orca volume ls` no longer lists it")
+    })?;
+    warnings.iter().for_each(|warning| output.warn(warning));
 
-    // A failed deploy left these volumes. They are copied again, because their sources may have changed since.
-    let unused = listed
-        .iter()
-        .filter(|volume| volume.generation == UNUSED_SEED_GENERATION && volume.status == VolumeStatus::Ready);
+    let unused = listed.iter().filter(|volume| is_unused_copy(volume));
     let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
-    for existing in
-        listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
-    {
-        let volume = &existing.name;
-        // No container has changed a read-only directory, so a new copy is as good as the lost one.
-        let is_read_only = matches!(new_volumes.get(volume), Some(SeedSource::Directory { is_data: false, .. }));
-        if is_read_only && matches!(existing.status, VolumeStatus::Missing | VolumeStatus::Lost) {
-            output.warn(&format!("volume {volume} no longer exists on its node, so its directory is copied again"));
-            continue;
-        }
-
-        let Some(source) = new_volumes.remove(volume) else { continue };
-        if existing.status == VolumeStatus::Deleting {
-            let message = format!("volume {volume} is being deleted");
-            return Err(Failure::general(message).with_fix("deploy again when `orca volume ls` no longer lists it"));
-        }
-        if existing.services.is_empty() && !matches!(source, SeedSource::Directory { is_data: false, .. }) {
-            output.warn(&format!(
-                "volume {volume} already exists and keeps its data; to copy the data again: orca volume rm {volume}"
-            ));
-        }
-    }
-
-    let mut similar_projects = BTreeSet::new();
-    for other in listed.iter().filter(|volume| volume.status != VolumeStatus::Absent) {
-        let is_new = new_volumes.contains_key(&volume_name(deploy, &other.name.volume));
-        if is_new
-            && other.name.project != deploy.project.name
-            && !other.services.is_empty()
-            && other.services.iter().all(|user| project_services.contains_key(&user.service))
-        {
-            similar_projects.insert(&other.name.project);
-        }
-    }
-    for project in similar_projects {
-        output.warn(&format!(
-            "the project {project} has volumes and services with the same names; if you renamed its directory, add \
-             `name: {project}` to the Compose file to keep using its data"
-        ));
-    }
-
-    let docker_names = new_volumes.values().filter_map(|source| match source {
-        SeedSource::Docker { name, .. } => Some(name.clone()),
-        SeedSource::Directory { .. } => None,
-    });
-    let docker_names: BTreeSet<String> = docker_names.collect();
-    let found = search_volumes(session, &docker_names).await?;
+    let found = search_volumes(session, &new_volumes.docker_names()).await?;
 
     let mut seeds = Vec::new();
-    for (volume, source) in new_volumes {
+    for (volume, source) in new_volumes.sources {
         let origin = match source.clone() {
-            SeedSource::Directory { path, is_data } => Origin::Directory { path: path.into(), is_data },
+            SeedSource::Directory { path, is_data, excluded } => {
+                Origin::Directory { path: path.into(), is_data, excluded }
+            }
             SeedSource::Docker { name, subpath } => {
                 let Some(origin) = found.origin(name.clone(), subpath)? else {
                     let result = if unused.contains(&volume) { "keeps its earlier copy" } else { "starts empty" };
@@ -212,10 +167,6 @@ pub async fn plan(
         seeds.push(seed);
     }
     Ok(seeds)
-}
-
-fn volume_name(deploy: &Deploy, label: &Label) -> VolumeName {
-    VolumeName { project: deploy.project.name.clone(), volume: label.clone() }
 }
 
 /// Looks for these Docker volumes on every node and on this machine.
@@ -244,29 +195,13 @@ async fn search_volumes(session: &Session, names: &BTreeSet<String>) -> Result<V
     Ok(search)
 }
 
-/// The services that mount a volume, and those that must run on their node because of other volumes.
-fn colocated_services(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
-    let mut volumes = BTreeSet::from([volume]);
-    loop {
-        let services: Vec<&Service> = project_services
-            .values()
-            .filter(|service| service.named_volumes().any(|mounted| volumes.contains(mounted)))
-            .collect();
-        let before = volumes.len();
-        volumes.extend(services.iter().copied().flat_map(Service::named_volumes));
-        if volumes.len() == before {
-            return services.into_iter().cloned().collect();
-        }
-    }
-}
-
 /// Creates the volumes. It is the last step before the deploy, so that Compose is stopped as briefly as possible.
 pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> Result<(), Failure> {
     // All sources are checked before any is copied, so that one in use does not leave the volumes with data of
     // different ages.
     for seed in seeds {
         local_directory(seed).await?;
-        if let Origin::Directory { path, is_data: true } = &seed.origin
+        if let Origin::Directory { path, is_data: true, .. } = &seed.origin
             && socket_from_environment().exists()
             && let Err(error) = DockerApi::from_environment().find_writing_container(path).await
         {
@@ -337,7 +272,7 @@ async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure>
                 seed.failure(error.to_string()).with_fix(STOP_HINT).with_fix(PRIVILEGES_HINT).with_fix(SKIP_HINT)
             })
         }
-        Origin::Directory { path, is_data } => {
+        Origin::Directory { path, is_data, .. } => {
             let directory = fs::canonicalize(path).map_err(|error| read_failure(seed, &error))?;
             // This machine need not have an engine.
             if *is_data && let Ok(Some(writer)) = DockerApi::from_environment().find_writing_container(&directory).await
@@ -367,7 +302,12 @@ async fn upload(
         }
     };
 
-    match orca_transfer::directory::upload(directory.to_owned(), stream, progress).await {
+    let mut sender = TreeSender::new(directory.to_owned());
+    if let Origin::Directory { excluded, .. } = &seed.origin {
+        sender = sender.without(excluded);
+    }
+
+    match orca_transfer::directory::upload(sender, stream, progress).await {
         Ok(read) => read.map_err(|error| read_failure(seed, &error)),
         Err(error) => match stream.next_with_timeout::<SeedMessage>(ERROR_RESPONSE_TIMEOUT).await {
             Ok(SeedMessage::Refused(refused)) => Err((*refused).into()),
@@ -383,8 +323,6 @@ fn read_failure(seed: &PlannedSeed, error: &io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use orca_config::toml::{SourceFile, project};
-
     use super::*;
 
     fn origin(search: &VolumeSearch) -> Option<Origin> {
@@ -410,20 +348,5 @@ mod tests {
         assert!(failure(&search).contains("n2 has not responded"), "its volume would take precedence");
         search.on_nodes.insert("db".to_owned(), vec!["n1".to_owned()]);
         assert!(matches!(origin(&search), Some(Origin::Node(_))));
-    }
-
-    fn service(name: &str, volumes: &[&str]) -> String {
-        let volumes: Vec<String> =
-            volumes.iter().map(|volume| format!("{{ name = '{volume}', path = '/{volume}' }}")).collect();
-        format!("[[service]]\nname = '{name}'\nimage = 'a'\nvolume = [{}]\n", volumes.join(", "))
-    }
-
-    #[test]
-    fn services_are_colocated_through_all_their_volumes() {
-        let text =
-            [service("a", &["x"]), service("b", &["x", "y"]), service("c", &["y"]), service("d", &["z"])].concat();
-        let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &"p".parse().unwrap()).unwrap();
-        let services = colocated_services(&project.services, &"x".parse().unwrap());
-        assert_eq!(Vec::from_iter(services.iter().map(|service| service.name.as_str())), ["a", "b", "c"]);
     }
 }

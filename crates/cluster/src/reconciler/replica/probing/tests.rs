@@ -220,3 +220,17 @@ fn an_http_response_is_required_only_early_in_the_start_of_a_routed_service() {
         assert_eq!(harness.probe_limits(ProbeKind::Readiness).1, None);
     }
 }
+
+#[test]
+fn an_optional_port_delays_readiness_but_does_not_decide_it() {
+    let mut desired = DesiredReplica { readiness: None, liveness: None, ..web() };
+    desired.deploy.port_wait = Some(Duration::from_secs(30));
+    let mut closed = Harness::start(desired.clone());
+    closed.run(25, Response::Unavailable, Response::Unavailable);
+    assert_ne!(closed.replica.phase(), Phase::Ready);
+
+    for mut harness in [closed, Harness::start_ready(desired)] {
+        harness.run(100, Response::Unavailable, Response::Unavailable);
+        assert_eq!(harness.replica.phase(), Phase::Ready);
+    }
+}

@@ -27,6 +27,10 @@ const NFTA_LIST_ELEM: u16 = 1;
 const NFTA_EXPR_NAME: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_CT_DREG: u16 = 1;
+const NFTA_CT_KEY: u16 = 2;
 const NFTA_PAYLOAD_DREG: u16 = 1;
 const NFTA_PAYLOAD_BASE: u16 = 2;
 const NFTA_PAYLOAD_OFFSET: u16 = 3;
@@ -45,11 +49,30 @@ const NFTA_TPROXY_REG_PORT: u16 = 3;
 /// `nlmsghdr` and `nfgenmsg`.
 const MESSAGE_HEADER_LENGTH: usize = 20;
 const ATTRIBUTE_HEADER_LENGTH: usize = 4;
-/// The position of the destination address in an IPv4 header.
+/// The positions of the addresses in an IPv4 header.
+const SOURCE_OFFSET: i32 = 12;
 const DESTINATION_OFFSET: i32 = 16;
+/// `IP_CT_DIR_REPLY` of `linux/netfilter/nf_conntrack_tuple_common.h`.
+const REPLY_DIRECTION: u8 = 1;
+
+/// A condition of a filter rule.
+#[derive(Debug, Clone)]
+pub enum Condition {
+    Source(RangeInclusive<Ipv4Addr>),
+    Destination(RangeInclusive<Ipv4Addr>),
+    /// The packet belongs to a connection that its recipient opened.
+    Reply,
+}
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Operation {
+pub enum Verdict {
+    /// Skips the rest of this chain. The chains of other tables still apply.
+    Accept,
+    Drop,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Operation {
     NewTable = 0,
     GetTable = 1,
     DeleteTable = 2,
@@ -58,7 +81,7 @@ pub(super) enum Operation {
 }
 
 #[derive(Debug)]
-pub(super) struct Message {
+pub struct Message {
     operation: Operation,
     attributes: Vec<Attribute>,
 }
@@ -66,8 +89,28 @@ pub(super) struct Message {
 /// An encoded attribute, with its padding.
 type Attribute = Vec<u8>;
 
+impl Condition {
+    fn expressions(&self) -> Vec<Attribute> {
+        match self {
+            Condition::Source(range) => match_address(SOURCE_OFFSET, range),
+            Condition::Destination(range) => match_address(DESTINATION_OFFSET, range),
+            Condition::Reply => {
+                let direction = [number(NFTA_CT_DREG, libc::NFT_REG_1), number(NFTA_CT_KEY, libc::NFT_CT_DIRECTION)];
+                vec![expression("ct", &direction), compare(libc::NFT_CMP_EQ, &[REPLY_DIRECTION])]
+            }
+        }
+    }
+}
+
 impl Message {
-    pub fn table(operation: Operation, name: &str) -> Message {
+    /// Creates a table, or removes everything from it.
+    pub fn empty_table(name: &str) -> Vec<Message> {
+        // Deleting a missing table would fail the transaction.
+        let operations = [Operation::NewTable, Operation::DeleteTable, Operation::NewTable];
+        Vec::from(operations.map(|operation| Message::table(operation, name)))
+    }
+
+    fn table(operation: Operation, name: &str) -> Message {
         Message { operation, attributes: vec![string(NFTA_TABLE_NAME, name)] }
     }
 
@@ -86,12 +129,6 @@ impl Message {
         protocol: u8,
         listener: SocketAddrV4,
     ) -> Message {
-        let destination = [
-            number(NFTA_PAYLOAD_DREG, libc::NFT_REG_1),
-            number(NFTA_PAYLOAD_BASE, libc::NFT_PAYLOAD_NETWORK_HEADER),
-            number(NFTA_PAYLOAD_OFFSET, DESTINATION_OFFSET),
-            number(NFTA_PAYLOAD_LEN, 4),
-        ];
         let transport = [number(NFTA_META_DREG, libc::NFT_REG_1), number(NFTA_META_KEY, libc::NFT_META_L4PROTO)];
         let target = [
             number(NFTA_TPROXY_FAMILY, libc::NFPROTO_IPV4),
@@ -99,28 +136,39 @@ impl Message {
             number(NFTA_TPROXY_REG_PORT, libc::NFT_REG_2),
         ];
 
-        let expressions = [
-            expression("payload", &destination),
-            compare(libc::NFT_CMP_GTE, &destinations.start().octets()),
-            compare(libc::NFT_CMP_LTE, &destinations.end().octets()),
+        let mut expressions = match_address(DESTINATION_OFFSET, destinations);
+        expressions.extend([
             expression("meta", &transport),
             compare(libc::NFT_CMP_EQ, &[protocol]),
             load(libc::NFT_REG_1, &listener.ip().octets()),
             load(libc::NFT_REG_2, &listener.port().to_be_bytes()),
             expression("tproxy", &target),
-        ];
+        ]);
+
+        Message::rule(table, chain, &expressions)
+    }
+
+    pub fn filter_rule(table: &str, chain: &str, conditions: &[Condition], verdict: Verdict) -> Message {
+        let code = match verdict {
+            Verdict::Accept => libc::NF_ACCEPT,
+            Verdict::Drop => libc::NF_DROP,
+        };
+        let data = nested(NFTA_IMMEDIATE_DATA, &[nested(NFTA_DATA_VERDICT, &[number(NFTA_VERDICT_CODE, code)])]);
+
+        let mut expressions: Vec<Attribute> = conditions.iter().flat_map(Condition::expressions).collect();
+        expressions.push(expression("immediate", &[number(NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT), data]));
+
+        Message::rule(table, chain, &expressions)
+    }
+
+    fn rule(table: &str, chain: &str, expressions: &[Attribute]) -> Message {
         let attributes = vec![
             string(NFTA_RULE_TABLE, table),
             string(NFTA_RULE_CHAIN, chain),
-            nested(NFTA_RULE_EXPRESSIONS, &expressions),
+            nested(NFTA_RULE_EXPRESSIONS, expressions),
         ];
 
         Message { operation: Operation::NewRule, attributes }
-    }
-
-    /// Sends a request that changes nothing.
-    pub fn query(&self) -> io::Result<()> {
-        netlink::exchange_encoded(NETLINK_NETFILTER, &self.encode(NLM_F_ACK)).map(drop)
     }
 
     fn encode(&self, flags: u16) -> Vec<u8> {
@@ -134,8 +182,23 @@ impl Message {
     }
 }
 
+/// Also false if this process cannot use nftables.
+pub fn has_table(name: &str) -> bool {
+    let request = Message::table(Operation::GetTable, name).encode(NLM_F_ACK);
+    netlink::exchange_encoded(NETLINK_NETFILTER, &request).is_ok()
+}
+
+/// Removes a table if it exists.
+pub fn remove_table(name: &str) -> io::Result<()> {
+    if !has_table(name) {
+        return Ok(());
+    }
+
+    commit(&[Message::table(Operation::DeleteTable, name)])
+}
+
 /// Applies all changes or none. Only the last one is acknowledged, so any error is the first response.
-pub(super) fn commit(messages: &[Message]) -> io::Result<()> {
+pub fn commit(messages: &[Message]) -> io::Result<()> {
     let Some((last, others)) = messages.split_last() else { return Ok(()) };
 
     let mut batch = frame(NFNL_MSG_BATCH_BEGIN, 0, &[]);
@@ -159,6 +222,22 @@ fn frame(kind: u16, flags: u16, attributes: &[u8]) -> Vec<u8> {
     frame.extend(NFNL_SUBSYS_NFTABLES.to_be_bytes());
     frame.extend(attributes);
     frame
+}
+
+/// Continues the rule only if the address at this position of the header is in the range.
+fn match_address(offset: i32, range: &RangeInclusive<Ipv4Addr>) -> Vec<Attribute> {
+    let address = [
+        number(NFTA_PAYLOAD_DREG, libc::NFT_REG_1),
+        number(NFTA_PAYLOAD_BASE, libc::NFT_PAYLOAD_NETWORK_HEADER),
+        number(NFTA_PAYLOAD_OFFSET, offset),
+        number(NFTA_PAYLOAD_LEN, 4),
+    ];
+
+    vec![
+        expression("payload", &address),
+        compare(libc::NFT_CMP_GTE, &range.start().octets()),
+        compare(libc::NFT_CMP_LTE, &range.end().octets()),
+    ]
 }
 
 /// Continues the rule only if the first register has this relation to the value.

@@ -1,0 +1,66 @@
+//! Reads the files of a deploy. The conversion of a Compose project depends on what the cluster has deployed.
+
+use orca_model::id::Label;
+use orca_model::project::DeployedProject;
+use orca_model::version::ClusterVersion;
+use orca_wire::message::call;
+
+use crate::exit::{Exit, Failure};
+use crate::files::{self, FileSelection, ProjectFiles};
+use crate::output::Output;
+use crate::session::Session;
+
+/// Reads the files and connects. Problems in the files take precedence over an unreachable cluster.
+pub async fn read_and_connect(
+    selection: &FileSelection,
+    output: &Output,
+    connect: impl Future<Output = Result<Session, Failure>>,
+) -> Result<(Session, ProjectFiles), Failure> {
+    let colour = output.stderr_screen(crate::time::now()).colour;
+    if files::compose_project_name(selection, colour)?.is_none() {
+        let files = files::read_selected(selection, DeployedProject::default(), colour)?;
+        return Ok((connect.await?, files));
+    }
+
+    let session = connect.await.map_err(|failure| {
+        files::read_selected(selection, DeployedProject::default(), colour).err().unwrap_or(failure)
+    })?;
+    let files = read_for_cluster(&session, selection, output).await?;
+    Ok((session, files))
+}
+
+pub async fn read_for_cluster(
+    session: &Session,
+    selection: &FileSelection,
+    output: &Output,
+) -> Result<ProjectFiles, Failure> {
+    let colour = output.stderr_screen(crate::time::now()).colour;
+    let deployed = match files::compose_project_name(selection, colour)? {
+        Some(project) => Box::pin(deployed_project(session, project)).await?,
+        None => DeployedProject::default(),
+    };
+    files::read_selected(selection, deployed, colour)
+}
+
+async fn deployed_project(session: &Session, project: Label) -> Result<DeployedProject, Failure> {
+    match session.call(call::DeployedProject { project: project.clone() }).await {
+        // The server or the leader is older than the request.
+        Err(failure) if failure.exit == Exit::Conflict => exported_project(session, &project).await,
+        result => result,
+    }
+}
+
+/// The project in a cluster that stores no records. A caller who may not export services sees none.
+async fn exported_project(session: &Session, project: &Label) -> Result<DeployedProject, Failure> {
+    let mut deployed = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
+    let status = session.status(None).await?;
+
+    for service in status.services.into_iter().filter(|service| service.name.project == *project) {
+        match session.call(call::Spec { service: service.name.clone() }).await {
+            Ok(exported) => deployed.services.insert(service.name.service, *exported.spec),
+            Err(failure) if failure.exit == Exit::Unauthorised => break,
+            Err(failure) => return Err(failure),
+        };
+    }
+    Ok(deployed)
+}

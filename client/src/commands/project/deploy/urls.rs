@@ -1,0 +1,139 @@
+//! The URLs that a deploy prints. Each must open from the user's machine, so a service without a domain is shown at the
+//! address through which the CLI reaches the cluster, and a local name only if the cluster is on this machine.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use orca_model::id::ServiceName;
+use orca_model::project::ports::ServicePorts;
+use orca_model::spec::Transport;
+use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus};
+use orca_wire::message::call;
+use tokio::time::timeout;
+
+use crate::commands::wait::rollout::{RolloutResult, Urls};
+use crate::exit::Failure;
+use crate::files::ProjectFiles;
+use crate::options::ServiceArg;
+use crate::output::status::route_url_at;
+use crate::session::{Session, select_service};
+
+/// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The services of a deploy that a browser may be able to open, with their web ports.
+pub struct Sites(BTreeMap<ServiceName, ServicePorts>);
+
+impl Sites {
+    /// An empty `selection` selects all services.
+    pub fn of(files: &ProjectFiles, selection: &[ServiceArg]) -> Sites {
+        let record = files.converted.as_ref().map(|converted| &converted.imported.record);
+        let mut sites = BTreeMap::new();
+        for project in &files.projects {
+            for (label, spec) in &project.services {
+                let name = project.service_name(label);
+                let service_record = record.and_then(|record| record.services.get(label));
+                let ports = service_record.map(|record| record.ports.clone()).unwrap_or_default();
+                let is_site = !spec.routes.is_empty() || !ports.http_ports.is_empty() || !ports.https_ports.is_empty();
+                if is_site && (selection.is_empty() || selection.iter().any(|arg| is_selected(arg, &name))) {
+                    sites.insert(name, ports);
+                }
+            }
+        }
+        Sites(sites)
+    }
+
+    pub async fn add_urls(&self, session: &Session, result: RolloutResult) -> RolloutResult {
+        if self.0.is_empty() || result.has_failed() {
+            return result;
+        }
+
+        match timeout(STATUS_TIMEOUT, self.fetch_urls(session)).await {
+            Ok(Ok(urls)) if !urls.is_empty() => result.with_urls(urls),
+            Ok(_) | Err(_) => result,
+        }
+    }
+
+    async fn fetch_urls(&self, session: &Session) -> Result<Urls, Failure> {
+        let only = self.0.keys().next().filter(|_| self.0.len() == 1);
+        let status = session.status(only.cloned()).await?;
+        let nodes = session.call(call::Nodes).await?;
+        let Some(address) = select_address(session.addresses(), &nodes) else { return Ok(Urls::new()) };
+
+        let mut urls = Urls::new();
+        for service in &status.services {
+            let Some(ports) = self.0.get(&service.name) else { continue };
+            urls.insert(service.name.clone(), service_urls(service, ports, &nodes, address));
+        }
+        urls.retain(|_, urls| !urls.is_empty());
+        Ok(urls)
+    }
+}
+
+fn is_selected(arg: &ServiceArg, name: &ServiceName) -> bool {
+    matches!(arg, ServiceArg::Project(project) if *project == name.project)
+        || select_service(arg, std::iter::once(name), "").is_ok_and(|(selected, _)| selected == *name)
+}
+
+/// The first of the CLI's addresses that is not known to belong to a witness or a dead node, which serve no requests.
+fn select_address(addresses: &[SocketAddr], nodes: &[NodeStatus]) -> Option<IpAddr> {
+    let idle = nodes.iter().filter(|node| node.witness || node.condition == NodeCondition::Dead);
+    let idle: Vec<SocketAddr> = idle.filter_map(|node| node.address.parse().ok()).collect();
+    let serving = addresses.iter().find(|address| !idle.contains(address));
+    serving.or(addresses.first()).map(SocketAddr::ip)
+}
+
+/// The URLs of its routes, or else those of its web ports.
+fn service_urls(service: &ServiceStatus, ports: &ServicePorts, nodes: &[NodeStatus], address: IpAddr) -> Vec<String> {
+    let host = match address {
+        _ if address.is_loopback() => "localhost".to_owned(),
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => format!("[{address}]"),
+    };
+
+    let mut urls = Vec::new();
+    let mut has_public_route = false;
+    for route in &service.routes {
+        let is_local = route.split('/').next().is_some_and(|host| host == "localhost" || host.ends_with(".localhost"));
+        if !is_local || address.is_loopback() {
+            urls.push(route_url_at(route, service.https_routes.contains(route), nodes, Some(&host)));
+        }
+        has_public_route |= !is_local;
+    }
+
+    for port in service.ports.keys().filter(|port| port.transport == Transport::Tcp && !has_public_route) {
+        let number = port.number.get();
+        if ports.http_ports.contains(&number) {
+            urls.push(format!("http://{host}:{number}/"));
+        } else if ports.https_ports.contains(&number) {
+            urls.push(format!("https://{host}:{number}/"));
+        }
+    }
+    urls
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::sample;
+
+    #[test]
+    fn a_url_opens_from_the_machine_of_the_user() {
+        let ports = ServicePorts { http_ports: [5174].into(), ..ServicePorts::default() };
+        for (route, address, expected) in [
+            ("shop.localhost/*", "192.0.2.7", "http://192.0.2.7:5174/"),
+            ("shop.localhost/*", "127.0.0.1", "http://shop.localhost/ http://localhost:5174/"),
+            ("/*", "2001:db8::7", "http://[2001:db8::7]/"),
+            ("shop.example.com/*", "192.0.2.7", "http://shop.example.com/"),
+        ] {
+            let mut service = sample::status().services.remove(0);
+            service.routes = vec![route.to_owned()];
+            service.https_routes.clear();
+            service.ports =
+                ["5174/tcp", "2222/tcp"].map(|port| (port.to_owned().try_into().unwrap(), Default::default())).into();
+
+            assert_eq!(service_urls(&service, &ports, &[], address.parse().unwrap()).join(" "), expected);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Reads and updates the [record of a project's files](orca_model::project).
+
+use orca_model::id::Label;
+use orca_model::project::{DeployInputs, DeployedProject, ProjectRecord, RECORD_BYTES_MAX};
+use orca_model::state::State;
+use orca_wire::message::client::{Deploy, Refused, Response};
+
+use crate::auth::{self, Action, Caller, Object, Verb};
+use crate::core::{ApiResult, Core};
+use crate::refusal::invalid_request;
+
+pub async fn show(core: &Core, caller: &Caller, project: Label) -> ApiResult {
+    core.authorize(caller, Verb::Plan, Object::Project(&project))?;
+
+    let state = core.read().await?;
+    let mut deployed = deployed(&state, &project);
+    if auth::authorize(caller, Action::EXPORT_SERVICES, Object::Project(state.owner(&project))).is_err() {
+        deployed.redact();
+    }
+    Ok(Response::DeployedProject(Box::new(deployed)))
+}
+
+pub fn deployed(state: &State, project: &Label) -> DeployedProject {
+    let services = state.services.iter().filter(|(name, _)| name.project == *project);
+    DeployedProject {
+        cluster_version: state.version,
+        apps_domain: state.settings.apps_domain.clone(),
+        services: services.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect(),
+        record: state.projects.get(project).cloned().unwrap_or_default(),
+    }
+}
+
+/// Takes the inputs out of a deploy, without the records of services that the deploy does not select.
+pub fn take_inputs(deploy: &mut Deploy) -> Option<DeployInputs> {
+    let mut inputs = *deploy.inputs.take()?;
+    // A CLI omits the services that need no change, whose records may be new. It has removed the unselected ones.
+    if deploy.omitted.is_none() && !deploy.only.is_empty() {
+        inputs.record.services.retain(|name, _| deploy.only.contains(name));
+    }
+    Some(inputs)
+}
+
+/// The record that a deploy with this update must store, or `None` if the stored one is current.
+pub fn changed_record(
+    state: &State,
+    project: &Label,
+    update: &ProjectRecord,
+) -> Result<Option<Box<ProjectRecord>>, Refused> {
+    let stored = state.projects.get(project).cloned().unwrap_or_default();
+    let record = stored.updated(update);
+    if record == stored {
+        return Ok(None);
+    }
+
+    if !serde_json::to_vec(&record).is_ok_and(|json| json.len() <= RECORD_BYTES_MAX) {
+        let message = format!("the variables of project {project} exceed the limit of {} KiB", RECORD_BYTES_MAX >> 10);
+        return Err(invalid_request(message, Some("move large values into the image or a mounted file")));
+    }
+    Ok(Some(Box::new(record)))
+}

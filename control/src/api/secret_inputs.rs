@@ -1,0 +1,277 @@
+//! Compares the secrets in a project's files with the stored ones, and adds the new values to the deploy's command. The
+//! values and the services that use them then change in one log entry, so a refused deploy stores nothing.
+
+mod decision;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::apply::put::find_undefined_variable;
+use orca_cluster::apply::secret_warning::url_encoding_warnings;
+use orca_cluster::host_inputs::HostInputs;
+use orca_model::command::put::{PutOutcome, PutSecrets, PutServices};
+use orca_model::project::DeployInputs;
+use orca_model::project::inputs::{RecordedSecret, SecretInput, SecretInputs, SecretUpdate, SecretValue};
+use orca_model::secret::{Scope, SecretName};
+use orca_model::state::State;
+use orca_wire::message::client::Refused;
+
+use self::decision::{Comparison, Decision, Warning, decide_new};
+use super::secret::{open_project_secret, vault_refusal};
+use super::{certificate, host_access, project};
+use crate::auth::{self, Caller, Object, Verb};
+use crate::clock::now;
+use crate::core::Core;
+use crate::pki::vault::{SealContext, Secret};
+use crate::refusal::invalid_request;
+
+/// What a plan reports about the secrets of its files.
+#[derive(Debug, Default)]
+pub struct SecretReport {
+    warnings: Vec<String>,
+    /// The secrets that changed in the files and keep their stored values.
+    changed: BTreeSet<String>,
+}
+
+/// The secrets of one deploy in one state.
+struct SecretDeploy<'a> {
+    core: &'a Core,
+    state: &'a State,
+    put: &'a PutServices,
+    inputs: &'a SecretInputs,
+    /// Only a caller who may change secrets learns whether a value matches.
+    may_compare: bool,
+}
+
+#[derive(Default)]
+struct Changes {
+    values: BTreeMap<SecretName, String>,
+    records: BTreeMap<String, RecordedSecret>,
+    report: SecretReport,
+}
+
+/// Sets the secrets and the record of the command from the inputs of its deploy.
+pub fn add_to_command(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    inputs: Option<&DeployInputs>,
+    put: &mut PutServices,
+) -> Result<SecretReport, Refused> {
+    // Only a converted project has a record of its variables.
+    if inputs.is_none_or(|inputs| inputs.record.services.is_empty())
+        && let Some(undefined) = find_undefined_variable(state, put)
+    {
+        let hint = "provide the `.env`; for a variable of the container's shell, write `$NAME` or set it in `env`";
+        return Err(invalid_request(undefined.to_string(), Some(hint)));
+    }
+
+    let Some(inputs) = inputs else { return Ok(SecretReport::default()) };
+    let may_compare = auth::authorize(caller, Verb::ChangeSecrets, Object::Project(&put.project)).is_ok();
+    let deploy = SecretDeploy { core, state, put, inputs: &inputs.secrets, may_compare };
+    let Changes { values, records, mut report } = deploy.decide_all()?;
+
+    // Every caller who may deploy may also change secrets, so the others only plan.
+    if may_compare && !values.is_empty() {
+        let host_inputs = HostInputs::of(state);
+        host_access::authorize(core, caller, values.keys().find_map(|name| host_inputs.secret_change(name)))?;
+    }
+    certificate::check_secrets(core, state, &values.iter().map(|(name, value)| (name, value.as_str())).collect())?;
+
+    report.warnings.extend(deploy.incomplete_pair_warnings(&values));
+    report.warnings.extend(deploy.unselected_user_warnings(&values));
+    report.warnings.extend(url_encoding_warnings(put, |name, part| {
+        values.iter().any(|(secret, value)| secret.name() == name && !part.accepts(value.as_bytes()))
+    }));
+
+    let mut record = inputs.record.clone();
+    record.inputs.secrets = records;
+    put.secrets = deploy.seal(values)?;
+    put.record = project::changed_record(state, &put.project, &record)?;
+    Ok(report)
+}
+
+impl SecretReport {
+    pub fn add_to(self, outcome: &mut PutOutcome) {
+        outcome.warnings.extend(self.warnings);
+        outcome.changed_secrets = self.changed;
+    }
+
+    fn warn(&mut self, name: &SecretName, origin: &str, warning: Warning) {
+        const UPDATE_HINT: &str = "`orca deploy --update-secrets` replaces it and restarts the services that use it";
+
+        self.warnings.push(match warning {
+            Warning::Changed => {
+                self.changed.insert(name.name().to_owned());
+                format!("a password changed in {origin}, but secret {name} keeps the stored one; {UPDATE_HINT}")
+            }
+            Warning::Differs => {
+                format!("secret {name} differs from {origin}, and keeps its stored value; {UPDATE_HINT}")
+            }
+            Warning::Empty => format!("{origin} is not set, so secret {name} is empty"),
+        });
+    }
+}
+
+impl SecretDeploy<'_> {
+    fn decide_all(&self) -> Result<Changes, Refused> {
+        let project = &self.put.project;
+        let stored_record = self.state.projects.get(project);
+        let mut records = stored_record.map(|record| record.inputs.secrets.clone()).unwrap_or_default();
+        records.retain(|name, _| {
+            SecretName::new(Some(project.clone()), name).is_ok_and(|name| self.state.secrets.contains_key(&name))
+        });
+
+        let services = self.put.services.values();
+        let used: BTreeSet<&str> =
+            services.flat_map(|service| service.secrets().into_iter().chain(service.build_secrets())).collect();
+
+        let mut changes = Changes { records, ..Changes::default() };
+        for (short_name, input) in &self.inputs.values {
+            let name = SecretName::new(Some(project.clone()), short_name)
+                .map_err(|error| invalid_request(error.to_string(), None))?;
+            let Some(decision) = self.decide(&name, input, changes.records.get(short_name))? else { continue };
+
+            // A new value waits for the deploy of a service that uses it.
+            if decision.value.is_none() || used.contains(short_name.as_str()) {
+                changes.add(name, input, decision);
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns `None` if the caller may not compare the value.
+    fn decide(
+        &self,
+        name: &SecretName,
+        input: &SecretInput,
+        recorded: Option<&RecordedSecret>,
+    ) -> Result<Option<Decision>, Refused> {
+        let vault = &self.core.vault;
+        let digest = |value: &[u8]| vault.digest(name, value);
+        let version = self.state.secrets.get(name).map(|record| record.version);
+        if version.is_some() && !self.may_compare {
+            return Ok(None);
+        }
+
+        let stored = vault.open_secret(self.state, name).map_err(vault_refusal)?;
+        let mut decision = match &stored {
+            None => decide_new(input, self.state.secret(&self.put.project, name.name()).is_some(), &digest),
+            Some(stored) => Comparison {
+                input,
+                stored: stored.expose(),
+                recorded,
+                update: self.inputs.update,
+                drops_missing: self.inputs.drops_missing,
+                renews_certificate: self.renews_certificate(name.name()),
+                digest: &digest,
+            }
+            .decide(),
+        };
+
+        // An update also reaches the replicas that missed a value which is already stored.
+        let is_current = stored.is_some_and(|stored| input.value.text().map(str::as_bytes) == Some(stored.expose()));
+        if let Some(record) = &mut decision.record {
+            record.deployed_version = if decision.value.is_some() {
+                Some(version.unwrap_or(0) + 1)
+            } else if is_current && self.inputs.update == SecretUpdate::All {
+                version
+            } else {
+                recorded.and_then(|recorded| recorded.deployed_version)
+            };
+        }
+        Ok(Some(decision))
+    }
+
+    /// Whether the deploy replaces a certificate in the files of a service that uses this secret.
+    fn renews_certificate(&self, secret: &str) -> bool {
+        let mut deployed_services = self.state.services.iter().filter(|(name, _)| name.project == self.put.project);
+        deployed_services.any(|(name, deployed)| {
+            let Some(spec) = self.put.services.get(&name.service) else { return false };
+            let mut old_files = deployed.spec().container.files.iter();
+            spec.container.secrets().any(|name| name == secret)
+                && old_files.any(|old| {
+                    old.content.contains("-----BEGIN CERTIFICATE-----") && !spec.container.files.contains(old)
+                })
+        })
+    }
+
+    /// Warns if the file of a key or certificate is missing, while its service gets a new certificate or key.
+    fn incomplete_pair_warnings(&self, values: &BTreeMap<SecretName, String>) -> BTreeSet<String> {
+        const PEM_START: &str = "-----BEGIN ";
+        let renewed =
+            values.iter().filter(|(name, value)| self.state.secrets.contains_key(*name) && value.contains(PEM_START));
+        let renewed: BTreeSet<&str> = renewed.map(|(name, _)| name.name()).collect();
+
+        let mut warnings = BTreeSet::new();
+        for spec in self.put.services.values().filter(|_| self.may_compare) {
+            let has_renewed_secret = spec.container.secrets().any(|name| renewed.contains(name));
+            for name in spec.container.secrets() {
+                if let Some(SecretInput { origin, value: SecretValue::Missing }) = self.inputs.values.get(name)
+                    && (has_renewed_secret || self.renews_certificate(name))
+                    && let Ok(stored) = open_project_secret(self.core, self.state, &self.put.project, name)
+                    && str::from_utf8(stored.expose()).is_ok_and(|text| text.contains(PEM_START))
+                {
+                    warnings.insert(format!(
+                        "{} gets a new certificate or key, but {origin} is missing and stays as it is; if the two no \
+                         longer match, deploy from a directory that has both",
+                        spec.name
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
+    fn unselected_user_warnings(&self, values: &BTreeMap<SecretName, String>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for name in values.keys().filter(|_| !self.put.prune) {
+            let mut users = self.state.secret_users(name);
+            users.retain(|user| user.project == self.put.project && !self.put.services.contains_key(&user.service));
+            warnings.extend(users.iter().map(|user| {
+                format!("{user} is not part of this deploy, so it has the old value of secret {name} until it restarts")
+            }));
+        }
+        warnings
+    }
+
+    fn seal(&self, values: BTreeMap<SecretName, String>) -> Result<Option<Box<PutSecrets>>, Refused> {
+        if values.is_empty() {
+            return Ok(None);
+        }
+
+        let vault = &self.core.vault;
+        let scope = Scope::Project(self.put.project.clone());
+        let current_key = self.state.sealing_key(&scope, now());
+        let key = match current_key {
+            Some(key) => key.clone(),
+            None => vault.new_data_key(scope.clone(), self.state.next_data_key(&scope), now()),
+        };
+
+        let mut sealed = BTreeMap::new();
+        for (name, value) in values {
+            let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
+            let value = vault.seal(&key, &SealContext::secret(&name, version), &Secret::new(value.into_bytes()));
+            let value = value.map_err(vault_refusal).map_err(|refused| Refused {
+                message: format!("secret {name} cannot be stored: {}", refused.message),
+                ..refused
+            })?;
+            sealed.insert(name, value);
+        }
+        Ok(Some(Box::new(PutSecrets { new_key: current_key.is_none().then_some(key), values: sealed })))
+    }
+}
+
+impl Changes {
+    fn add(&mut self, name: SecretName, input: &SecretInput, decision: Decision) {
+        let Decision { value, record, warning } = decision;
+        if let Some(warning) = warning {
+            self.report.warn(&name, &input.origin, warning);
+        }
+
+        match record {
+            Some(record) => self.records.insert(name.name().to_owned(), record),
+            None => self.records.remove(name.name()),
+        };
+        self.values.extend(value.map(|value| (name, value)));
+    }
+}

@@ -1,0 +1,73 @@
+//! Plans `orca rollback PROJECT/`, which returns the services that the project's last deploy changed to the revisions
+//! that they ran before it. A rollback is not a deploy, so repeating it changes only what has not returned yet.
+
+use std::collections::BTreeMap;
+
+use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::operation::deploy::ServiceChange;
+use orca_model::state::{DeployedService, Direction, State};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RollbackPlan {
+    /// The revision to which each service returns.
+    pub targets: BTreeMap<ServiceName, Revision>,
+    /// The services that have already returned, or are returning.
+    pub restored: Vec<ServiceName>,
+    /// The parts of the deploy that are not undone.
+    pub warnings: Vec<String>,
+}
+
+/// Returns `None` if no deploy of the project is recorded.
+pub fn plan(state: &State, project: &Label) -> Option<RollbackPlan> {
+    let record = state.operations.deploys_of(project).find(|record| record.is_revertible())?;
+    let mut plan = RollbackPlan::default();
+
+    for (name, change) in &record.work.services {
+        let deployed = state.services.get(name).filter(|deployed| deployed.removal.is_none());
+        match (*change, deployed) {
+            (ServiceChange::Revised { previous: Some(previous), .. }, Some(deployed)) => {
+                plan.add_service(name, deployed, previous);
+            }
+            (ServiceChange::Revised { previous: None, .. }, Some(_)) => plan
+                .warnings
+                .push(format!("{name} did not run before the last deploy, and is kept; to remove it: orca rm {name}")),
+            (ServiceChange::Revised { previous: Some(_), .. } | ServiceChange::Removed, None) => {
+                plan.warnings.push(format!("{name} was removed, and is not restored; deploy files that define it"));
+            }
+            (ServiceChange::Revised { previous: None, .. }, None)
+            | (ServiceChange::Removed, Some(_))
+            | (ServiceChange::RollingOut(_) | ServiceChange::NotReady, _) => {}
+        }
+    }
+    Some(plan)
+}
+
+impl RollbackPlan {
+    fn add_service(&mut self, name: &ServiceName, deployed: &DeployedService, previous: Revision) {
+        if has_returned(deployed, previous) {
+            self.restored.push(name.clone());
+        } else if is_completed_migration(deployed) {
+            self.warnings.push(format!(
+                "the job {name} has already run, and is not rolled back; to run its earlier revision: orca rollback {name}"
+            ));
+        } else {
+            self.targets.insert(name.clone(), previous);
+        }
+    }
+}
+
+/// Whether the service runs the configuration of `previous`, or is on its way there.
+fn has_returned(deployed: &DeployedService, previous: Revision) -> bool {
+    let is_reverting = deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward);
+    let current = deployed.settled_record().filter(|_| is_reverting).unwrap_or_else(|| deployed.target_record());
+
+    deployed.revisions.get(&previous).is_some_and(|record| {
+        record.has_configuration_of(current) && (current.scaled || record.spec.replicas == current.spec.replicas)
+    })
+}
+
+/// Whether this is a job without a schedule that has succeeded since it changed. Its earlier revision would run against
+/// the migrated data, and its failure would prevent the rollback of the services that depend on it.
+fn is_completed_migration(deployed: &DeployedService) -> bool {
+    deployed.spec().job.is_some() && deployed.spec().schedules.is_empty() && deployed.is_completed()
+}

@@ -1,0 +1,249 @@
+//! Refuses a new service if a key that Orca drops changes where its data is stored or what it can reach, unless the service
+//! [acknowledges](crate::acknowledge) the key. A deployed service already runs without the key, so it gets a warning.
+//!
+//! The table of [keys](crate::keys) lists the harmful uses, and this module recognizes them.
+
+use std::collections::BTreeSet;
+
+use orca_config::toml::Kind;
+
+use crate::acknowledge::{self, is_acknowledged};
+use crate::keys::Section;
+use crate::networks::{Networks, is_enabled, memberships};
+use crate::problem::{SourceSpan, printable};
+use crate::reader::{NoteSeverity, Report};
+use crate::volumes::Mounts;
+use crate::yaml::{Entry, Node, Value};
+use crate::{Request, label};
+
+/// The OCI runtimes that confine a container no more than Docker's default does.
+const ORDINARY_RUNTIMES: [&str; 5] = ["runc", "crun", "io.containerd.runc.v2", "nvidia", "amd"];
+/// Parts of the names of reverse proxies, in images, labels and network names.
+const PROXY_NAMES: [&str; 7] = ["proxy", "traefik", "caddy", "nginx", "swag", "coolify", "dokploy"];
+/// Other words in the conventional names of a reverse proxy's network.
+const PROXY_NETWORK_WORDS: [&str; 8] = ["web", "npm", "public", "frontend", "front", "edge", "ingress", "gateway"];
+const VOLUME_CONSEQUENCE: &str = "the data would be stored in a new volume on one node's disk";
+
+/// A harmful use of a key.
+struct DroppedKey {
+    section: Section,
+    name: &'static str,
+    /// The key path of the note that this replaces.
+    path: String,
+    span: SourceSpan,
+    consequence: String,
+}
+
+/// Runs after the conversion, whose notes show which volumes were not converted.
+pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, report: &mut Report) {
+    let proxy_networks = find_proxy_networks(services, networks);
+    for name in &proxy_networks {
+        let text = "Orca's proxy replaces the reverse proxy in this network; its other containers are not reachable";
+        replace_warning(report, &format!("networks.{name}.external"), NoteSeverity::Changed, text);
+    }
+
+    let mut dropped_keys = Vec::new();
+    for service in services {
+        accept_defaults(service, report);
+
+        let mut keys = find_service_keys(service);
+        keys.extend(find_mount_keys(service, mounts, report));
+        keys.extend(find_network_keys(service, networks, &proxy_networks));
+        dropped_keys.extend(keys.into_iter().map(|key| (*service, key)));
+    }
+
+    for (_, key) in &dropped_keys {
+        report.notes.retain(|note| note.key != key.path || (key.section == Section::Mount && note.span != key.span));
+    }
+    for service in services {
+        acknowledge::apply(service, report);
+    }
+    for (service, key) in &dropped_keys {
+        report_dropped_key(service, key, mounts.request, report);
+    }
+}
+
+fn report_dropped_key(service: &Entry, key: &DroppedKey, request: &Request, report: &mut Report) {
+    let DroppedKey { section, name, path, span, consequence } = key;
+    debug_assert!(section.key(name).is_some_and(|key| key.harmful_uses.is_some()), "{name} is not in the table");
+
+    let message = format!("`{}` cannot keep `{name}`: {consequence}", printable(&service.key));
+    let hint = acknowledge::hint(name);
+    // An older cluster does not report which services it has.
+    let is_new = request.deployed.supports_records() && request.deployed.service(&label(&service.key)).is_none();
+
+    if is_acknowledged(&service.node, name) {
+        report.note(NoteSeverity::Changed, path, *span, message);
+    } else if is_new {
+        report.error(*span, Kind::Unsupported, message, Some(&hint));
+    } else {
+        report.note(NoteSeverity::ToDo, path, *span, format!("{message}; {hint}"));
+    }
+}
+
+/// Removes the warnings about values that Orca uses anyway.
+fn accept_defaults(service: &Entry, report: &mut Report) {
+    for name in ["security_opt", "ipc", "runtime"] {
+        let values = service.node.get(name).map(Node::strings).unwrap_or_default();
+        if values.iter().all(|value| is_default(name, value)) {
+            let path = format!("services.{}.{name}", service.key);
+            replace_warning(report, &path, NoteSeverity::NotNeeded, "this is Orca's default");
+        }
+    }
+}
+
+fn is_default(name: &str, value: &str) -> bool {
+    matches!(
+        (name, value),
+        ("security_opt", "no-new-privileges" | "no-new-privileges:true" | "no-new-privileges=true")
+            | ("ipc", "private" | "shareable")
+            | ("runtime", "runc")
+    )
+}
+
+fn replace_warning(report: &mut Report, path: &str, severity: NoteSeverity, text: &str) {
+    for note in report.notes.iter_mut().filter(|note| note.key == path) {
+        note.severity = severity;
+        text.clone_into(&mut note.text);
+    }
+}
+
+fn find_service_keys(service: &Entry) -> Vec<DroppedKey> {
+    let mut keys = Vec::new();
+    for key in Section::Service.keys().iter().filter(|key| key.harmful_uses.is_some()) {
+        let Some(node) = service.node.get(key.name) else { continue };
+        let Some(consequence) = node.strings().iter().find_map(|value| describe_service_key(key.name, value)) else {
+            continue;
+        };
+
+        let path = format!("services.{}.{}", service.key, key.name);
+        keys.push(DroppedKey { section: Section::Service, name: key.name, path, span: node.span, consequence });
+    }
+
+    keys
+}
+
+/// The consequence of dropping a value, or `None` if it is harmless.
+fn describe_service_key(name: &str, value: &str) -> Option<String> {
+    let is_shared = value.starts_with("service:") || value.starts_with("container:");
+    let value = printable(value);
+
+    match name {
+        _ if value.is_empty() => None,
+        "network_mode" if is_shared => Some(format!(
+            "its traffic would leave directly instead of through `{value}`, and they would not share `localhost`"
+        )),
+        "network_mode" if !matches!(value.as_str(), "host" | "none" | "bridge" | "default") => {
+            Some(format!("it would not reach the containers in the network `{value}`"))
+        }
+        "ipc" if is_shared => Some(format!("it would not share memory with `{value}`")),
+        "pid" if is_shared => Some(format!("it would not see the processes of `{value}`")),
+        "runtime" if !ORDINARY_RUNTIMES.contains(&value.as_str()) => {
+            Some(format!("it would run without the isolation of `{value}`"))
+        }
+        "volumes_from" => {
+            Some(format!("it would not see the volumes of `{value}`, unless both services list them under `volumes`"))
+        }
+        "external_links" => Some(format!("it would not reach `{value}`, which is outside the project")),
+        _ => None,
+    }
+}
+
+fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec<DroppedKey> {
+    let Some(Value::List(items)) = service.node.get("volumes").map(|node| &node.value) else { return Vec::new() };
+
+    let mut keys = Vec::new();
+    let mut volumes: BTreeSet<String> = BTreeSet::new();
+    for mount in items {
+        if mount.get_string("type").as_deref() == Some("image") {
+            keys.push(DroppedKey {
+                section: Section::Mount,
+                name: "image",
+                path: format!("services.{}.volumes", service.key),
+                span: mount.span,
+                consequence: "the files of the mounted image would be missing".to_owned(),
+            });
+        } else if let Some(text) = mount.text() {
+            volumes.extend(text.split_once(&[':']).map(|(source, _)| source));
+        } else {
+            volumes.extend(mount.get_string("source"));
+        }
+    }
+
+    for volume in volumes.iter().filter(|volume| !mounts.nfs_volumes.contains_key(*volume)) {
+        keys.extend(["driver", "driver_opts"].into_iter().find_map(|name| find_volume_key(volume, name, report)));
+    }
+
+    keys
+}
+
+fn find_volume_key(volume: &str, name: &'static str, report: &Report) -> Option<DroppedKey> {
+    let path = format!("volumes.{volume}.{name}");
+    let note = report.notes.iter().find(|note| note.key == path && note.severity == NoteSeverity::ToDo)?;
+
+    let consequence = format!("{VOLUME_CONSEQUENCE} ({})", note.text);
+    Some(DroppedKey { section: Section::Volume, name, path, span: note.span, consequence })
+}
+
+fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &BTreeSet<&str>) -> Vec<DroppedKey> {
+    let mut keys = Vec::new();
+    for network in memberships(&service.node) {
+        let Some(node) = networks.declaration(network) else { continue };
+        let shown_name = printable(network);
+
+        let (name, consequence) = if matches!(node.get_string("driver").as_deref(), Some("macvlan" | "ipvlan")) {
+            ("driver", format!("it would have no address of its own on the physical network of `{shown_name}`"))
+        } else if is_enabled(node, "external") && !proxy_networks.contains(network) {
+            let remark = Section::Network.key("external").map_or("", |key| key.remark);
+            ("external", format!("it would not reach the other containers in `{shown_name}` ({remark})"))
+        } else {
+            continue;
+        };
+
+        let path = format!("networks.{network}.{name}");
+        keys.push(DroppedKey { section: Section::Network, name, path, span: node.span, consequence });
+    }
+
+    keys
+}
+
+/// The external networks whose name or members show that they connect services to a reverse proxy.
+fn find_proxy_networks<'a>(services: &[&'a Entry], networks: Networks<'_>) -> BTreeSet<&'a str> {
+    let mut proxy_networks = BTreeSet::new();
+    for &service in services {
+        for network in memberships(&service.node) {
+            let Some(node) = networks.declaration(network) else { continue };
+            let docker_name = node.get_string("name").or_else(|| node.get("external")?.get_string("name"));
+
+            if is_proxy_network_name(network)
+                || docker_name.is_some_and(|name| is_proxy_network_name(&name))
+                || uses_reverse_proxy(&service.node, network)
+            {
+                proxy_networks.insert(network);
+            }
+        }
+    }
+
+    proxy_networks
+}
+
+fn is_proxy_network_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    PROXY_NAMES.iter().any(|proxy| name.contains(proxy))
+        || name.split(['-', '_', '.']).any(|word| PROXY_NETWORK_WORDS.contains(&word))
+}
+
+/// Whether a service is a reverse proxy that discovers containers, or has routes for one in this network.
+fn uses_reverse_proxy(service: &Node, network: &str) -> bool {
+    let labels = service.get("labels").or_else(|| service.get("deploy")?.get("labels"));
+    if let Some(proxy_network) = labels.and_then(|labels| labels.get_string("traefik.docker.network")) {
+        return proxy_network == network;
+    }
+
+    let mut label_names = labels.and_then(Node::map).unwrap_or_default().iter().map(|entry| entry.key.as_str());
+    let image = service.get_string("image").unwrap_or_default();
+
+    label_names.any(|name| PROXY_NAMES.iter().any(|proxy| name.starts_with(proxy)))
+        || service.get("environment").is_some_and(|environment| environment.get("VIRTUAL_HOST").is_some())
+        || ["traefik", "nginx-proxy", "caddy-docker-proxy"].iter().any(|proxy| image.contains(proxy))
+}

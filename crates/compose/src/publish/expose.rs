@@ -1,0 +1,240 @@
+//! Converts published ports to `expose`, and explains those that stay closed. Of two services with the same host port,
+//! the one that has it in the cluster keeps it, or else the first in the file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::project::ports::ServicePorts;
+use orca_model::spec::ExposedPort;
+use orca_model::spec::check::EXPOSED_MAX;
+use orca_model::spec::expose::PortMapping;
+
+use super::declared::{DeclaredPorts, node_port};
+use crate::overrides;
+use crate::ports::{HTTP_PORT, PortExposure, PortProtocol, PublishedPort, published_ports};
+use crate::problem::printable;
+use crate::reader::{NoteSeverity, Report};
+use crate::write::{Item, Table};
+use crate::yaml::{Node, Value};
+
+const SSH_PORT: u16 = 22;
+/// The keys of `x-orca` that restrict requests, which a port of the nodes would bypass.
+const RESTRICTION_KEYS: [&str; 4] = ["allow", "basic_auth", "deny", "forward_auth"];
+
+/// The service that has each host port of the project.
+#[derive(Default)]
+pub struct PortClaims(BTreeMap<ExposedPort, String>);
+
+impl PortClaims {
+    /// Reserves the ports that take precedence over the order of the file.
+    pub fn reserve(&mut self, service: &DeclaredPorts<'_>) {
+        if let Some(node) = overrides::get(service.node, "expose") {
+            self.0.extend(overridden_ports(node).into_iter().map(|port| (port, service.name.clone())));
+        } else if service.publish != Some(false) {
+            let deployed = service.published.iter().filter(|port| port.is_public() && service.is_deployed(port));
+            for port in deployed.filter_map(node_port) {
+                self.0.entry(port).or_insert_with(|| service.name.clone());
+            }
+        }
+    }
+
+    /// Whether the service receives port 80 of the nodes' addresses, through the proxy.
+    pub fn claim_http_port(&mut self, service: &DeclaredPorts<'_>, report: &mut Report) -> bool {
+        let port = service.published.iter().find(|port| port.is_public() && port.is_on_host_port(HTTP_PORT));
+        let Some(port) = port.filter(|port| !service.is_withheld(port) && !service.is_replaced_proxy) else {
+            return false;
+        };
+
+        let is_exposed = service.is_legacy && service.legacy_exposed_ports().contains(&port);
+        !is_exposed && self.claim(service, port, report)
+    }
+
+    /// The ports that the service exposes. `main_port` is its `port`.
+    pub fn open_ports<'a>(
+        &mut self,
+        service: &'a DeclaredPorts<'_>,
+        main_port: Option<u16>,
+        report: &mut Report,
+    ) -> Vec<&'a PublishedPort> {
+        if service.publish == Some(false) {
+            return Vec::new();
+        }
+
+        let mut ports = if service.is_legacy { service.legacy_exposed_ports() } else { Vec::new() };
+        let is_restricted = service.has_override(&RESTRICTION_KEYS) && service.publish.is_none();
+        for port in service.published.iter().filter(|port| port.is_public() && port.host.is_some()) {
+            if port.is_on_proxy_port() || service.is_withheld(port) {
+                continue;
+            }
+
+            if is_restricted && !port.is_udp && Some(port.container) == main_port {
+                let text = format!(
+                    "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add \
+                     `publish: true`",
+                    port.node_port()
+                );
+                service.note(report, NoteSeverity::Changed, port.span, text);
+            } else {
+                ports.push(port);
+            }
+        }
+
+        // A file may list a port for both IPv4 and IPv6.
+        let mut seen = BTreeSet::new();
+        ports.retain(|port| seen.insert(node_port(port)) && self.claim(service, port, report));
+        ports
+    }
+
+    fn claim(&mut self, service: &DeclaredPorts<'_>, port: &PublishedPort, report: &mut Report) -> bool {
+        let Some(exposed) = node_port(port) else { return false };
+        if port.is_on_host_port(SSH_PORT) {
+            let text = "port 22 stays closed, because it is reserved for the nodes' SSH; use another host port";
+            service.note(report, NoteSeverity::ToDo, port.span, text);
+            return false;
+        }
+
+        let owner = self.0.entry(exposed).or_insert_with(|| service.name.clone());
+        if *owner != service.name {
+            // The text does not name the port, so that a range has one note.
+            let text = format!("this host port stays closed, because `{owner}` uses it; use another one");
+            service.note(report, NoteSeverity::ToDo, port.span, text);
+        }
+        *owner == service.name
+    }
+}
+
+/// The node ports in `x-orca.expose`. Invalid entries are reported when the result is validated.
+fn overridden_ports(node: &Node) -> Vec<ExposedPort> {
+    let Value::List(items) = &node.value else { return Vec::new() };
+    let texts = items.iter().filter_map(|item| item.get("port").unwrap_or(item).text());
+    let mappings = texts.filter_map(|text| PortMapping::range(&text.expanded(), EXPOSED_MAX).ok());
+    mappings.flatten().map(|mapping| mapping.port).collect()
+}
+
+/// Writes `expose`, with one entry for each port or range of the Compose file.
+pub fn write(service: &DeclaredPorts<'_>, ports: &[&PublishedPort], table: &mut Table, report: &mut Report) {
+    let mut entries = Vec::new();
+    let mut count = 0;
+    for range in ports.chunk_by(|left, right| left.is_followed_by(right)) {
+        let first = range[0];
+        let last = range[range.len() - 1];
+
+        let node_ports = format_range(first.node_port(), last.node_port());
+        let container_ports = format_range(first.container, last.container);
+        let transport = if first.is_udp { "udp" } else { "tcp" };
+        let entry = if node_ports == container_ports {
+            format!("{node_ports}/{transport}")
+        } else {
+            format!("{node_ports}:{container_ports}/{transport}")
+        };
+
+        if count + range.len() > EXPOSED_MAX {
+            let text =
+                format!("{entry} is not exposed: a service can expose {EXPOSED_MAX} ports; use the host's network");
+            service.note(report, NoteSeverity::ToDo, first.span, text);
+        } else {
+            count += range.len();
+            entries.push(entry);
+        }
+    }
+
+    if !entries.is_empty() {
+        let comment = "Open to all clients on every node, as in Compose. Remove it if only services of this \
+                 project connect.";
+        table.set_with_comment("expose", Item::texts(entries), comment);
+    }
+}
+
+fn format_range(from: u16, to: u16) -> String {
+    if from == to { from.to_string() } else { format!("{from}-{to}") }
+}
+
+/// Records that the ports are optional, and those that a browser can open. `is_only_entry` is whether no other service
+/// can be the project's site.
+pub fn record_ports(
+    service: &DeclaredPorts<'_>,
+    ports: &[&PublishedPort],
+    is_only_entry: bool,
+    record: &mut ServicePorts,
+) {
+    record.has_optional_ports = !ports.is_empty();
+    let web_port = service.web_port().filter(|_| is_only_entry);
+
+    for port in ports.iter().take(EXPOSED_MAX) {
+        let numbers = match port.protocol(service.well_known_port) {
+            PortProtocol::Https => &mut record.https_ports,
+            PortProtocol::Unknown if web_port != Some(port.container) => continue,
+            PortProtocol::Http | PortProtocol::Unknown => &mut record.http_ports,
+            PortProtocol::Other => continue,
+        };
+        numbers.insert(port.node_port());
+    }
+}
+
+/// Adds a note for each port or range that is not opened by design.
+pub fn report_closed_ports(service: &DeclaredPorts<'_>, has_domain: bool, report: &mut Report) {
+    if service.has_host_network
+        && let Some(port) = published_ports(service.node).first()
+    {
+        service.note(report, NoteSeverity::NotNeeded, port.span, "Compose also ignores it on the host's network");
+    }
+    if service.publish == Some(false) {
+        return;
+    }
+
+    // The ports of a range have the same span.
+    let mut ports: Vec<&PublishedPort> = service.published.iter().collect();
+    ports.dedup_by_key(|port| port.span);
+
+    for port in ports {
+        let proxy = format!("`orca proxy {} {}`", service.name, port.container);
+        let is_routed = has_domain && port.protocol(service.well_known_port) != PortProtocol::Other;
+        let exposure = port.exposure(service.well_known_port);
+
+        if exposure == PortExposure::SingleAddress && !is_routed {
+            let text = format!(
+                "published only on {}, so it stays closed: Orca would open it on all addresses. To open it, remove the \
+                 address, or set `expose` with `from` in `x-orca`. To keep it closed, use 127.0.0.1 and {proxy}",
+                printable(port.address.as_deref().unwrap_or_default())
+            );
+            service.note(report, NoteSeverity::ToDo, port.span, text);
+        } else if let Some(text) = describe_closed_port(service, port, is_routed, &proxy) {
+            service.note(report, NoteSeverity::Changed, port.span, text);
+        }
+    }
+}
+
+/// `proxy` is the command that connects to the port.
+fn describe_closed_port(
+    service: &DeclaredPorts<'_>,
+    port: &PublishedPort,
+    is_routed: bool,
+    proxy: &str,
+) -> Option<String> {
+    let number = port.container;
+    if service.is_replaced_proxy && port.is_on_proxy_port() {
+        Some(
+            "Orca's proxy has ports 80 and 443, and serves the routes of this proxy; you can remove the service"
+                .to_owned(),
+        )
+    } else if !port.is_public() && !is_routed && port.protocol(service.well_known_port) == PortProtocol::Http {
+        Some(format!(
+            "published only on localhost, so it is private: connect with {proxy}, or make it public with `orca deploy \
+             --domain {}=DOMAIN`",
+            service.name
+        ))
+    } else if !port.is_public() {
+        Some(format!("published only on one address, so it is not exposed; to connect: {proxy}"))
+    } else if port.host.is_none() && !service.is_legacy {
+        Some(format!(
+            "Compose would choose a random host port, so none is opened: write \"{number}:{number}\", or use {proxy}"
+        ))
+    } else if service.is_withheld(port) && !(port.is_on_proxy_port() && is_routed) {
+        Some(format!(
+            "port {} stays closed, as in the release of Orca that first deployed the service; to open it, add \
+             `x-orca: {{publish: true}}`",
+            port.node_port()
+        ))
+    } else {
+        None
+    }
+}

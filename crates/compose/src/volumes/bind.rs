@@ -1,0 +1,369 @@
+//! Collects the project paths that all services mount, before any service is converted. Services that share a path
+//! must keep sharing it, so its storage and its content are decided once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_config::env_file::contains_secrets;
+use orca_config::toml::Kind;
+use orca_model::project::mounts::{MountContent, MountMode, MountRecord};
+use orca_model::spec::check::{FILES_MAX, VOLUMES_MAX};
+use orca_model::spec::{Service, VolumeSource};
+
+use super::Mounts;
+use super::content::{
+    classify_directory, has_data_name, has_file_extension, is_configuration_directory, is_data_file, is_only_read,
+};
+use super::directory::can_be_volume_root;
+use super::syntax::{Mount, MountKind, parse_long_syntax, parse_short_syntax};
+use super::version::LocalVersion;
+use crate::load::join;
+use crate::problem::printable;
+use crate::reader::{NoteSeverity, Report};
+use crate::yaml::{Entry, Node, Value};
+use crate::{PathKind, label, overrides};
+
+/// The image of nginx writes the result of these templates to its configuration directory.
+const NGINX_TEMPLATES: &str = "/etc/nginx/templates";
+const SETTING_HINT: &str = "for example `mounts: {/code: code, /uploads: data}`";
+
+/// One service's mount of a project path.
+#[derive(Debug, Clone)]
+pub struct BindMount {
+    pub service: String,
+    /// Relative to the project's directory.
+    pub source: String,
+    pub target: String,
+    pub mode: MountMode,
+    pub access: Access,
+    pub is_file: bool,
+    /// Its entry in `x-orca.mounts`.
+    pub setting: Option<MountContent>,
+    /// It is converted as it was before projects had records.
+    pub is_legacy: bool,
+    /// Its record from the last deploy, if that had the same source.
+    pub recorded: Option<MountRecord>,
+    /// The paths below it that other mounts of the service hide.
+    pub hidden: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    ReadOnly,
+    /// It lacks `:ro`, but containers are assumed to only read it.
+    Configuration,
+    Writable,
+}
+
+#[derive(Debug, Default)]
+pub struct BindMounts {
+    pub by_source: BTreeMap<String, Vec<BindMount>>,
+    /// The content of each mounted directory.
+    pub contents: BTreeMap<String, MountContent>,
+    /// The sources that have been scanned.
+    pub versions: BTreeMap<String, Option<LocalVersion>>,
+}
+
+impl BindMounts {
+    pub fn of_source(&self, source: &str) -> &[BindMount] {
+        self.by_source.get(source).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn find(&self, service: &str, source: &str, target: &str) -> Option<&BindMount> {
+        self.of_source(source).iter().find(|mount| mount.service == service && mount.target == target)
+    }
+
+    /// The setting of a source. If services disagree, it is data.
+    pub fn setting(&self, source: &str) -> Option<MountContent> {
+        self.of_source(source).iter().filter_map(|mount| mount.setting).max()
+    }
+
+    /// The mounted directories that contain a path and can share their volume with it, outermost first.
+    pub fn parents<'a>(&self, path: &'a str) -> impl Iterator<Item = &'a str> {
+        let parents = path.match_indices('/').map(|(slash, _)| &path[..slash]);
+        let mounted: Vec<&str> =
+            parents.filter(|parent| can_be_volume_root(parent) && self.by_source.contains_key(*parent)).collect();
+        mounted.into_iter()
+    }
+
+    /// The directory whose writable volume contains this one, if containers may write to it. This depends only on the
+    /// Compose file, so no deploy hides what containers have written.
+    pub fn writable_root<'a>(&self, path: &'a str) -> Option<&'a str> {
+        self.parents(path).chain([path]).find(|root| {
+            self.by_source.iter().any(|(source, mounts)| {
+                let is_within = source == root || can_be_volume_root(root) && source.starts_with(&format!("{root}/"));
+                is_within && may_be_written(mounts)
+            })
+        })
+    }
+
+    /// The paths below a directory that are not part of its versions: those that other mounts hide in all its
+    /// containers, and the sources of mounted data.
+    pub fn skipped_paths(&self, source: &str) -> BTreeSet<String> {
+        let mounts = self.of_source(source);
+        let mut skipped = mounts.first().map(|mount| mount.hidden.clone()).unwrap_or_default();
+        skipped.retain(|path| mounts.iter().all(|mount| mount.hidden.contains(path)));
+
+        let prefix = if source.is_empty() { String::new() } else { format!("{source}/") };
+        for (other, mounts) in &self.by_source {
+            let is_data = self.setting(other).or_else(|| self.contents.get(other).copied()) == Some(MountContent::Data);
+            if is_data && mounts.iter().any(|mount| mount.access == Access::Writable) {
+                skipped.extend(other.strip_prefix(&prefix).map(str::to_owned));
+            }
+        }
+        skipped
+    }
+}
+
+impl Mounts<'_> {
+    /// Records the project paths and subpaths that any service mounts. Errors in `volumes` are reported when the
+    /// service is converted.
+    pub fn record_mounts(&mut self, services: &[&Entry], report: &mut Report) {
+        let mut build_contexts = BTreeSet::new();
+        for service in services {
+            build_contexts.extend(self.build_context(&service.node));
+            self.record_service_mounts(service, report);
+        }
+
+        // A directory sorts before those inside it.
+        for source in Vec::from_iter(self.bind_mounts.by_source.keys().cloned()) {
+            if self.bind_mounts.of_source(&source).iter().all(|mount| !mount.is_file) {
+                let content = self.decide_content(&source, build_contexts.contains(&source));
+                self.bind_mounts.contents.insert(source, content);
+            }
+        }
+    }
+
+    fn build_context(&self, service: &Node) -> Option<String> {
+        let build = service.get("build")?;
+        let context = service.get_string("build").or_else(|| build.get_string("context")).unwrap_or_default();
+        Some(join(self.directory(build.span), &context))
+    }
+
+    fn record_service_mounts(&mut self, service: &Entry, report: &mut Report) {
+        let mounts = parse_mounts(&service.node);
+        let targets: Vec<String> =
+            mounts.iter().take(VOLUMES_MAX + FILES_MAX).map(|mount| mount.target.clone()).collect();
+        let mut sources = BTreeMap::new();
+        for mount in &mounts {
+            match &mount.kind {
+                MountKind::Bind(source) => {
+                    let path = join(self.directory(mount.span), source);
+                    if !path.starts_with(['/', '~']) {
+                        sources.insert(mount.target.clone(), path);
+                    }
+                }
+                MountKind::Volume(Some(name)) => {
+                    let part = join("/", &format!("./{}", mount.subpath.as_deref().unwrap_or_default()));
+                    self.subpaths.entry(name.clone()).or_default().insert(format!("{}/", part.trim_end_matches('/')));
+                }
+                MountKind::Volume(None) | MountKind::Tmpfs(_) => {}
+            }
+        }
+
+        let settings = self.read_settings(service, &sources, report);
+        for mount in &mounts {
+            let MountKind::Bind(source) = &mount.kind else { continue };
+            let source = join(self.directory(mount.span), source);
+            if source.starts_with(['/', '~']) {
+                continue;
+            }
+
+            let mut bind_mount = self.describe_mount(&label(&service.key), source, mount, &settings);
+            let prefix = format!("{}/", mount.target);
+            bind_mount.hidden =
+                targets.iter().filter_map(|other| other.strip_prefix(&prefix)).map(str::to_owned).collect();
+            bind_mount.access = match bind_mount.mode {
+                MountMode::ReadOnly => Access::ReadOnly,
+                _ if bind_mount.setting.is_some() => Access::Writable,
+                _ if bind_mount.is_file => self.file_access(&bind_mount, &service.node),
+                MountMode::Unspecified | MountMode::ReadWrite => directory_access(&bind_mount, &targets),
+            };
+            self.bind_mounts.by_source.entry(bind_mount.source.clone()).or_default().push(bind_mount);
+        }
+    }
+
+    /// Reads `x-orca.mounts`. `sources` has the service's project paths, by their targets.
+    fn read_settings(
+        &self,
+        service: &Entry,
+        sources: &BTreeMap<String, String>,
+        report: &mut Report,
+    ) -> BTreeMap<String, MountContent> {
+        let mut settings = BTreeMap::new();
+        let Some(node) = overrides::get(&service.node, "mounts") else { return settings };
+        let Some(entries) = node.map() else {
+            report.error(node.span, Kind::Type, "expected a mapping of mount points", Some(SETTING_HINT));
+            return settings;
+        };
+
+        for Entry { key, key_span, node } in entries {
+            let target = normalize_target(key);
+            if !sources.contains_key(&target) {
+                let message = format!("this service mounts no path of the project at `{}`", printable(key));
+                report.error(*key_span, Kind::Missing, message, Some("write the path inside the container"));
+            }
+            match node.strings().concat().as_str() {
+                "code" => _ = settings.insert(target, MountContent::Code),
+                "data" => _ = settings.insert(target, MountContent::Data),
+                _ => report.error(node.span, Kind::Value, "expected `code` or `data`", Some(SETTING_HINT)),
+            }
+        }
+
+        if !self.request.deployed.supports_records() {
+            let key = format!("services.{}.{}.mounts", service.key, overrides::BLOCK);
+            let text = "this is ignored, because it needs cluster version 3; upgrade orca on every node";
+            report.note(NoteSeverity::ToDo, &key, node.span, text);
+            settings.clear();
+        }
+        settings
+    }
+
+    /// Compares a mount with the deployed service. The caller sets `access` and `hidden`.
+    fn describe_mount(
+        &self,
+        service: &str,
+        source: String,
+        mount: &Mount,
+        settings: &BTreeMap<String, MountContent>,
+    ) -> BindMount {
+        let project = &self.request.deployed;
+        let target = mount.target.clone();
+        let setting = settings.get(&target).copied();
+        let deployed = project.service(service);
+        let service_record = project.service_record(service);
+        let record = service_record.and_then(|record| record.mounts.targets.get(&target));
+
+        let was_deployed_as_legacy = match service_record {
+            Some(_) => record.is_some_and(|record| record.legacy_mode == Some(mount.mode)),
+            None => deployed.is_some_and(|spec| has_mount(spec, &target)),
+        };
+        let is_file = match self.files.kind(&source) {
+            PathKind::Missing => was_file(deployed, &target).unwrap_or_else(|| has_file_extension(&source)),
+            PathKind::Directory => false,
+            PathKind::File | PathKind::Executable | PathKind::Other => true,
+        };
+
+        BindMount {
+            service: service.to_owned(),
+            recorded: record.filter(|record| record.source == source).cloned(),
+            is_legacy: !project.supports_records() || was_deployed_as_legacy && setting.is_none(),
+            mode: mount.mode,
+            access: Access::ReadOnly,
+            hidden: BTreeSet::new(),
+            source,
+            target,
+            is_file,
+            setting,
+        }
+    }
+
+    /// A writable file pins its service to a node, so a file that is unlikely to be saved stays read-only.
+    fn file_access(&self, mount: &BindMount, service: &Node) -> Access {
+        if mount.is_legacy {
+            return Access::Configuration;
+        }
+
+        let deployed = self.request.deployed.service(&mount.service);
+        let deployed_volume =
+            deployed.and_then(|spec| spec.volume_at_path(spec.container.volume_files.get(&mount.target)?));
+        if deployed_volume.is_some_and(|volume| !volume.read_only)
+            || is_data_file(&mount.source)
+            || is_data_file(&mount.target)
+        {
+            return Access::Writable;
+        }
+
+        let kind = self.files.kind(&mount.source);
+        let is_assumed_read_only = mount.mode == MountMode::Unspecified
+            && (is_only_read(&mount.source, &mount.target)
+                || kind == PathKind::Executable
+                || kind == PathKind::File
+                    && self.files.read(&mount.source).is_ok_and(|source| contains_secrets(&source.text)));
+        // A missing file keeps its deployed storage.
+        let was_read_only = kind == PathKind::Missing && deployed.is_some_and(|spec| has_mount(spec, &mount.target));
+        if is_assumed_read_only || was_read_only || has_several_replicas(service) {
+            Access::Configuration
+        } else {
+            Access::Writable
+        }
+    }
+
+    fn decide_content(&self, source: &str, is_build_context: bool) -> MountContent {
+        let mounts = self.bind_mounts.of_source(source);
+        let recorded = mounts.iter().filter_map(|mount| mount.recorded.as_ref()?.content).max();
+        if let Some(content) = self.bind_mounts.setting(source).or(recorded) {
+            return content;
+        }
+
+        let targets: Vec<&str> = mounts.iter().map(|mount| mount.target.as_str()).collect();
+        let guess = classify_directory(source, &targets, is_build_context, self.files);
+        let parent = self.bind_mounts.parents(source).last().and_then(|parent| self.bind_mounts.contents.get(parent));
+        let is_only_read = mounts.iter().all(|mount| mount.access == Access::ReadOnly);
+
+        match guess {
+            MountContent::Code if parent == Some(&MountContent::Data) => MountContent::Unknown,
+            MountContent::Unknown if parent == Some(&MountContent::Data) => MountContent::Data,
+            MountContent::Unknown if parent.is_none() && is_only_read => MountContent::Code,
+            MountContent::Code | MountContent::Data | MountContent::Unknown => guess,
+        }
+    }
+}
+
+/// A configuration directory counts as written if it is mounted more than once, because one service may generate the
+/// configuration of another.
+fn may_be_written(mounts: &[BindMount]) -> bool {
+    let accesses: Vec<Access> = mounts.iter().filter(|mount| !mount.is_file).map(|mount| mount.access).collect();
+    accesses != [Access::Configuration] && accesses.iter().any(|access| *access != Access::ReadOnly)
+}
+
+/// The valid entries of a service's `volumes`.
+fn parse_mounts(service: &Node) -> Vec<Mount> {
+    let Some(Value::List(items)) = service.get("volumes").map(|node| &node.value) else { return Vec::new() };
+    let mounts = items.iter().filter_map(|item| match item.text() {
+        Some(text) => parse_short_syntax(&text.expanded(), item.span),
+        None => parse_long_syntax(item, "", &mut Report::default()),
+    });
+    mounts.map(|mount| Mount { target: normalize_target(&mount.target), ..mount }).collect()
+}
+
+/// service.toml requires a canonical path, and `/data/` is not one.
+pub fn normalize_target(target: &str) -> String {
+    if target.starts_with('/') { join("/", &format!(".{target}")) } else { target.to_owned() }
+}
+
+fn directory_access(mount: &BindMount, targets: &[String]) -> Access {
+    let is_generated =
+        mount.target == "/etc/nginx/conf.d" && targets.iter().any(|other| other.starts_with(NGINX_TEMPLATES));
+    let is_written = mount.mode == MountMode::ReadWrite || is_generated || has_data_name(&mount.target);
+
+    if is_configuration_directory(&mount.target) && (mount.is_legacy || !is_written) {
+        Access::Configuration
+    } else {
+        Access::Writable
+    }
+}
+
+fn has_mount(spec: &Service, target: &str) -> bool {
+    spec.volume_at_path(target).is_some() || was_file(Some(spec), target).is_some()
+}
+
+/// Whether the deployed service has a file or a directory at this path, if that is known.
+fn was_file(deployed: Option<&Service>, target: &str) -> Option<bool> {
+    let spec = deployed?;
+    if spec.container.volume_files.contains_key(target) || spec.container.files.iter().any(|file| file.path == target) {
+        return Some(true);
+    }
+
+    match spec.volume_at_path(target) {
+        // Only a file of the project was ever converted to a host path.
+        Some(volume) => Some(matches!(volume.source, VolumeSource::Host(_))),
+        None => spec.container.tmpfs.contains_key(target).then_some(false),
+    }
+}
+
+fn has_several_replicas(service: &Node) -> bool {
+    let blocks = [service.get(overrides::BLOCK), service.get("deploy")];
+    let replicas = blocks.into_iter().flatten().find_map(|block| block.get_string("replicas"));
+    let count = replicas.or_else(|| service.get_string("scale")).and_then(|text| text.parse::<u32>().ok());
+    count.is_some_and(|count| count > 1) || overrides::get(service, "autoscale").is_some()
+}

@@ -1,0 +1,202 @@
+//! Identifies the version of a mounted directory or file, which is the same in every clone of the project.
+//!
+//! A clone lacks the paths that Git ignores. They have digests of their own, and the record supplies those of the
+//! missing ones, so a clone with no other difference has the deployed version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::project::mounts::MountFingerprint;
+use orca_model::spec::check::is_relative_path;
+use orca_model::spec::merge::{KEPT_PATHS_MAX, VERSION_DIGITS};
+
+use super::content::{
+    extension, file_name, has_content, has_data_name, is_data_file, is_database_directory, is_source_file,
+};
+use super::gitignore::GitIgnore;
+use crate::load::join;
+use crate::{FileDigest, Files};
+
+/// Entries that tools leave in a working directory.
+const TOOL_ENTRIES: [&str; 10] =
+    [".DS_Store", ".git", ".hg", ".idea", ".mypy_cache", ".pytest_cache", ".svn", ".venv", ".vscode", "__pycache__"];
+/// The rest of a merge's kept paths is for the mounts below it.
+const IGNORED_PATHS_MAX: usize = KEPT_PATHS_MAX / 2;
+
+#[derive(Debug, Clone)]
+pub struct ScanOptions {
+    /// Paths below the directory that other mounts hide, or that hold data.
+    pub skipped: BTreeSet<String>,
+    /// Also skips the entries that look like local data.
+    pub skips_data: bool,
+    pub bytes_max: u64,
+}
+
+/// The content of a mounted path on this machine. All paths are relative to it.
+#[derive(Debug, Clone)]
+pub struct LocalVersion {
+    pub fingerprint: MountFingerprint,
+    /// The entries that are not part of the version.
+    pub excluded: BTreeSet<String>,
+    /// Those of them that look like data.
+    pub data_paths: BTreeSet<String>,
+}
+
+struct Scanner<'a> {
+    root: &'a str,
+    files: &'a dyn Files,
+    options: &'a ScanOptions,
+    ignore: GitIgnore,
+    /// The outermost entries that Git ignores.
+    ignored: BTreeSet<String>,
+    excluded: BTreeSet<String>,
+    data_paths: BTreeSet<String>,
+}
+
+impl LocalVersion {
+    /// Returns `None` if the content is too large or cannot be read.
+    pub fn scan(root: &str, options: &ScanOptions, files: &dyn Files) -> Option<LocalVersion> {
+        let mut scanner = Scanner {
+            root,
+            files,
+            options,
+            ignore: GitIgnore::of_directory(root, files),
+            ignored: BTreeSet::new(),
+            excluded: BTreeSet::new(),
+            data_paths: BTreeSet::new(),
+        };
+        let mut digests =
+            files.digest_files(root, options.bytes_max, &mut |path, is_directory| scanner.visit(path, is_directory))?;
+
+        // An edit of these files restarts the services whose configuration it changes, and no others.
+        if root.is_empty() {
+            digests.retain(|path, _| !is_project_file(path));
+        }
+
+        let fingerprint = combine_digests(&digests, &scanner.ignored);
+        Some(LocalVersion { fingerprint, excluded: scanner.excluded, data_paths: scanner.data_paths })
+    }
+
+    /// Adds the ignored paths of the recorded version that this machine lacks, and returns them.
+    pub fn add_missing_paths(&mut self, root: &str, recorded: &MountFingerprint, files: &dyn Files) -> Vec<String> {
+        let added = self.fingerprint.ignored.keys().filter(|path| !recorded.ignored.contains_key(*path));
+        let added: Vec<String> = added.cloned().collect();
+
+        let mut missing = Vec::new();
+        for (path, digest) in &recorded.ignored {
+            let is_present = has_content(&join(root, &format!("./{path}")), files);
+            if !is_present && !added.iter().any(|other| is_rebuilt_file(path, other)) {
+                self.fingerprint.ignored.insert(path.clone(), digest.clone());
+                missing.push(path.clone());
+            }
+        }
+        missing
+    }
+
+    /// The digits that end the name of the version's volume.
+    pub fn id(&self) -> String {
+        let mut context = Context::new(&SHA256);
+        context.update(self.fingerprint.tracked.as_bytes());
+        for (path, digest) in &self.fingerprint.ignored {
+            add_entry(&mut context, path, digest.as_bytes());
+        }
+        shorten(context)
+    }
+}
+
+impl Scanner<'_> {
+    /// Whether an entry is part of the version. A directory is visited before its entries.
+    fn visit(&mut self, path: &str, is_directory: bool) -> bool {
+        let name = file_name(path);
+        if self.options.skipped.contains(path) || TOOL_ENTRIES.contains(&name) || extension(name) == "swp" {
+            self.excluded.insert(path.to_owned());
+            return false;
+        }
+
+        let project_path = join(self.root, &format!("./{path}"));
+        let has_ignored_parent = ignored_parent(path, &self.ignored).is_some();
+        let is_ignored = !has_ignored_parent && self.ignore.is_ignored(&project_path, is_directory);
+
+        // Installed packages have directories and files with any name.
+        let may_be_data = self.options.skips_data && !has_ignored_parent;
+        if may_be_data && self.is_local_data(path, &project_path, is_directory, is_ignored) {
+            self.excluded.insert(path.to_owned());
+            self.data_paths.insert(path.to_owned());
+            return false;
+        }
+
+        if is_ignored && is_relative_path(path) && self.ignored.len() < IGNORED_PATHS_MAX {
+            self.ignored.insert(path.to_owned());
+        } else if is_directory && !has_ignored_parent {
+            self.ignore.read(&project_path, self.files);
+        }
+        true
+    }
+
+    fn is_local_data(&self, path: &str, project_path: &str, is_directory: bool, is_ignored: bool) -> bool {
+        if is_ignored && path.split('/').any(has_data_name) {
+            return true;
+        }
+        if !is_directory {
+            return is_data_file(path);
+        }
+
+        let has_usual_name = path == "data" || file_name(path) == "uploads";
+        let names = if has_usual_name { self.files.list(project_path) } else { None };
+        has_usual_name && !names.iter().flatten().any(|name| is_source_file(name))
+            || is_database_directory(project_path, self.files)
+    }
+}
+
+/// Whether this is a Compose file or an env file at the top of the project.
+fn is_project_file(path: &str) -> bool {
+    let is_compose_file = (path.starts_with("compose.") || path.starts_with("docker-compose."))
+        && matches!(extension(path).as_str(), "yaml" | "yml");
+    !path.contains('/') && (is_compose_file || path == ".env" || path.starts_with(".env."))
+}
+
+/// The ignored entry that is or contains this path.
+fn ignored_parent<'a>(path: &str, ignored: &'a BTreeSet<String>) -> Option<&'a String> {
+    let mut prefixes = path.match_indices('/').map(|(slash, _)| &path[..slash]).chain([path]);
+    prefixes.find_map(|prefix| ignored.get(prefix))
+}
+
+/// Whether a new file takes the place of a missing one, as when a bundler puts a hash into its name.
+fn is_rebuilt_file(missing: &str, added: &str) -> bool {
+    !extension(missing).is_empty()
+        && extension(missing) == extension(added)
+        && missing.strip_suffix(file_name(missing)) == added.strip_suffix(file_name(added))
+}
+
+fn combine_digests(digests: &BTreeMap<String, FileDigest>, ignored: &BTreeSet<String>) -> MountFingerprint {
+    let mut tracked = Context::new(&SHA256);
+    for (path, digest) in digests.iter().filter(|(path, _)| ignored_parent(path, ignored).is_none()) {
+        add_entry(&mut tracked, path, digest);
+    }
+
+    // An ignored file may be a password, so its digest continues from the tracked files, which the record lacks.
+    let mut contexts: BTreeMap<&String, Context> = BTreeMap::new();
+    for (path, digest) in digests {
+        if let Some(parent) = ignored_parent(path, ignored) {
+            add_entry(contexts.entry(parent).or_insert_with(|| tracked.clone()), path, digest);
+        }
+    }
+
+    let ignored = contexts.into_iter().map(|(path, context)| (path.clone(), shorten(context))).collect();
+    MountFingerprint { tracked: shorten(tracked), ignored }
+}
+
+fn add_entry(context: &mut Context, path: &str, digest: &[u8]) {
+    context.update(path.as_bytes());
+    context.update(b"\0");
+    context.update(digest);
+}
+
+fn shorten(context: Context) -> String {
+    let mut text = String::new();
+    for byte in &context.finish().as_ref()[..VERSION_DIGITS / 2] {
+        let _ = write!(text, "{byte:02x}"); // Writing to a String cannot fail.
+    }
+    text
+}

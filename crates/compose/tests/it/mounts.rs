@@ -1,0 +1,259 @@
+//! Bind mounts over several deploys of a project on disk.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+
+use orca_compose::directory::ProjectDirectory;
+use orca_compose::{Files as _, ImportResult, Request, SeedSource, import};
+use orca_config::toml::{FileReadError, Problem, SourceFile, generated_projects};
+use orca_model::id::Label;
+use orca_model::project::mounts::MountContent;
+use orca_model::spec::Service;
+use orca_model::version::ClusterVersion;
+use tempfile::TempDir;
+
+const BINARY: &[u8] = &[0xff, 0xfe];
+
+/// A project with the service `app`, and what the cluster has of it.
+struct Project {
+    directory: TempDir,
+    /// The keys of the service besides `image`.
+    keys: String,
+    request: Request,
+}
+
+impl Project {
+    fn new(keys: &str, files: &[&str]) -> Project {
+        let request = Request { default_name: "shop".to_owned(), ..Request::default() };
+        let project = Project { directory: tempfile::tempdir().expect("a directory"), keys: keys.to_owned(), request };
+        for path in files {
+            project.write(path, "first");
+        }
+        project
+    }
+
+    fn write(&self, path: &str, content: impl AsRef<[u8]>) {
+        let path = self.directory.path().join(path);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a new directory");
+        fs::write(path, content).expect("a new file");
+    }
+
+    fn remove(&self, path: &str) {
+        let path = self.directory.path().join(path);
+        fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).expect("an existing path");
+    }
+
+    fn files(&self) -> ProjectDirectory {
+        ProjectDirectory { directory: self.directory.path().to_owned() }
+    }
+
+    fn convert(&mut self) -> Result<ImportResult, Vec<Problem>> {
+        let text = format!("services: {{app: {{image: a, {}}}}}", self.keys);
+        self.request.sources = vec![SourceFile { name: "compose.yaml".to_owned(), text }];
+        import(&self.request, &self.files())
+    }
+
+    fn deploy(&mut self) -> ImportResult {
+        let imported = self.convert().expect("a valid project");
+        let source = SourceFile { name: "service.toml".to_owned(), text: imported.text.clone() };
+        let files = self.files();
+        let parsed = generated_projects(&[source], &|_, path| {
+            files.read(path).map(|file| file.text).map_err(FileReadError::Failed)
+        });
+
+        self.request.deployed.services = parsed.expect("a valid service.toml").remove(0).services;
+        if self.request.deployed.supports_records() {
+            self.request.deployed.record = imported.record.clone();
+        }
+        imported
+    }
+
+    /// Deploys the project as the releases without records did, and upgrades the cluster.
+    fn deploy_before_upgrade(&mut self) {
+        self.request.deployed.cluster_version = ClusterVersion::V2;
+        self.deploy();
+        self.request.deployed.cluster_version = ClusterVersion::V3;
+    }
+
+    fn service(&self) -> Service {
+        self.request.deployed.service("app").expect("a deployed service").clone()
+    }
+
+    /// Returns the warnings.
+    #[track_caller]
+    fn deploy_unchanged(&mut self) -> String {
+        let before = self.service();
+        let warnings = self.deploy().deploy_inputs().warnings.join("\n");
+        assert_eq!(self.service(), before);
+        warnings
+    }
+
+    #[track_caller]
+    fn deploy_changed(&mut self) -> ImportResult {
+        let before = self.service();
+        let imported = self.deploy();
+        assert_ne!(self.service(), before);
+        imported
+    }
+}
+
+fn content_of(mount: &str, files: &[&str]) -> MountContent {
+    let record = Project::new(&format!("volumes: ['{mount}']"), files).deploy().record;
+    let service = record.services.values().next().expect("a service");
+    service.mounts.targets.values().find_map(|mount| mount.content).expect("a writable directory")
+}
+
+#[test]
+fn a_directory_that_may_be_data_is_never_code() {
+    assert_eq!(content_of("./code:/code", &["code/src/index.php"]), MountContent::Code);
+    assert_eq!(content_of("./config:/config", &["config/app.yaml"]), MountContent::Code);
+    assert_eq!(content_of("./html:/usr/share/nginx/html:rw", &["html/notes.txt"]), MountContent::Code);
+
+    assert_eq!(content_of("./pg:/var/lib/postgresql/data", &["pg/dump.py"]), MountContent::Data);
+    assert_eq!(content_of("./pg:/srv", &["pg/PG_VERSION", "pg/dump.py"]), MountContent::Data);
+    assert_eq!(content_of("./config:/config", &["config/app.yaml", "config/app.db"]), MountContent::Data);
+    assert_eq!(content_of("./data:/srv", &["data/rows.json"]), MountContent::Data);
+
+    assert_eq!(content_of("./data:/srv", &["data/page.html"]), MountContent::Unknown);
+    assert_eq!(content_of("./things:/srv", &["things/rows.json"]), MountContent::Unknown);
+}
+
+#[test]
+fn only_an_edit_of_code_creates_a_version() {
+    let others = [".git/HEAD", ".env.example", "compose.yaml", "db.sqlite3", "files/a", "node_modules/a/index.js"];
+    let keys = "build: ., volumes: ['.:/app', '/app/node_modules', './files:/uploads']";
+    let mut project = Project::new(keys, &[others.as_slice(), &["main.py"]].concat());
+    project.deploy();
+
+    for path in others {
+        project.write(path, "second");
+    }
+    fs::set_permissions(project.directory.path().join("main.py"), Permissions::from_mode(0o664)).unwrap();
+    assert_eq!(project.deploy_unchanged(), "");
+
+    project.write("main.py", "second");
+    let seeds = project.deploy_changed().seeds;
+    let version = project.service().version_volumes().next().unwrap().to_string();
+    let SeedSource::Directory { excluded, .. } = &seeds[&version] else { panic!("{seeds:?}") };
+    assert_eq!(Vec::from_iter(excluded), [".git", "db.sqlite3", "files", "node_modules"]);
+}
+
+#[test]
+fn an_edit_of_an_unknown_directory_is_a_warning_until_the_file_decides() {
+    let mut project = Project::new("volumes: ['./things:/srv']", &["things/a"]);
+    project.deploy();
+    project.write("things/a", "second");
+    for _ in 0..2 {
+        assert!(project.deploy_unchanged().contains("`x-orca: {mounts: {/srv: code}}`"));
+    }
+
+    project.keys.push_str(", x-orca: {mounts: {/srv: data}}");
+    assert_eq!(project.deploy_unchanged(), "");
+    project.keys = project.keys.replace("data", "code");
+    project.deploy_changed();
+
+    project.keys = project.keys.replace("/srv: code", "/other: text");
+    assert_eq!(project.convert().unwrap_err().len(), 2);
+}
+
+#[test]
+fn an_upgrade_changes_no_service_until_its_files_are_edited() {
+    let keys = "volumes: ['./code:/code', './html:/usr/share/nginx/html:rw', './site:/site:ro', './a.json:/a.json', \
+                './logo.png:/logo.png:ro']";
+    let mut project = Project::new(keys, &["code/index.php", "html/index.html", "a.json"]);
+    project.write("site/logo.png", BINARY);
+    project.write("logo.png", BINARY);
+    project.deploy_before_upgrade();
+
+    assert!(project.deploy_unchanged().contains("writes to ./html are lost"));
+    fs::set_permissions(project.directory.path().join("site/logo.png"), Permissions::from_mode(0o600)).unwrap();
+    project.deploy_unchanged();
+
+    let before_edit = project.request.deployed.services.clone();
+    project.write("code/index.php", "second");
+    project.deploy_changed();
+    assert_eq!(project.service().container.merges.len(), 1);
+
+    // The rollout has failed, but the record was stored.
+    project.request.deployed.services = before_edit;
+    project.deploy_changed();
+}
+
+#[test]
+fn missing_content_stays_until_it_is_dropped() {
+    let keys = "volumes: ['./code:/code', './dist:/dist:ro', './site:/site:ro', './Caddyfile:/Caddyfile:ro', \
+                './logo.png:/logo.png', './a.json:/a.json', './data:/data', './app.db:/app.db']";
+    let mut project = Project::new(keys, &["code/index.php", "dist/a.js", "Caddyfile", "a.json", "data/a", "app.db"]);
+    project.write("site/logo.png", BINARY);
+    project.write("logo.png", BINARY);
+    project.deploy();
+
+    project.remove("data");
+    project.remove("app.db");
+    assert_eq!(project.deploy_unchanged(), "");
+
+    let mut expected = project.service();
+    project.directory = tempfile::tempdir().unwrap();
+    assert_eq!(project.deploy().deploy_inputs().warnings.len(), 6);
+    expected.container.files.sort_by_key(|file| file.path.clone());
+    let mut kept = project.service();
+    kept.container.files.sort_by_key(|file| file.path.clone());
+    assert_eq!(kept, expected);
+
+    project.request.drop_missing_inputs = true;
+    assert!(project.deploy_changed().deploy_inputs().warnings.is_empty());
+    assert!(project.service().container.files.is_empty() && project.service().version_volumes().next().is_none());
+}
+
+#[test]
+fn a_clone_without_ignored_paths_keeps_them_or_is_refused() {
+    let mut project =
+        Project::new("volumes: ['./code:/code', './site:/site:ro']", &["code/a.php", "code/vendor/b.php"]);
+    project.write(".gitignore", "vendor/\n*.png\n");
+    project.write("site/index.html", "first");
+    project.write("site/logo.png", BINARY);
+    project.deploy();
+
+    project.remove("code/vendor");
+    project.remove("site/logo.png");
+    let warnings = project.deploy_unchanged();
+    assert!(warnings.contains("vendor in ./code") && warnings.contains("logo.png in ./site"), "{warnings}");
+
+    project.write("code/a.php", "second");
+    project.deploy_changed();
+    assert!(project.service().container.merges[0].keep.contains("vendor"));
+
+    project.write("site/index.html", "second");
+    assert!(project.convert().unwrap_err()[0].message.contains("cannot be kept"));
+}
+
+#[test]
+fn a_file_gets_a_volume_if_it_is_binary_or_may_be_saved() {
+    let keys =
+        "volumes: ['./logo.png:/logo.png', './a.json:/a.json', './acme.json:/acme.json', './a.conf:/etc/a.conf']";
+    let mut project = Project::new(keys, &["a.json", "a.conf"]);
+    project.write("logo.png", BINARY);
+    project.deploy();
+
+    let service = project.service();
+    assert_eq!(Vec::from_iter(service.container.volume_files.keys()), ["/a.json", "/acme.json", "/logo.png"]);
+    assert_eq!(service.written_volumes().count(), 2);
+    assert_eq!(service.container.merges.len(), 1);
+
+    project.write("acme.json", "local certificates");
+    project.deploy_unchanged();
+    project.write("logo.png", [BINARY, BINARY].concat());
+    project.deploy_changed();
+    assert_ne!(project.service().version_volumes().next(), service.version_volumes().next());
+}
+
+#[test]
+fn versions_have_the_same_names_in_another_directory() {
+    let names = [(); 2].map(|()| {
+        let mut project = Project::new("volumes: ['.:/app']", &["main.py"]);
+        project.deploy();
+        project.service().named_volumes().cloned().collect::<Vec<Label>>()
+    });
+    assert_eq!(names[0], names[1]);
+    assert_eq!(names[0].len(), 2);
+}

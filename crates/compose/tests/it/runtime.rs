@@ -1,0 +1,132 @@
+//! Restart policies, NFS volumes, shared volumes and monitoring, for new and for deployed services.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
+
+use orca_compose::{ImportResult, Request, import};
+use orca_config::toml::SourceFile;
+use orca_model::project::DeployedProject;
+use orca_model::spec::restart::RestartPolicy;
+use orca_model::spec::{Allowance, NfsExport, Service, VolumeSource};
+use orca_model::version::ClusterVersion;
+
+use crate::support::{MemoryFiles, import_text, notes};
+
+const NFS_PROJECT: &str = "services: {a: {image: a, scale: 1, volumes: ['media:/media']}}
+volumes: {media: {driver_opts: {type: nfs4, o: 'addr=nas,soft', device: ':/srv/media/'}}}";
+
+fn convert(text: &str, deployed: &DeployedProject) -> ImportResult {
+    let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
+    let deployed = deployed.clone();
+    let request = Request { sources: vec![source], default_name: "shop".to_owned(), deployed, ..Request::default() };
+    import(&request, &MemoryFiles::default()).unwrap_or_else(|problems| panic!("{problems:#?}"))
+}
+
+/// The project after a deploy of this file.
+fn deploy(text: &str, deployed: &DeployedProject) -> DeployedProject {
+    let imported = convert(text, deployed);
+    DeployedProject { record: imported.record, ..deployed_without_record(&imported.text) }
+}
+
+fn deployed_without_record(service_file: &str) -> DeployedProject {
+    let file = SourceFile { name: "service.toml".to_owned(), text: service_file.to_owned() };
+    let project = orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap();
+    DeployedProject { services: project.services, ..DeployedProject::default() }
+}
+
+fn new_service(text: &str) -> Service {
+    deploy(text, &DeployedProject::default()).services.into_values().next().unwrap()
+}
+
+fn first_error(text: &str) -> String {
+    import_text(text, &MemoryFiles::default()).unwrap_err()[0].to_string()
+}
+
+#[test]
+fn a_new_service_gets_its_restart_policy_instead_of_becoming_a_job() {
+    for (keys, policy) in [
+        ("restart: no", "no"),
+        ("restart: 'on-failure:4'", "on-failure:4"),
+        ("restart: always, deploy: {restart_policy: {condition: none}}", "no"),
+        ("deploy: {restart_policy: {condition: on-failure, max_attempts: 2}}", "on-failure:2"),
+        ("x-orca: {job: false}", "always"),
+    ] {
+        let service = new_service(&format!("services: {{seed: {{image: a, command: seed, {keys}}}}}"));
+        assert_eq!((service.job, service.container.restart.to_string().as_str()), (None, policy), "{keys}");
+    }
+
+    assert!(new_service("services: {a: {image: a, x-orca: {job: true}}}").job.is_some());
+    assert!(first_error("services: {a: {image: a, x-orca: {job: maybe}}}").contains("expected `true` or `false`"));
+}
+
+#[test]
+fn a_deployed_service_ignores_restart_and_pid_until_they_are_edited() {
+    let text = "services: {a: {image: a, restart: on-failure, pid: host}, b: {image: b, command: b, restart: 'no'}}";
+    let earlier = deployed_without_record(
+        "[[service]]\nname = 'a'\nimage = 'a'\n[[job]]\nname = 'b'\nimage = 'b'\ncommand = ['b']\nrun_on_deploy = true",
+    );
+
+    let upgraded = deploy(text, &earlier);
+    assert_eq!(upgraded.services, earlier.services);
+    assert_eq!(deploy(text, &upgraded).services, earlier.services);
+    let older_cluster = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
+    assert_eq!(deploy(text, &older_cluster).services, earlier.services);
+
+    let edited = deploy(&text.replace("on-failure", "'no'"), &upgraded);
+    assert_eq!(edited.service("a").unwrap().container.restart, RestartPolicy::No);
+}
+
+#[test]
+fn an_nfs_volume_is_mounted_from_its_server_and_not_seeded() {
+    let service = new_service(&NFS_PROJECT.replace("scale: 1", "scale: 3"));
+    let export = NfsExport { address: "nas:/srv/media".to_owned(), options: "soft,nfsvers=4".to_owned() };
+    assert_eq!(service.volumes[0].source, VolumeSource::Nfs(export));
+    assert!(!service.is_exclusive());
+
+    let imported = convert(NFS_PROJECT, &DeployedProject::default());
+    assert!(imported.seeds.is_empty());
+    assert!(notes(&imported).contains("nfs:nas:/srv/media"));
+
+    assert!(first_error(&NFS_PROJECT.replace("addr=nas", "addr=")).contains("is not an NFS export"));
+    assert!(first_error(&NFS_PROJECT.replace("soft", "mountaddr=b")).contains("`mountaddr` is not allowed"));
+}
+
+#[test]
+fn an_nfs_volume_that_is_deployed_as_a_local_one_stays_local_until_the_user_decides() {
+    let earlier =
+        deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'\nvolume = {name = 'media', path = '/media'}");
+    let upgraded = deploy(NFS_PROJECT, &earlier);
+    assert_eq!(deploy(NFS_PROJECT, &upgraded).services, earlier.services);
+    assert!(convert(NFS_PROJECT, &upgraded).deploy_inputs().warnings.concat().contains("`x-orca: {nfs: true}`"));
+
+    let kept = NFS_PROJECT.replace("{driver_opts", "{x-orca: {nfs: false}, driver_opts");
+    assert_eq!(deploy(&kept, &upgraded).services, earlier.services);
+    assert_eq!(convert(&kept, &upgraded).deploy_inputs().warnings, Vec::<String>::new());
+
+    let switched = deploy(&kept.replace("false", "true"), &upgraded);
+    assert!(matches!(switched.service("a").unwrap().volumes[0].source, VolumeSource::Nfs(_)));
+    assert_eq!(deploy(NFS_PROJECT, &switched).services, switched.services);
+}
+
+#[test]
+fn replicas_share_their_writable_volumes_and_scaling_down_replaces_none() {
+    let text = "services: {a: {image: a, scale: 3, volumes: ['a:/a', 'b:/b:ro']}}\nvolumes: {a: {}, b: {}}";
+    let deployed = deploy(text, &DeployedProject::default());
+    let volumes = &deployed.service("a").unwrap().volumes;
+    assert_eq!([volumes[0].shared, volumes[1].shared], [true, false]);
+
+    assert_eq!(deploy(&text.replace("scale: 3", "scale: 1"), &deployed).service("a").unwrap().volumes, *volumes);
+    assert!(first_error(&text.replace("a:/a", "/a")).contains("anonymous volume"));
+}
+
+#[test]
+fn a_monitoring_agent_needs_one_allowance_and_read_only_mounts() {
+    let text = "services: {a: {image: a, pid: host, volumes: ['/:/host:ro,rslave', '/proc:/host/proc:ro', '/sys:/sys:ro', \
+                '/var/run:/var/run:ro', '/var/lib/docker:/var/lib/docker:ro', '/dev/disk:/dev/disk:ro']}}";
+    let service = new_service(text);
+    let allowances: Vec<Allowance> = service.requested_host_access().into_iter().map(Allowance::from).collect();
+
+    assert_eq!(allowances, [Allowance::PathTree("/dev/disk".to_owned()), Allowance::Monitoring]);
+    assert!(service.container.host_pid);
+    assert!(notes(&convert(text, &DeployedProject::default())).contains("root access"));
+    assert!(first_error(&text.replace("/sys:ro", "/sys")).contains("can only be mounted read-only"));
+}

@@ -1,0 +1,53 @@
+//! Rewrites hints for services that were deployed from a Compose file, whose users have no service.toml.
+
+use orca_model::id::ServiceName;
+use orca_model::state::State;
+
+/// The keys of service.toml that have an equivalent in Compose. The first match applies.
+const EQUIVALENTS: [(&str, &str); 7] = [
+    ("`memory` in [service.resources]", "`mem_limit`"),
+    ("`cpu` in [service.resources]", "`cpus`"),
+    ("`gpu` in [service.resources]", "`gpus`"),
+    ("[service.resources]", "`mem_limit` or `cpus`"),
+    ("[service.env]", "`environment`"),
+    ("[[service.volume]]", "`volumes`"),
+    ("[[service.file]]", "`secrets` or `configs`"),
+];
+
+/// Replaces the keys of service.toml in hints, if the service comes from a Compose file.
+pub fn adapt<'a>(state: &State, name: &ServiceName, hints: impl IntoIterator<Item = &'a mut String>) {
+    let record = state.projects.get(&name.project);
+    if record.is_some_and(|record| record.services.contains_key(&name.service)) {
+        hints.into_iter().for_each(|hint| *hint = with_compose_keys(hint));
+    }
+}
+
+fn with_compose_keys(hint: &str) -> String {
+    let mut hint = EQUIVALENTS.iter().fold(hint.to_owned(), |hint, (key, equivalent)| hint.replace(key, equivalent));
+
+    // Every other table is available in the `x-orca` block.
+    while let Some((before, rest)) = hint.split_once("[service.")
+        && let Some((table, after)) = rest.split_once(']')
+    {
+        hint = format!("{}`x-orca.{table}`{}", before.trim_end_matches('`'), after.trim_start_matches('`'));
+    }
+    hint
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hint_names_the_compose_key_or_the_block() {
+        for (hint, expected) in [
+            ("raise `memory` in [service.resources], and deploy", "raise `mem_limit`, and deploy"),
+            ("set it in [service.env], and deploy again", "set it in `environment`, and deploy again"),
+            ("set `host` in `[service.readiness]`", "set `host` in `x-orca.readiness`"),
+            ("correct [service.placement] or [service.backup]", "correct `x-orca.placement` or `x-orca.backup`"),
+            ("orca logs shop/web", "orca logs shop/web"),
+        ] {
+            assert_eq!(with_compose_keys(hint), expected);
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Explains a service whose replicas have exited, and are not restarted because of its restart policy.
+
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::ServiceName;
+use orca_model::state::DeployedService;
+
+pub(super) fn diagnose_failure(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+    let failure = deployed.final_failure()?;
+    let policy = deployed.spec().container.restart;
+    let cause = format!("{}; with `restart = \"{policy}\"`, it is not started again", failure.cause);
+
+    let restart = format!("to run it again: orca restart {name}");
+    let fix = match &failure.fix {
+        Some(fix) => format!("{fix}; {restart}"),
+        None => restart,
+    };
+    Some(Diagnosis { evidence: failure.evidence.clone(), ..Diagnosis::new(Code::Exited, cause, fix) })
+}
+
+pub(super) fn diagnose_completion(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+    if !deployed.has_completed_replicas() || deployed.stopped || deployed.removal.is_some() {
+        return None;
+    }
+
+    let policy = deployed.spec().container.restart;
+    let cause = format!("it has completed with exit code 0; with `restart = \"{policy}\"`, it is not started again");
+    Some(Diagnosis::new(Code::Stopped, cause, format!("none; to run it again: orca restart {name}")))
+}

@@ -1,0 +1,64 @@
+//! The files and directories of a project that its services mount.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceMounts {
+    /// By the path in the container.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub targets: BTreeMap<String, MountRecord>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MountRecord {
+    /// The path relative to the project's directory.
+    pub source: String,
+    /// For a writable directory. It is not guessed again, because its content differs between clones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content: Option<MountContent>,
+    /// The mode with which the mount was deployed before its project had a record. It is converted as it was then,
+    /// until the mode changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub legacy_mode: Option<MountMode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<MountFingerprint>,
+    /// The volume of the version with that fingerprint, once one has been uploaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+}
+
+/// What a writable mount holds, which decides whether its edits are deployed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MountContent {
+    /// Edits are not deployed, and cause a warning.
+    Unknown,
+    /// Source code or configuration, whose edits are deployed.
+    Code,
+    /// It fills its volume once.
+    Data,
+}
+
+/// The access mode of a mount, as its file states it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MountMode {
+    ReadOnly,
+    Unspecified,
+    ReadWrite,
+}
+
+/// Short digests of a mounted path.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MountFingerprint {
+    /// Covers the files that every clone has.
+    pub tracked: String,
+    /// The paths that Git ignores, such as `dist`. Each digest is keyed with the content of the tracked files.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ignored: BTreeMap<String, String>,
+}

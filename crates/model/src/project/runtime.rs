@@ -1,0 +1,17 @@
+//! The settings of a deployed service that earlier releases did not convert. They stay without effect until the user edits
+//! them, so that an upgrade restarts nothing.
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::restart::RestartPolicy;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceRuntime {
+    /// The restart policy in the files, if it is not applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ignored_restart: Option<RestartPolicy>,
+    /// Whether the files have `pid: host`, and it is not applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_host_pid: bool,
+}

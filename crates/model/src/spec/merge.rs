@@ -1,0 +1,65 @@
+//! Deploys files into a volume that containers also write to, such as a Compose project's `./code:/code`.
+//!
+//! Each version of the files is uploaded to a read-only volume of its own, which the specification mounts like any
+//! other. It is therefore placed, moved and backed up with the service, and a rollback returns to the earlier files.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Service, Volume, VolumeSource};
+use crate::id::Label;
+
+/// The name of the only file in a volume that stands for one file.
+pub const CONTENT_FILE: &str = "content";
+/// The maximum number of paths in [`Merge::keep`], which are part of every revision.
+pub const KEPT_PATHS_MAX: usize = 64;
+/// The number of hexadecimal digits that identify a version in the name of its volume.
+pub const VERSION_DIGITS: usize = 12;
+/// The number of hexadecimal digits before those, which identify the uploaded path.
+const CHECKSUM_DIGITS: usize = 6;
+
+/// Before a new container starts, its node updates the files of a volume that no container has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Merge {
+    /// The path of a read-only named volume, or of a file, which becomes the volume's [`CONTENT_FILE`].
+    pub from: String,
+    /// The path of the named volume that is updated.
+    pub into: String,
+    /// The directory that is updated, relative to the root of that volume. Empty for the root.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub subpath: String,
+    /// Paths relative to `from` that are not deleted if it lacks them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub keep: BTreeSet<String>,
+}
+
+impl Volume {
+    /// The name of the volume, unless it is a host path.
+    pub fn name(&self) -> Option<&Label> {
+        if let VolumeSource::Named(name) = &self.source { Some(name) } else { None }
+    }
+}
+
+impl Service {
+    pub fn volume_at_path(&self, path: &str) -> Option<&Volume> {
+        self.volumes.iter().find(|volume| volume.path == path)
+    }
+
+    /// The mounted volumes that hold one version of uploaded files.
+    pub fn version_volumes(&self) -> impl Iterator<Item = &Label> {
+        let read_only = self.volumes.iter().filter(|volume| volume.read_only).filter_map(Volume::name);
+        read_only.filter(|name| version_stem(name).is_some())
+    }
+}
+
+/// If this volume holds a version, such as `code-1f3a9c-5be0a1c27d44`, the part of its name that all versions share.
+pub fn version_stem(volume: &Label) -> Option<&str> {
+    let (stem, version) = volume.as_str().rsplit_once('-')?;
+    let (_, checksum) = stem.rsplit_once('-')?;
+    (is_hexadecimal(version, VERSION_DIGITS) && is_hexadecimal(checksum, CHECKSUM_DIGITS)).then_some(stem)
+}
+
+fn is_hexadecimal(text: &str, length: usize) -> bool {
+    text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}

@@ -1,0 +1,3 @@
+services:
+  realtime:
+    environment: {TITLE: override}

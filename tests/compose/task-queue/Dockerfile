@@ -1,0 +1,2 @@
+FROM orca-test/gunicorn:1
+COPY webapp.py /srv/
