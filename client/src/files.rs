@@ -485,9 +485,9 @@ mod tests {
         );
         let paths = [tree.path().to_owned()];
         let files = read(&paths, false).unwrap();
-        assert_eq!(files.converted.as_ref().unwrap().value("API_KEY"), Some("hidden-value"));
+        assert_eq!(files.converted.as_ref().unwrap().value("API__API_KEY"), Some("hidden-value"));
         assert!(!format!("{files:?}").contains("hidden-value"));
-        let planned = files.without_secrets(&["API_KEY".to_owned()].into()).unwrap();
+        let planned = files.without_secrets(&["API__API_KEY".to_owned()].into()).unwrap();
         assert!(planned.projects[0].services.values().all(|service| service.secrets().is_empty()));
         write(tree.path(), "service.toml", WEB);
         assert!(read(&paths, false).unwrap().converted.is_none());

@@ -215,7 +215,10 @@ fn the_cluster_remembers_a_domain_and_leaves_a_taken_port_closed() {
 
     node.orca(&[&deploy[..], &["--domain", "shop.test"]].concat()).assert_success();
     let repeated = node.orca(&deploy).assert_success();
-    assert!(repeated.stdout.contains("Nothing to change") && repeated.stdout.contains("//shop.test"), "{repeated}");
+    assert!(
+        repeated.to_string().contains("Nothing to change") && repeated.stdout.contains("//shop.test"),
+        "{repeated}"
+    );
 
     fs::write(&file, text.replace("'80:80'", "'5174:80'")).unwrap();
     let plan = node.json(&["plan", "-f", deploy[2]]);
@@ -244,7 +247,7 @@ fn a_changed_password_is_replaced_only_on_request_and_only_its_services_change()
         node.orca(&deploy).assert_success().assert_stderr_contains(&["warning", "API_KEY", "--update-secrets"]);
     }
 
-    let create = ["token", "create", "viewer", "--role", "viewer", "--project", node.project()];
+    let create = ["token", "create", "anna", "--role", "viewer", "--project", node.project()];
     let mut viewer = node.command();
     viewer.env("ORCA_TOKEN", node.json(&create)["token"].as_str().unwrap());
     viewer.env("ORCA_ADDRESS", node.control_address().to_string());
@@ -263,7 +266,8 @@ fn a_changed_password_is_replaced_only_on_request_and_only_its_services_change()
     fs::remove_file(&dotenv).unwrap();
     let clone = node.orca(&["plan", "--exit-code", "--update-secrets", "-f", file]).assert_success();
     clone.assert_stderr_contains(&["API_KEY, MODE", "--drop-missing"]);
-    node.orca(&["plan", "--exit-code", "--drop-missing", "-f", file]).assert_exit_code(3);
+    let dropped = node.orca(&["plan", "--exit-code", "--drop-missing", "-f", file]).assert_exit_code(3);
+    dropped.assert_stderr_contains(&["API_KEY is empty"]);
 }
 
 fn is_api_key_stored(node: &Node) -> bool {

@@ -14,7 +14,7 @@ services:
   api:
     image: orca-test/app:1
     restart: 'no'
-    x-orca: {{port: 8080, domain: api.test}}
+    x-orca: {{port: 8080, deploy: {{min_healthy_secs: 0}}}}
   seeder:
     image: orca-test/app:1
     entrypoint: [/orca-test-app, fetch, 'api:8080', /version]
@@ -23,7 +23,7 @@ services:
   web:
     image: orca-test/app:1
     depends_on: [seeder]
-    x-orca: {{port: 8080}}
+    x-orca: {{port: 8080, deploy: {{min_healthy_secs: 0}}}}
 ",
         node.project()
     );
@@ -34,6 +34,7 @@ services:
 
     node.orca(&deploy).assert_success();
     assert_eq!(node.status("web")["ready"], 1);
+    wait_until("the seeder to complete", WAIT_TIMEOUT, || node.status("seeder")["completed_replicas"] == 1);
     assert!(node.orca(&["why", &seeder]).stdout.contains("has completed"));
 
     node.kill9();

@@ -7,7 +7,7 @@ use orca_tests::script;
 
 #[test]
 fn every_scenario_produces_its_recorded_output() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
+    let directory = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("scenarios");
     let mut scenarios: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     scenarios.sort();
     assert!(!scenarios.is_empty());

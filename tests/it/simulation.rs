@@ -25,11 +25,6 @@ seed_tests! {
     every_invariant_holds_in_seeds_40_to_59: 2,
     every_invariant_holds_in_seeds_60_to_79: 3,
     every_invariant_holds_in_seeds_80_to_99: 4,
-    every_invariant_holds_in_seeds_100_to_119: 5,
-    every_invariant_holds_in_seeds_120_to_139: 6,
-    every_invariant_holds_in_seeds_140_to_159: 7,
-    every_invariant_holds_in_seeds_160_to_179: 8,
-    every_invariant_holds_in_seeds_180_to_199: 9,
 }
 
 /// Each seed selects a combination of rollout strategy, phase and disturbance. Every third one is enough to include

@@ -1,4 +1,5 @@
 #!/bin/busybox sh
+# shellcheck shell=dash
 # The init process of the machine that run.sh boots. It starts Docker, Orca and the kernel's NFS server, and deploys a
 # Compose project whose volume is an export on the loopback address.
 export PATH=/bin HOME=/root NO_COLOR=1 DOCKER_RAMDISK=1
@@ -27,6 +28,7 @@ services:
     pull_policy: never
     command: [sh, -c, 'touch /media/by-\$\$(hostname) && exec sleep 9999']
     scale: $3
+    x-orca: {deploy: {ready_timeout_secs: 600}}
     volumes: ['media:/media']
 volumes:
   media:
@@ -34,8 +36,18 @@ volumes:
 END
 }
 
+# Exit code 10 means that the connection has timed out, which happens on an emulated processor of a busy machine.
+run_orca() {
+    for _ in 1 2 3 4 5; do
+        orca "$@" >/tmp/output 2>&1
+        status=$?
+        [ $status = 10 ] || break
+    done
+    return "$status"
+}
+
 deploy() {
-    orca deploy -y >/tmp/output 2>&1
+    run_orca deploy -y
 }
 
 expect_failed_deploy() {
@@ -44,7 +56,7 @@ expect_failed_deploy() {
 }
 
 count_files() {
-    ls /srv/media | wc -l
+    find /srv/media -mindepth 1 -maxdepth 1 | wc -l
 }
 
 prepare_machine() {
@@ -99,8 +111,9 @@ start_nfs_server() {
 prepare_machine
 start_docker
 orca server >/tmp/orca.log 2>&1 &
-wait_until orca status
-mkdir /root/shop && cd /root/shop
+wait_until sh -c 'orca status | grep alive'
+mkdir /root/shop
+cd /root/shop || fail "cannot create the project"
 
 echo "step: an unreachable server is explained"
 write_project hard /media 2
@@ -120,15 +133,15 @@ wait_until sh -c 'orca status 2>&1 | grep "running *2/2"'
 echo "step: changed options take effect"
 write_project nfsvers=4.1,noac /media 2
 deploy || fail deploy
-orca exec shop/web -- busybox cat /proc/mounts >/tmp/output 2>&1
+run_orca exec shop/web -- busybox cat /proc/mounts
 grep -q ' /media nfs4 .*vers=4.1.*noac' /tmp/output || fail "the options are unchanged"
 [ "$(count_files)" = 4 ] || fail "the export has: $(ls /srv/media)"
 
 echo "step: another service is deployed and restarted while a mounted server is down"
 echo 0 >/proc/fs/nfsd/threads
-echo 'services: {db: {image: writer:1, command: sleep 9999, volumes: [/data]}}' >other.yaml
-orca deploy -y -p other -f other.yaml --timeout 3m >/tmp/output 2>&1 || fail deploy
-orca restart other/db --timeout 3m >/tmp/output 2>&1 || fail "orca restart"
+echo 'services: {db: {image: writer:1, command: sleep 9999, volumes: [/data], x-orca: {deploy: {ready_timeout_secs: 600}}}}' >other.yaml
+run_orca deploy -y -p other -f other.yaml --timeout 10m || fail deploy
+run_orca restart other/db --timeout 10m || fail "orca restart"
 start_nfs_server
 
 echo "step: a missing directory is explained"
@@ -136,7 +149,7 @@ write_project nfsvers=4.1 /absent 2
 expect_failed_deploy "does not export this path"
 
 echo "step: a removal with volumes keeps the data"
-orca rm -y --volumes shop/web >/tmp/output 2>&1 || fail "orca rm"
+run_orca rm -y --volumes shop/web || fail "orca rm"
 [ "$(count_files)" = 4 ] || fail "the export has: $(ls /srv/media)"
 
 echo "all steps passed"

@@ -111,7 +111,7 @@ impl Docker {
                 .filter(|command| !command.is_empty()),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
             labels: Some(self.labels(replica, desired, container, image, dns_mode)),
-            open_stdin: desired.input.map(|_| true),
+            open_stdin: (desired.input.is_some() || options.stdin_open).then_some(true),
             // Otherwise Docker never passes the end of the input to the process.
             stdin_once: desired.input.map(|_| true),
             tty: desired.input.map(InputMode::is_terminal),

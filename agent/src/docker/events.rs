@@ -138,7 +138,7 @@ impl Docker {
             engine: Engine::Unknown,
             reported_exits: BTreeMap::new(),
             oom: OomKills::default(),
-            stopped_containers: BTreeSet::new(),
+            received_signals: BTreeMap::new(),
             replica_by_container: BTreeMap::new(),
             records: ContainerRecords::new(self),
             unreadable: BTreeSet::new(),
@@ -170,8 +170,8 @@ struct EventWatcher {
     /// The last reported exit of each replica.
     reported_exits: BTreeMap<ReplicaId, ReportedExit>,
     oom: OomKills,
-    /// The IDs of the containers that the engine has asked to stop since their start.
-    stopped_containers: BTreeSet<String>,
+    /// The signals that the engine has sent to each container since its start, by container ID.
+    received_signals: BTreeMap<String, BTreeSet<String>>,
     /// The replica of each of Orca's containers, by container ID.
     replica_by_container: BTreeMap<String, ReplicaId>,
     records: ContainerRecords,
@@ -396,15 +396,13 @@ impl EventWatcher {
                 Ok(())
             }
             Some("kill") => {
-                if labels.get("signal").is_some_and(|signal| interruption::is_stop_signal(signal)) {
-                    self.stopped_containers.insert(id.clone());
-                }
+                self.received_signals.entry(id.clone()).or_default().extend(labels.get("signal").cloned());
                 self.oom.record_signal(id);
                 Ok(())
             }
             Some("start") => {
                 self.oom.forget(&id);
-                self.stopped_containers.remove(&id);
+                self.received_signals.remove(&id);
                 self.replica_by_container.insert(id.clone(), replica);
                 self.report_address(id, replica).await
             }
@@ -418,7 +416,7 @@ impl EventWatcher {
             Some("destroy") => {
                 self.unreadable.remove(&id);
                 self.oom.forget(&id);
-                self.stopped_containers.remove(&id);
+                self.received_signals.remove(&id);
                 self.replica_by_container.remove(&id);
                 self.reported_exits.remove(&replica);
                 self.records.remove(replica);
@@ -462,6 +460,7 @@ impl EventWatcher {
     async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), StreamEnd> {
         let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
         let mut last_lines = Vec::new();
+        let mut stop_signal = String::new();
         if let Inspection::Present(inspected) = self.inspect_container(id).await? {
             let state = inspected.state.clone().unwrap_or_default();
             let finished = state.finished_at.unwrap_or_default();
@@ -470,6 +469,7 @@ impl EventWatcher {
                 return Ok(());
             }
 
+            stop_signal = inspected.config.as_ref().and_then(|config| config.stop_signal.clone()).unwrap_or_default();
             exit.oom_killed = state.oom_killed.unwrap_or_default();
             exit.has_memory_limit = inspected.host_config.as_ref().and_then(|host| host.memory) > Some(0);
             last_lines = self.docker.last_lines(&inspected, previous_exit.map(|previous_exit| previous_exit.end)).await;
@@ -478,7 +478,9 @@ impl EventWatcher {
 
         self.count_oom_kills();
         let out_of_memory = self.oom.attribute_oom_kill(id, exit);
-        let exited = Exited { code, out_of_memory, is_interrupted: self.stopped_containers.remove(id), last_lines };
+        let signals = self.received_signals.remove(id).unwrap_or_default();
+        let is_interrupted = signals.iter().any(|signal| interruption::is_stop_signal(signal, &stop_signal));
+        let exited = Exited { code, out_of_memory, is_interrupted, last_lines };
         self.send_runtime_event(RuntimeEvent::Exited { replica, exited }).await
     }
 

@@ -7,12 +7,18 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use orca_model::time::Timestamp;
 
-/// SIGHUP, SIGUSR1 and SIGUSR2 reload a process. SIGKILL alone is `docker kill`, which counts as a failure.
-const OTHER_SIGNALS: [&str; 4] = ["1", "9", "10", "12"];
+/// SIGKILL alone is `docker kill`, which counts as a failure.
+const SIGKILL: &str = "9";
+/// The numbers and names of the signals that reload a process, unless they are its stop signal, as in the `haproxy` image.
+const RELOAD_SIGNALS: [(&str, &str); 3] = [("1", "HUP"), ("10", "USR1"), ("12", "USR2")];
 
-/// Whether the `signal` of a `kill` event starts an orderly stop.
-pub(super) fn is_stop_signal(signal: &str) -> bool {
-    !OTHER_SIGNALS.contains(&signal)
+/// Whether the `signal` of a `kill` event starts an orderly stop. `stop_signal` is the container's, as a name or a number.
+pub(super) fn is_stop_signal(signal: &str, stop_signal: &str) -> bool {
+    let stop_signal = stop_signal.to_ascii_uppercase();
+    match RELOAD_SIGNALS.into_iter().find(|(number, _)| *number == signal) {
+        Some((number, name)) => stop_signal == number || stop_signal.trim_start_matches("SIG") == name,
+        None => signal != SIGKILL,
+    }
 }
 
 /// Whether a container exited before the engine last started. The engine writes its PID file beside its socket at each
@@ -28,6 +34,12 @@ pub(super) fn precedes_engine_start(finished_at: Option<Timestamp>, socket: &Pat
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reload_signal_stops_only_a_container_that_has_it_as_its_stop_signal() {
+        assert!(is_stop_signal("15", "") && is_stop_signal("10", "SIGUSR1") && is_stop_signal("1", "1"));
+        assert!(!is_stop_signal("10", "") && !is_stop_signal("12", "SIGUSR1") && !is_stop_signal("9", ""));
+    }
 
     #[test]
     fn an_exit_before_the_last_start_of_the_engine_is_an_interruption() {

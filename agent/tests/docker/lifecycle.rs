@@ -455,7 +455,10 @@ async fn sensitive_host_paths_are_not_mounted_under_any_name() {
     for forbidden in
         ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")]
     {
-        let refused = bed.create(R1, &with_host_mount(&bed, forbidden)).await;
+        // The `monitoring` allowance covers some of these paths if they are read-only.
+        let mut desired = with_host_mount(&bed, forbidden);
+        container(&mut desired).volumes[0].read_only = !orca_model::spec::host::is_monitoring_mount(forbidden, true);
+        let refused = bed.create(R1, &desired).await;
         assert!(
             matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(forbidden)),
             "{forbidden}: {refused:?}"

@@ -186,7 +186,9 @@ impl TrackedRollout {
                 let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
                 let last_line =
                     exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
-                emit(Some(replica), TextStyle::Red, format!("{outcome} after {runtime}{last_line}"));
+                let is_final_success = exit.code == 0 && replica.phase == Phase::Ended;
+                let style = if is_final_success { TextStyle::Plain } else { TextStyle::Red };
+                emit(Some(replica), style, format!("{outcome} after {runtime}{last_line}"));
             }
 
             if let (Some(service), Some(error)) = (service, &replica.current_error)

@@ -194,8 +194,7 @@ fn max_width(lines: &[Text]) -> usize {
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-        ServiceState::Running if service.is_completed() => (TextStyle::Dim, "○", "completed"),
-        other => state_appearance(other),
+        _ => service_appearance(service),
     };
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
 
@@ -268,6 +267,21 @@ pub fn ready_count(service: &ServiceStatus) -> String {
         ServiceState::Unknown => format!("?/{}", service.desired_replicas),
         _ => format!("{}/{}", service.ready, service.desired_replicas),
     }
+}
+
+/// The name, the state and the number of ready replicas.
+pub fn service_heading(service: &ServiceStatus) -> Text {
+    let (style, symbol, word) = service_appearance(service);
+    let heading = Text::styled(TextStyle::Bold, service.name.to_string()).append(style, format!("  {symbol} {word}"));
+
+    match service.is_completed() {
+        true => heading,
+        false => heading.append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
+    }
+}
+
+pub fn service_appearance(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
+    if service.is_completed() { (TextStyle::Dim, "○", "completed") } else { state_appearance(service.state) }
 }
 
 pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
@@ -446,12 +460,7 @@ pub fn render_service(
     service: &ServiceStatus,
     revisions: &[RevisionInfo],
 ) -> Vec<Text> {
-    let (style, symbol, word) = state_appearance(service.state);
-    let mut lines = vec![
-        Text::styled(TextStyle::Bold, service.name.to_string())
-            .append(style, format!("  {symbol} {word}"))
-            .append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
-    ];
+    let mut lines = vec![service_heading(service)];
 
     let mut push_field =
         |label: &str, text: Text| lines.push(Text::styled(TextStyle::Dim, format!("  {label:<9}")).concat(text));

@@ -4,16 +4,11 @@ use orca_model::diagnosis::Diagnosis;
 use orca_model::report::waiting::WaitReason;
 use orca_model::status::{ServiceState, ServiceStatus};
 
-use super::status::{ready_count, render_diagnosis, state_appearance};
+use super::status::{render_diagnosis, service_heading};
 use super::text::{Text, TextStyle};
 
 pub fn render_explanation(service: &ServiceStatus, diagnosis: Option<&Diagnosis>) -> Vec<Text> {
-    let (style, symbol, word) = state_appearance(service.state);
-    let mut lines = vec![
-        Text::styled(TextStyle::Bold, service.name.to_string())
-            .append(style, format!("  {symbol} {word}"))
-            .append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
-    ];
+    let mut lines = vec![service_heading(service)];
 
     match diagnosis {
         Some(diagnosis) => lines.extend(render_diagnosis(diagnosis)),

@@ -130,9 +130,8 @@ impl EnvironmentReader<'_> {
         };
 
         if text.is_none() && node.value == Value::Null {
-            let note =
-                format!("`{}` is omitted: it takes its value from your shell, where it is not set", printable(key));
-            report.note(NoteSeverity::ToDo, &format!("services.{service}.environment.{key}"), *key_span, note);
+            let note = "as in Compose, a variable without a value is omitted unless the shell or `.env` sets it";
+            report.note(NoteSeverity::Changed, &format!("services.{service}.environment"), *key_span, note);
         }
 
         let unset_reference = (is_unset && self.variables.loaded_paths.is_empty()).then_some(*key_span);

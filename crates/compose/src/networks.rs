@@ -54,6 +54,7 @@ impl<'a> Networks<'a> {
         let service_key = if isolating_key == "internal" { "networks" } else { isolating_key };
         let key = format!("services.{name}.{service_key}");
         let span = service.get(service_key).unwrap_or(service).span;
+        report.notes.retain(|note| note.key != key || note.severity != NoteSeverity::NotNeeded);
 
         if self.is_isolated(name, service) {
             table.set("internet", Item::Bool(false));

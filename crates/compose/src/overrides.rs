@@ -83,10 +83,8 @@ fn convert_value(node: &Node, is_string: bool, service: &str, secrets: &mut Secr
     Some(match &node.value {
         Value::Null => return None,
         Value::Text(text) => {
-            // Compose users quote references such as "${PORT}" regardless of their type.
-            let is_literal = text.parts.iter().all(|part| matches!(part, Part::Literal(_)));
             let rendered = render_text(text, service, secrets);
-            if is_string || node.is_quoted && is_literal { Item::Text(rendered) } else { parse_scalar(rendered) }
+            if is_string || node.is_quoted { Item::Text(rendered) } else { parse_scalar(rendered) }
         }
         Value::List(items) => {
             Item::List(items.iter().filter_map(|item| convert_value(item, is_string, service, secrets)).collect())

@@ -375,7 +375,7 @@ fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: 
                 names.join(", "),
                 names[0]
             );
-            report.note(NoteSeverity::ToDo, &format!("services.{}", service.key), service.key_span, text);
+            report.note(NoteSeverity::Changed, &format!("services.{}", service.key), service.key_span, text);
         }
     }
 

@@ -145,6 +145,8 @@ impl<'a> Variables<'a> {
                 let expanded = text.expanded();
                 if expanded.contains('$') {
                     *text = Text { parts: self.expand(&expanded, span, 0)? };
+                    // Users quote references such as "${PORT}" regardless of their type.
+                    node.is_quoted = false;
                 }
                 Ok(())
             }

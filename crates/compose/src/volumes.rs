@@ -472,8 +472,8 @@ impl Mounts<'_> {
 
         // System directories exist on every node, so they need no placement.
         if !["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common)) {
-            let text = "a host directory exists on only one node: with several nodes, set `[service.placement] \
-                 node = \"…\"`, or use a named volume and copy the data";
+            let text = "a host directory exists on only one node: with several nodes, set `x-orca: \
+                 {placement: {node: NAME}}`, or use a named volume and copy the data";
             service.report.note(NoteSeverity::Changed, service.key, service.span, text);
             if create_path {
                 service.table.push("create_paths", target.clone());

@@ -168,8 +168,8 @@ impl Section {
 }
 
 const SHARED_NETWORK_REMARK: &str = "all services of a project share one network and reach each other by name";
-const CPU_LIMIT_REMARK: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
-const MEMORY_LIMIT_REMARK: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
+const CPU_LIMIT_REMARK: &str = "only the number of CPUs can be limited; set `cpus`";
+const MEMORY_LIMIT_REMARK: &str = "only total memory can be limited; set `mem_limit`";
 const DOCKER_DEFAULT_REMARK: &str = "containers use the Docker engine's default, which cannot be changed per service";
 const DNS_REMARK: &str = "containers use Orca's DNS, which forwards to the host's resolver; configure DNS on the host";
 const DEVICES_REMARK: &str = "devices can be mapped only by path; list them in the service's `devices`";
@@ -180,19 +180,18 @@ const ALIAS_HINT: &str = "services reach each other by name; add other names to 
 const HOOKS_REMARK: &str =
     "hooks are not supported; use the command instead: `command = [\"sh\", \"-c\", \"prepare && exec serve\"]`";
 const MODELS_REMARK: &str = "models are not supported; run the model as a service and pass its address in `env`";
-const TERMINAL_REMARK: &str = "`orca exec NAME -- sh` opens a terminal in any container";
+const TERMINAL_REMARK: &str = "standard input stays open, but is no terminal; `orca exec NAME -- sh` opens one";
 const UPDATES_REMARK: &str =
     "Orca replaces replicas one at a time and rolls back a failed deploy; configure this in `[service.deploy]`";
 const ADDRESSES_REMARK: &str = "addresses and interfaces are assigned automatically; use service names";
 const SPREAD_REMARK: &str =
-    "replicas are spread across nodes; to spread them by a label, set `spread` in `[service.placement]`";
+    "replicas are spread across nodes; to spread them by a label, set `placement.spread` in `x-orca`";
 const BUILD_OPTION_REMARK: &str =
     "builds do not have this option; if the image needs it, build it yourself and use `orca push`";
 const LABELS_REMARK: &str = "Orca does not use this metadata";
 const OTHER_PROJECT_REMARK: &str =
     "to reach a service in another project, set `internal = true` on it and use http://NAME.PROJECT";
-const PIDS_REMARK: &str =
-    "there is no per-container process limit; `ulimits = { nproc = 100 }` limits the processes of a user";
+const PIDS_REMARK: &str = "every container is limited to 4,096 processes; `nproc` in `ulimits` limits those of a user";
 const RESTART_REMARK: &str = "a service without a policy is always restarted";
 const VOLUME_DRIVER_REMARK: &str =
     "a volume is a directory on the node's disk; mount other storage on the host and refer to it with `host`";
@@ -336,7 +335,7 @@ const SERVICE: &[Key] = &[
     differs("pid", "pid", "only `host`, which is root access and requires `monitoring` in `[policy] allow_host`")
         .harmful("`service:NAME` and `container:NAME`"),
     absent("pids_limit", PIDS_REMARK),
-    absent("platform", "the node's platform is used; select nodes with `[service.placement]`"),
+    absent("platform", "the node's platform is used; select nodes with `placement` in `x-orca`"),
     differs(
         "ports",
         "port",
@@ -370,14 +369,14 @@ const SERVICE: &[Key] = &[
     ),
     absent("security_opt", DOCKER_DEFAULT_REMARK),
     same("shm_size"),
-    unnecessary("stdin_open", TERMINAL_REMARK),
+    same("stdin_open"),
     renamed("stop_grace_period", "deploy.stop_grace_secs", "")
         .with_hint("set `stop_grace_secs = 10` in `[service.deploy]`"),
     same("stop_signal"),
     absent("storage_opt", "the size of a container's writable layer cannot be limited"),
     same_with_remark("sysctls", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
     same("tmpfs"),
-    unnecessary("tty", TERMINAL_REMARK),
+    differs("tty", "stdin_open", TERMINAL_REMARK).with_hint("set `stdin_open = true`; `orca exec` opens a terminal"),
     same("ulimits"),
     absent("use_api_socket", "mount /var/run/docker.sock instead, which becomes `docker_socket`"),
     same("user"),
@@ -414,7 +413,7 @@ const PROBE: &[Key] = &[
     differs(
         "start_period",
         "deploy.ready_timeout_secs",
-        "imported only if longer than the 120 s that a new replica has to become ready",
+        "together with `retries` times `interval`, if that exceeds the default of 120 s",
     )
     .with_hint(
         "set `ready_timeout_secs` in `[service.deploy]` if startup takes more than 120 s; \

@@ -4,11 +4,12 @@ use orca_model::id::ServiceName;
 use orca_model::state::State;
 
 /// The keys of service.toml that have an equivalent in Compose. The first match applies.
-const EQUIVALENTS: [(&str, &str); 7] = [
+const EQUIVALENTS: [(&str, &str); 8] = [
     ("`memory` in [service.resources]", "`mem_limit`"),
     ("`cpu` in [service.resources]", "`cpus`"),
     ("`gpu` in [service.resources]", "`gpus`"),
     ("[service.resources]", "`mem_limit` or `cpus`"),
+    ("`ready_timeout_secs`", "`x-orca.deploy.ready_timeout_secs`"),
     ("[service.env]", "`environment`"),
     ("[[service.volume]]", "`volumes`"),
     ("[[service.file]]", "`secrets` or `configs`"),

@@ -35,9 +35,11 @@ impl Repository {
         let (before, after) = self.commit(project);
         let body = String::from_utf8(payload("myorg/infra", &before, &after)).unwrap();
         let signature = format!("x-hub-signature-256: {}", signature(WEBHOOK_SECRET, body.as_bytes()));
-        let url = format!("http://{}{}", machines.machine(1).control_address(), self.webhook_path);
+        let url = format!("https://{}{}", machines.machine(1).control_address(), self.webhook_path);
         let headers = ["-H", "x-github-event: push", "-H", "content-type: application/json", "-H", &signature];
-        machines.run(1, &[&["curl", "--fail", "--data-binary", &body, &url], &headers[..]].concat()).assert_success();
+        // The cluster's own authority has issued the certificate.
+        let curl = ["curl", "--fail-with-body", "--insecure", "--data-binary", &body, &url];
+        machines.run(1, &[&curl[..], &headers[..]].concat()).assert_success();
 
         let (output, _) = wait_for("the result of the push", PUSH_TIMEOUT, || {
             let mut listed = machines.orca(1, &["webhooks", "list", "--json"]).assert_success();

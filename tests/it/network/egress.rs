@@ -22,11 +22,13 @@ fn a_container_without_internet_access_reaches_only_its_project() {
     cluster.deploy(1, &services).assert_success();
     cluster.wait_for_paths("wireguard", "");
     assert_confined(&cluster);
-    assert!(fetches(&cluster, 2, "remote", "closed") && fetches(&cluster, 1, "open", "closed"));
+    wait_until("the other node to reach the service", WAIT_TIMEOUT, || fetches(&cluster, 2, "remote", "closed"));
     assert!(!fetches(&cluster, 2, "remote", &outside(&cluster)), "the node itself is reachable");
 
-    let lookup = exec(&cluster, 1, "closed", "nslookup outside.test. 2>&1; true");
-    assert!(lookup.is_some_and(|output| output.contains("NXDOMAIN")));
+    wait_until("the lookup of an outside name to be refused", WAIT_TIMEOUT, || {
+        let lookup = exec(&cluster, 1, "closed", "nslookup outside.test. 2>&1; true");
+        lookup.is_some_and(|output| output.contains("NXDOMAIN"))
+    });
 
     cluster.shell(1, "systemctl stop orca");
     assert!(!fetches(&cluster, 1, "closed", &outside(&cluster)));

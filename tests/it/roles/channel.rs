@@ -67,7 +67,9 @@ impl Channel {
             Channel::Webhook => deliver_push(fixture, caller),
         };
 
-        if matches!(change, Change::Run(_)) && refusal.is_none() {
+        // Only a push waits for the rollout, and reports its failure.
+        let was_accepted = refusal.as_ref().is_none_or(|message| message.contains("does not run as deployed"));
+        if matches!(change, Change::Run(_)) && was_accepted {
             let failure = wait_for_rollout(fixture);
             fixture.remove_service(&fixture.node.qualified_name(SERVICE));
             return Outcome { has_effect: failure.is_none(), refusal: failure };

@@ -22,6 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A stopping server first lets requests finish, for at most ten seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const ROLLOUT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Lines of a server's log shown when a test fails.
 const LOG_LINES_SHOWN: usize = 150;
 const PORT_PROXY: u16 = 8080;
@@ -579,7 +580,9 @@ pub fn request(
     body: &[u8],
 ) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(to)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    // With `wait=true`, the response follows a whole rollout.
+    let timeout = if path.contains("wait=true") { ROLLOUT_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    stream.set_read_timeout(Some(timeout))?;
     let mut head = format!("{method} {path} HTTP/1.0\r\nconnection: close\r\ncontent-length: {}\r\n", body.len());
     if !fields.iter().any(|(name, _)| *name == "host") {
         head.push_str(&format!("host: {to}\r\n"));

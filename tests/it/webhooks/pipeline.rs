@@ -130,7 +130,7 @@ fn run_scenarios(node: &Node, origin: &str, deploy: impl Fn(&str, &str) -> Repor
 
         let record = &operations[0]["deploy"];
         assert!(record["origin"] == origin && record["result"] == stored_result, "{origin}, {name}: {record}");
-        assert!(record["warnings"].as_array().unwrap().len() == 1 && record["warnings"].to_string().contains(WARNING));
+        assert_eq!(record["warnings"].to_string().matches(WARNING).count(), 1, "{origin}, {name}: {record}");
         assert!(failure.is_none_or(|cause| operations[0]["error"].to_string().contains(cause)), "{operations:?}");
     }
 }

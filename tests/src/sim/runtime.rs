@@ -62,6 +62,8 @@ pub struct Container {
     pub revision: Revision,
     pub image: String,
     pub volumes: Vec<String>,
+    /// Its volumes have `shared = true`.
+    pub shares_volumes: bool,
     pub gpus: Vec<GpuId>,
     /// It is a Wasm module, which runs in the agent's process and exits with it.
     pub is_module: bool,
@@ -193,6 +195,10 @@ impl Runtime {
                     revision: desired.revision,
                     image: image.clone(),
                     volumes,
+                    shares_volumes: match &desired.workload {
+                        Workload::Container(container) => container.volumes.iter().all(|volume| volume.shared),
+                        Workload::Module(_) => false,
+                    },
                     gpus: match &desired.workload {
                         Workload::Container(container) => container.gpus.clone(),
                         Workload::Module(_) => Vec::new(),

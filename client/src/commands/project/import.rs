@@ -376,10 +376,10 @@ mod tests {
             [[service]]
             name = "web"
             image = "web:2"
-            env = { API_KEY = "${secrets.API_KEY}" }
+            env = { API_KEY = "${secrets.WEB__API_KEY}" }
         "#]]
         .assert_eq(&text);
-        assert_eq!(fs::read_to_string(&secrets).unwrap(), "API_KEY=\"hidden-value\"\n");
+        assert_eq!(fs::read_to_string(&secrets).unwrap(), "WEB__API_KEY=\"hidden-value\"\n");
         assert_eq!(fs::metadata(&secrets).unwrap().permissions().mode() & 0o777, 0o600);
         let repeated = import_compose(args(tree.path()), &output).unwrap_err();
         assert!(repeated.message.contains("already exists"), "{repeated}");

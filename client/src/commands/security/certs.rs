@@ -129,7 +129,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     if output.json {
         output.print_json("certificates", &CertificateList { certificates });
     } else if certificates.is_empty() {
-        output.print_notice(&Text::plain("No service has a domain"));
+        output.print_notice(&Text::plain("No domain uses a certificate of Orca"));
     } else {
         output.print_lines(&rows(&output.screen(time::now()), &certificates));
     }

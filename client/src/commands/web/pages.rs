@@ -106,8 +106,7 @@ fn dim(text: impl Into<String>) -> Text {
 fn state_label(service: &ServiceStatus) -> Text {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-        ServiceState::Running if service.is_completed() => (TextStyle::Dim, "○", "completed"),
-        other => status::state_appearance(other),
+        _ => status::service_appearance(service),
     };
     Text::styled(style, format!("{symbol} {word}"))
 }

@@ -55,6 +55,9 @@ impl ImageNames {
             if is_deployed_by(state, service, &shared) {
                 shared.clone_from(&separate);
             }
+        } else if let Some(deployed) = usable.first().filter(|name| is_deployed_by(state, service, name)) {
+            // The service stays unchanged if no node has its image now, or none responds.
+            shared.clone_from(deployed);
         }
 
         ImageNames { usable, shared, separate, manifest }
@@ -209,6 +212,8 @@ mod tests {
             assert_eq!(list_names(&state, "shop/renamed", mode)[0], web);
         }
         assert!(!list_names(&state, "shop/web", 0o755).contains(&web));
+        let names = ImageNames::new(&state, &"shop/web".parse().unwrap(), &BuildSpec::default(), &manifest(0o664));
+        assert_eq!(names.shared, web, "a lost image is built again under its name");
 
         state.version = ClusterVersion::V2;
         assert_eq!(list_names(&state, "shop/worker", 0o664), [worker]);

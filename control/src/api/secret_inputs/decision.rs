@@ -32,7 +32,7 @@ pub enum Warning {
     Changed,
     /// The stored value differs and stays. Without digests, it is not known which of the two changed.
     Differs,
-    /// The variable is not set, so the new secret is empty.
+    /// The variable is not set, so the secret becomes empty.
     Empty,
 }
 
@@ -98,7 +98,7 @@ impl Comparison<'_> {
         }
 
         if self.drops_missing || self.update != SecretUpdate::None {
-            return Decision { value: Some(String::new()), record: None, warning: None };
+            return Decision { value: Some(String::new()), record: None, warning: Some(Warning::Empty) };
         }
         self.keep(Some(Warning::Changed))
     }
@@ -190,7 +190,7 @@ mod tests {
         secret.assert_deploy(password("two"), SecretUpdate::None, "one", Some(Warning::Changed));
         secret.assert_deploy(password("two"), SecretUpdate::Changed, "two", None);
         secret.assert_deploy(SecretValue::Unset, SecretUpdate::None, "two", Some(Warning::Changed));
-        secret.assert_deploy(SecretValue::Unset, SecretUpdate::All, "", None);
+        secret.assert_deploy(SecretValue::Unset, SecretUpdate::All, "", Some(Warning::Empty));
     }
 
     #[test]

@@ -34,6 +34,8 @@ const RETRY_DELAYS: [Duration; 4] =
     [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20), Duration::from_secs(60)];
 /// GitHub's rate limit is reset every hour.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
+/// After this many rejected statuses, a host is assumed to have no known API. One rejection may concern only its commit.
+const REJECTIONS_MAX: u32 = 4;
 /// The error page of a host can be a complete web page.
 const RESPONSE_LIMITS: Limits = Limits { timeout: Duration::from_secs(20), bytes: 1 << 20 };
 
@@ -67,11 +69,6 @@ impl SendError {
             SendError::Git(_) => ResponseKind::Rejected,
         }
     }
-
-    /// Whether the host will never accept the token. Other errors can end without a change of the webhook.
-    fn is_refusal(&self) -> bool {
-        matches!(self, SendError::Response { kind: ResponseKind::Unauthorized | ResponseKind::Rejected, .. })
-    }
 }
 
 impl StatusSender {
@@ -81,6 +78,7 @@ impl StatusSender {
 
     pub async fn run(mut self, mut statuses: mpsc::Receiver<CommitStatus>) {
         let client = new_client().await;
+        let mut rejection_count = 0;
 
         while let Some(status) = statuses.recv().await {
             let Err(error) = self.send_with_retries(&client, &status, &statuses).await else {
@@ -93,8 +91,13 @@ impl StatusSender {
                 warn!(webhook = self.webhook.name, cause, "cannot report a commit status");
                 let message = format!("{cause}; {}", self.next_step(&error));
                 self.core.commit_status_errors.lock().insert(self.id.clone(), message);
-            } else if error.is_refusal() {
-                debug!(webhook = self.webhook.name, cause, "the repository's credential cannot report commit statuses");
+                continue;
+            }
+
+            debug!(webhook = self.webhook.name, cause, "the repository's credential has not reported a commit status");
+            let SendError::Response { kind, .. } = error else { continue };
+            rejection_count += u32::from(kind == ResponseKind::Rejected);
+            if kind == ResponseKind::Unauthorized || rejection_count == REJECTIONS_MAX {
                 // Repeated failures could make the host block this server.
                 while statuses.recv().await.is_some() {}
             }

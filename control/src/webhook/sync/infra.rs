@@ -175,6 +175,10 @@ impl InfraSource {
     /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
     pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
         let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
+        // A superseded commit was applied without becoming the head. A branch that returns to the head must undo it.
+        let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.webhook);
+        let relation = if is_reset { CommitRelation::Follows } else { relation };
+
         if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
             if let Some(pushed) = pushed
                 && relation == CommitRelation::Same

@@ -176,6 +176,11 @@ pub fn has_later_push(state: &State, id: &TokenId, webhook: &Webhook) -> bool {
     current.is_none_or(|current| !current.has_source_of(webhook) || pending_since(current) != pending_since(webhook))
 }
 
+/// Whether a later push ended the wait for the webhook's last one. No other ignored push of a repository lacks a commit.
+pub fn is_last_push_superseded(webhook: &Webhook) -> bool {
+    webhook.progress.last.as_ref().is_some_and(|last| last.status == PushOutcome::Ignored && last.commit.is_none())
+}
+
 fn pending_since(webhook: &Webhook) -> Option<Timestamp> {
     webhook.progress.pending.as_ref().map(|pending| pending.since)
 }

@@ -14,6 +14,7 @@ use orca_model::command::put::PutServices;
 use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
 use orca_model::rights::Rights;
+use orca_model::spec::merge::version_stem;
 use orca_model::spec::{Service, Settings, Volume, VolumeSource};
 use orca_model::state::State;
 use orca_model::volume::scan::{Content, DataPath};
@@ -215,8 +216,9 @@ fn writable_mounts(spec: &Service) -> impl Iterator<Item = &Volume> {
     spec.volumes.iter().filter(|volume| !volume.read_only)
 }
 
+/// Uploaded versions are omitted here and in [`named_volumes`], because they are not data.
 fn new_volumes<'a>(state: &'a State, project: &'a Label, spec: &'a Service) -> impl Iterator<Item = &'a Label> {
-    spec.named_volumes().filter(move |label| !volume_exists(state, project, label))
+    spec.named_volumes().filter(move |label| version_stem(label).is_none() && !volume_exists(state, project, label))
 }
 
 /// All named volumes that exist, including those without a record in a cluster of version 1.
@@ -229,7 +231,7 @@ fn named_volumes(state: &State) -> BTreeSet<VolumeName> {
             .named_volumes()
             .map(|volume| VolumeName { project: name.project.clone(), volume: volume.clone() })
     });
-    recorded.map(|(name, _)| name.clone()).chain(declared).collect()
+    recorded.map(|(name, _)| name.clone()).chain(declared).filter(|name| version_stem(&name.volume).is_none()).collect()
 }
 
 /// The image volumes of a project, each with its service and path.

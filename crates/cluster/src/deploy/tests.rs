@@ -27,6 +27,10 @@ fn service_file(services: &[(&str, u32)]) -> String {
     tables.collect::<Vec<_>>().concat()
 }
 
+fn job_file(tag: u32) -> String {
+    format!("[[job]]\nname = 'migrate'\nimage = 'app:{tag}'\nrun_on_deploy = true\n")
+}
+
 fn start(project: &str, is_rollback: bool) -> Box<DeployStart> {
     Box::new(DeployStart {
         project: project.parse().unwrap(),
@@ -126,11 +130,10 @@ fn a_rollback_that_one_service_refuses_changes_none() {
 
 #[test]
 fn a_rollback_skips_a_service_that_has_returned_and_a_migration_that_has_run() {
-    let job = |tag: u32| format!("[[job]]\nname = 'migrate'\nimage = 'app:{tag}'\nrun_on_deploy = true\n");
     let mut state = new_state();
-    deploy(&mut state, "shop", &(service_file(&[("web", 1)]) + &job(1)));
+    deploy(&mut state, "shop", &(service_file(&[("web", 1)]) + &job_file(1)));
     settle(&mut state);
-    deploy(&mut state, "shop", &(service_file(&[("web", 2)]) + &job(2)));
+    deploy(&mut state, "shop", &(service_file(&[("web", 2)]) + &job_file(2)));
     apply(&mut state, Command::Rollback { service: name("web"), to: None, if_generation: None });
     assert_eq!(rollback::plan(&state, &shop()).unwrap().targets, BTreeMap::from([(name("migrate"), Revision(1))]));
 
@@ -149,6 +152,10 @@ fn result_status(web: Option<ServiceStatus>, elapsed: Duration) -> Option<Deploy
     decide(&work, observation).map(|result| result.status)
 }
 
+fn updating(to: u64) -> ServiceStatus {
+    ServiceStatus { rollout: Some(rollout(to, 1)), ..service("shop/web", to, ServiceState::Updating) }
+}
+
 fn rolled_back(is_user_requested: bool) -> ServiceStatus {
     let failure = RolloutFailure { cause: "exited".to_owned(), evidence: Vec::new(), fix: None, is_user_requested };
     let last_receipt = Some(Receipt { failure: Some(failure), ..receipt(2, Outcome::RolledBack) });
@@ -157,8 +164,6 @@ fn rolled_back(is_user_requested: bool) -> ServiceStatus {
 
 #[test]
 fn a_deploy_succeeds_fails_or_is_superseded_and_never_runs_for_ever() {
-    let updating =
-        |to| ServiceStatus { rollout: Some(rollout(to, 1)), ..service("shop/web", to, ServiceState::Updating) };
     let done = ServiceStatus {
         last_receipt: Some(receipt(2, Outcome::Done)),
         ..service("shop/web", 2, ServiceState::Running)

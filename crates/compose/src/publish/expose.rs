@@ -60,27 +60,13 @@ impl PortClaims {
         }
 
         let mut ports = if service.is_legacy { service.legacy_exposed_ports() } else { Vec::new() };
-        let is_restricted = service.has_override(&RESTRICTION_KEYS) && service.publish.is_none();
-        for port in service.published.iter().filter(|port| port.is_public() && port.host.is_some()) {
-            if port.is_on_proxy_port() || service.is_withheld(port) {
-                continue;
-            }
-
-            if is_restricted && !port.is_udp && Some(port.container) == main_port {
-                let text = format!(
-                    "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add \
-                     `publish: true`",
-                    port.node_port()
-                );
-                service.note(report, NoteSeverity::Changed, port.span, text);
-            } else {
-                ports.push(port);
-            }
-        }
+        let public = service.published.iter().filter(|port| port.is_public() && port.host.is_some());
+        ports.extend(public.filter(|port| !port.is_on_proxy_port() && !service.is_withheld(port)));
 
         // A file may list a port for both IPv4 and IPv6.
         let mut seen = BTreeSet::new();
-        ports.retain(|port| seen.insert(node_port(port)) && self.claim(service, port, report));
+        ports.retain(|port| seen.insert(node_port(port)));
+        ports.retain(|port| check_restrictions(service, port, main_port, report) && self.claim(service, port, report));
         ports
     }
 
@@ -100,6 +86,28 @@ impl PortClaims {
         }
         *owner == service.name
     }
+}
+
+/// Whether a port may open beside the access rules in `x-orca`. Any HTTP or HTTPS port may serve the restricted site.
+fn check_restrictions(
+    service: &DeclaredPorts<'_>,
+    port: &PublishedPort,
+    main_port: Option<u16>,
+    report: &mut Report,
+) -> bool {
+    let is_restricted = service.has_override(&RESTRICTION_KEYS) && service.publish.is_none();
+    let is_web = matches!(port.protocol(service.well_known_port), PortProtocol::Http | PortProtocol::Https);
+    let is_main = !port.is_udp && Some(port.container) == main_port;
+
+    let is_closed = is_restricted && (is_web || is_main);
+    if is_closed {
+        let text = format!(
+            "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add `publish: true`",
+            port.node_port()
+        );
+        service.note(report, NoteSeverity::Changed, port.span, text);
+    }
+    !is_closed
 }
 
 /// The node ports in `x-orca.expose`. Invalid entries are reported when the result is validated.

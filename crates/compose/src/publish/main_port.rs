@@ -37,9 +37,15 @@ fn mentioned_port(service: &DeclaredPorts<'_>, inferred_port: Option<u16>) -> Op
 
 /// The port that the process most likely listens on.
 pub fn likely_port(service: &DeclaredPorts<'_>, inferred_port: Option<u16>) -> Option<MainPort> {
+    // A port on one address is often that of an optional interface, such as a debugger or an admin API.
+    let is_private = |number: u16| {
+        let mut entries = service.published.iter().filter(|port| port.container == number).peekable();
+        entries.peek().is_some() && entries.all(|port| !port.is_public())
+    };
+
     let http_port = service.web_port().filter(|number| service.protocol_of(*number) == PortProtocol::Http);
     if let Some(number) = service.proxied_port.or(http_port) {
-        return Some(MainPort::known(number));
+        return Some(MainPort { number, is_guessed: service.proxied_port.is_none() && is_private(number) });
     }
 
     // A server's image also contains its client, which runs its own command against another service.
@@ -48,7 +54,7 @@ pub fn likely_port(service: &DeclaredPorts<'_>, inferred_port: Option<u16>) -> O
     let usual_port = service.well_known_port.filter(|_| !is_client).map(|(number, _)| number);
 
     let number = mentioned_port(service, inferred_port).or(usual_port)?;
-    Some(MainPort { number, is_guessed: !service.container_ports().into_iter().eq([number]) })
+    Some(MainPort { number, is_guessed: is_private(number) || !service.container_ports().into_iter().eq([number]) })
 }
 
 /// The port of a service without routes. Adding or removing another entry of `ports` does not change it.

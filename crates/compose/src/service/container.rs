@@ -6,6 +6,7 @@ use orca_model::spec::device::Device;
 
 use super::Converter;
 use crate::keys::Section;
+use crate::ports::{HTTP_PORT, image_port};
 use crate::problem::printable;
 use crate::reader::{Fields, NoteSeverity};
 use crate::secret::is_secret_part;
@@ -40,6 +41,8 @@ impl Converter<'_> {
             }
         }
 
+        self.convert_input(fields, name, table);
+
         let Some(entry) = fields.take("pull_policy") else { return };
         let policy = entry.node.text().map(Text::expanded).unwrap_or_default();
         match policy.as_str() {
@@ -50,6 +53,17 @@ impl Converter<'_> {
                     format!("`{}` is not supported: use `orca redeploy` to pull the image again", printable(other));
                 self.report.note(NoteSeverity::ToDo, &fields.key("pull_policy"), entry.key_span, text);
             }
+        }
+    }
+
+    /// Under Compose, either key keeps a shell from exiting. A deployed service that runs without them stays unchanged.
+    fn convert_input(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
+        let flags = ["stdin_open", "tty"].map(|key| fields.bool(key, self.report));
+        let deployed = &self.request.deployed;
+        let applies = deployed.service(&crate::label(name)).is_none_or(|service| service.container.stdin_open);
+
+        if flags.contains(&Some(true)) && applies && deployed.supports_records() {
+            table.set("stdin_open", Item::Bool(true));
         }
     }
 
@@ -252,6 +266,14 @@ impl Converter<'_> {
             Some("host") => {
                 table.set("network", Item::text("host"));
                 self.mounts.required_host_access.insert("network".to_owned());
+
+                let image = table.lines.iter().find(|line| line.key == "image").map(|line| &line.item);
+                if matches!(image, Some(Item::Text(image)) if image_port(image) == Some((HTTP_PORT, true))) {
+                    let text = "this server cannot listen on ports 80 and 443 of the host, because Orca's proxy has \
+                                them, and ports on 127.0.0.1 are not opened; if it is a reverse proxy, remove it and \
+                                run `orca deploy --domain SERVICE=DOMAIN`";
+                    self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
+                }
             }
             Some("bridge" | "default") => {
                 let remark = Section::Service.key("networks").map_or("", |key| key.remark);

@@ -1,5 +1,7 @@
 //! Converts the dependencies and the health check of a service.
 
+use std::time::Duration;
+
 use orca_config::toml::Kind;
 
 use super::Converter;
@@ -15,6 +17,8 @@ use crate::{label, overrides};
 /// The default of `ready_timeout_secs`.
 const DEFAULT_READY_TIMEOUT_SECS: f64 = 120.0;
 const DURATION_SECS_MAX: f64 = 3600.0;
+const COMPOSE_INTERVAL_SECS: f64 = 30.0;
+const COMPOSE_RETRIES: u32 = 3;
 const FAILURES_MAX: u64 = 100;
 /// Long enough for a database to initialize before its dependents start.
 const GUESSED_PORT_WAIT_SECS: u64 = 30;
@@ -128,24 +132,28 @@ impl Converter<'_> {
         let is_off = is_disabled || is_test_set_to_none(&entry.node);
 
         let expected = "a duration of up to an hour, such as 30s";
+        let mut interval = COMPOSE_INTERVAL_SECS;
         for (compose_key, orca_key, minimum) in [("interval", "interval_secs", 0.1), ("timeout", "timeout_secs", 0.01)]
         {
             if let Some(time) =
                 probe.parse(compose_key, self.report, expected, parse_probe_duration).filter(|time| *time >= minimum)
             {
                 entries.push((orca_key.to_owned(), number(time)));
+                if compose_key == "interval" {
+                    interval = time;
+                }
             }
         }
 
-        if let Some(count) = probe.parse("retries", self.report, "a number", |text| text.parse::<u64>().ok()) {
-            entries.push(("failure_threshold".to_owned(), Item::Integer(count.clamp(1, FAILURES_MAX))));
+        let retries = probe.parse("retries", self.report, "a number", |text| text.parse::<u32>().ok());
+        if let Some(count) = retries {
+            entries.push(("failure_threshold".to_owned(), Item::Integer(u64::from(count).clamp(1, FAILURES_MAX))));
         }
 
-        if let Some(time) = probe
-            .parse("start_period", self.report, expected, parse_probe_duration)
-            .filter(|time| *time > DEFAULT_READY_TIMEOUT_SECS)
-        {
-            deploy.set("ready_timeout_secs", number(time));
+        let start_period = probe.parse("start_period", self.report, expected, parse_probe_duration).unwrap_or(0.0);
+        let timeout = self.ready_timeout(name, start_period, interval * f64::from(retries.unwrap_or(COMPOSE_RETRIES)));
+        if timeout > DEFAULT_READY_TIMEOUT_SECS && !self.jobs.contains(name) {
+            deploy.set("ready_timeout_secs", number(timeout));
         }
 
         probe.finish(self.report);
@@ -168,6 +176,17 @@ impl Converter<'_> {
                  command as `test`";
             self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
         }
+    }
+
+    /// Compose waits for the start period and then for all retries. Earlier releases waited only for the start period,
+    /// and a service that has their timeout keeps it.
+    fn ready_timeout(&self, name: &str, start_period: f64, retry_period: f64) -> f64 {
+        let earlier = Duration::from_secs_f64(start_period.max(DEFAULT_READY_TIMEOUT_SECS));
+        let deployed = self.request.deployed.service(&label(name));
+        if deployed.is_some_and(|service| service.deploy.ready_timeout == earlier) {
+            return start_period;
+        }
+        (start_period + retry_period).min(DURATION_SECS_MAX)
     }
 
     /// Reads the command in `healthcheck.test`. Returns `Some(None)` for `NONE`, and `None` if the key is absent or

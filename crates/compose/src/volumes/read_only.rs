@@ -66,7 +66,12 @@ impl Mounts<'_> {
             self.add_file(&join(source, name), join(target, name), service);
         }
 
-        let missing_files = self.missing_files(mount, names, is_missing);
+        // The conversion of secrets keeps and reports those that are missing.
+        let mut missing_files = self.missing_files(mount, names, is_missing);
+        missing_files.retain(|file| {
+            let path = join(source, &format!(".{}", &file.path[target.len()..]));
+            !self.add_secret_file(&path, &file.path, service)
+        });
         if !missing_files.is_empty() {
             let paths: Vec<String> = missing_files.iter().map(|file| printable(&file.path[target.len()..])).collect();
             let missing = if is_missing { String::new() } else { paths.join(", ") };

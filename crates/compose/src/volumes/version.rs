@@ -41,6 +41,8 @@ pub struct LocalVersion {
     pub excluded: BTreeSet<String>,
     /// Those of them that look like data.
     pub data_paths: BTreeSet<String>,
+    /// The directories with ignored entries that the fingerprint has no room for.
+    pub partly_ignored: BTreeSet<String>,
 }
 
 struct Scanner<'a> {
@@ -52,6 +54,7 @@ struct Scanner<'a> {
     ignored: BTreeSet<String>,
     excluded: BTreeSet<String>,
     data_paths: BTreeSet<String>,
+    partly_ignored: BTreeSet<String>,
 }
 
 impl LocalVersion {
@@ -65,6 +68,7 @@ impl LocalVersion {
             ignored: BTreeSet::new(),
             excluded: BTreeSet::new(),
             data_paths: BTreeSet::new(),
+            partly_ignored: BTreeSet::new(),
         };
         let mut digests =
             files.digest_files(root, options.bytes_max, &mut |path, is_directory| scanner.visit(path, is_directory))?;
@@ -75,7 +79,8 @@ impl LocalVersion {
         }
 
         let fingerprint = combine_digests(&digests, &scanner.ignored);
-        Some(LocalVersion { fingerprint, excluded: scanner.excluded, data_paths: scanner.data_paths })
+        let Scanner { excluded, data_paths, partly_ignored, .. } = scanner;
+        Some(LocalVersion { fingerprint, excluded, data_paths, partly_ignored })
     }
 
     /// Adds the ignored paths of the recorded version that this machine lacks, and returns them.
@@ -88,6 +93,8 @@ impl LocalVersion {
             let is_present = has_content(&join(root, &format!("./{path}")), files);
             if !is_present && !added.iter().any(|other| is_rebuilt_file(path, other)) {
                 self.fingerprint.ignored.insert(path.clone(), digest.clone());
+                // A merge of an empty directory would delete the deployed files in it.
+                self.excluded.insert(path.clone());
                 missing.push(path.clone());
             }
         }
@@ -128,6 +135,8 @@ impl Scanner<'_> {
 
         if is_ignored && is_relative_path(path) && self.ignored.len() < IGNORED_PATHS_MAX {
             self.ignored.insert(path.to_owned());
+        } else if is_ignored {
+            self.partly_ignored.insert(path.rsplit_once('/').map_or(path, |(parent, _)| parent).to_owned());
         } else if is_directory && !has_ignored_parent {
             self.ignore.read(&project_path, self.files);
         }

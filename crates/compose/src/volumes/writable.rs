@@ -8,8 +8,9 @@ use orca_model::spec::check::is_relative_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, Merge};
 
 use super::bind::{Access, BindMount};
-use super::content::has_content;
+use super::content::{has_content, has_data_name};
 use super::directory::volume_name;
+use super::tables::internal_path;
 use super::{Mounts, ServiceContext};
 use crate::load::format_path;
 use crate::problem::printable;
@@ -117,7 +118,10 @@ impl Mounts<'_> {
         let name = format!("{}-{}", volume_name(code), version.id());
         let env_file = code.is_empty().then(|| ".env".to_owned());
         let keep = env_file.into_iter().chain(version.fingerprint.ignored.into_keys()).chain(options.skipped);
-        let keep = keep.filter(|path| is_relative_path(path)).take(KEPT_PATHS_MAX).collect();
+        let last_merge = deployed.and_then(|spec| spec.container.merges.iter().find(|last| last.into == mount.target));
+        let earlier =
+            earlier_kept_paths(last_merge.filter(|_| !request.drop_missing_inputs), &name, &version.data_paths);
+        let keep = limit_kept_paths(keep.chain(version.partly_ignored).chain(earlier));
 
         self.record_seed(&name, code, false, version.excluded);
         let from = service.mount_internally(&name, true);
@@ -150,6 +154,29 @@ impl Mounts<'_> {
             ));
         }
     }
+}
+
+/// The paths that the last merge kept, which this clone may lack, and the data directories that its version may have had
+/// as code. Only a new version adds the latter, so that local data alone restarts nothing.
+fn earlier_kept_paths(last_merge: Option<&Merge>, volume: &str, data_paths: &BTreeSet<String>) -> BTreeSet<String> {
+    let Some(last_merge) = last_merge else { return BTreeSet::new() };
+
+    let mut paths = last_merge.keep.clone();
+    if last_merge.from != internal_path(volume) {
+        paths.extend(data_paths.iter().filter(|path| has_data_name(path)).cloned());
+    }
+    paths
+}
+
+/// The first valid paths, up to the limit.
+fn limit_kept_paths(paths: impl Iterator<Item = String>) -> BTreeSet<String> {
+    let mut kept = BTreeSet::new();
+    for path in paths.filter(|path| is_relative_path(path)) {
+        if kept.len() < KEPT_PATHS_MAX {
+            kept.insert(path);
+        }
+    }
+    kept
 }
 
 fn relative_path<'a>(path: &'a str, root: &str) -> &'a str {

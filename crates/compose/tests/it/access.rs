@@ -34,7 +34,7 @@ fn a_route_keeps_its_port_path_users_and_allow_list() {
         "port = 7000",
         "domains = [\"a.example.com\", \"b.example.com\"]",
         "routes = [\"/api/*\"]",
-        "basic_auth = [\"ann:${secrets.ANN_HASH}\"]",
+        "basic_auth = [\"ann:${secrets.WEB__ANN_HASH}\"]",
         "allow = [\"10.0.0.0/8\", \"192.0.2.1\"]",
     ] {
         assert!(text.contains(line), "{line}\n{text}");

@@ -17,13 +17,13 @@ const FILE: &str = "services:
 
 fn parse(text: &str) -> Project {
     let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-    toml::project(&file, &"shop".parse().unwrap()).unwrap()
+    toml::project(&file, &"shop".parse().expect("a label")).expect("a valid file")
 }
 
 fn import_deployed(text: &str, deployed: DeployedProject) -> ImportResult {
     let sources = vec![SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() }];
     let request = Request { sources, default_name: "shop".to_owned(), deployed, ..Request::default() };
-    import(&request, &MemoryFiles::default()).unwrap()
+    import(&request, &MemoryFiles::default()).expect("a valid project")
 }
 
 /// The path of each service's build, in alphabetical order of the services, and the notes.

@@ -169,7 +169,12 @@ fn host_access_is_listed_for_the_admin() {
 }
 
 fn is_range_supported_by_v1(last: u16) -> bool {
-    let service = parse_service(converted(&format!("services: {{a: {{image: a, ports: ['7001-{last}']}}}}")).0);
+    let service = parse_service(
+        converted(&format!(
+            "services: {{a: {{image: a, ports: ['7001-{last}:7001-{last}'], x-orca: {{port: 7001}}}}}}"
+        ))
+        .0,
+    );
     orca_model::command::requirement::spec::service(&service).check(orca_model::version::ClusterVersion::V1).is_ok()
 }
 

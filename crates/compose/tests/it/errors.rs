@@ -193,6 +193,7 @@ fn included_files_keep_their_own_directory() {
         name = "db"
         image = "postgres"
         port = 5432
+        deploy = { port_wait_secs = 30 }
 
         [[service.file]]
         path = "/etc/db.conf"
@@ -221,14 +222,14 @@ fn a_secret_in_the_environment_becomes_a_reference_and_its_value_is_never_shown(
         name = "web"
         image = "web:1"
         command = ["run", "--key", "${secrets.API_TOKEN}"]
-        env = { API_KEY = "${secrets.API_KEY}", OTHER = "${secrets.TOKEN}" }
+        env = { API_KEY = "${secrets.WEB__API_KEY}", OTHER = "${secrets.TOKEN}" }
     "#]]
     .assert_eq(&imported.text);
 
     assert!(!notes(&imported).contains("secret-value"));
     let values: Vec<_> = imported.secrets.into_iter().collect();
     expect![[
-        r#"[("API_KEY", Some("very-secret-value")), ("API_TOKEN", None), ("TOKEN", Some("another-secret-value"))]"#
+        r#"[("API_TOKEN", None), ("TOKEN", Some("another-secret-value")), ("WEB__API_KEY", Some("very-secret-value"))]"#
     ]]
     .assert_eq(&format!("{values:?}"));
 }

@@ -228,6 +228,37 @@ fn a_clone_without_ignored_paths_keeps_them_or_is_refused() {
 }
 
 #[test]
+fn an_empty_ignored_directory_is_not_uploaded() {
+    let mut project = Project::new("volumes: ['./code:/code']", &["code/a.php", "code/dist/b.js"]);
+    project.write(".gitignore", "dist/\n");
+    project.deploy();
+
+    project.remove("code/dist/b.js");
+    project.write("code/a.php", "second");
+    let seeds = project.deploy_changed().seeds;
+    let version = project.service().version_volumes().next().unwrap().to_string();
+    let SeedSource::Directory { excluded, .. } = &seeds[&version] else { panic!("{seeds:?}") };
+    assert!(excluded.contains("dist") && project.service().container.merges[0].keep.contains("dist"));
+}
+
+#[test]
+fn a_deployed_directory_stays_when_it_turns_out_to_be_data() {
+    let mut project = Project::new("volumes: ['./code:/code']", &["code/a.php", "code/media/photo.jpg"]);
+    project.deploy();
+
+    project.write(".gitignore", "media/\n");
+    project.deploy_changed();
+    project.write("code/logs/today", "first");
+    project.write(".gitignore", "media/\nlogs/\n");
+    project.deploy_unchanged();
+
+    project.remove("code/media");
+    project.write("code/a.php", "second");
+    project.deploy_changed();
+    assert!(project.service().container.merges[0].keep.contains("media"));
+}
+
+#[test]
 fn a_file_gets_a_volume_if_it_is_binary_or_may_be_saved() {
     let keys =
         "volumes: ['./logo.png:/logo.png', './a.json:/a.json', './acme.json:/acme.json', './a.conf:/etc/a.conf']";

@@ -101,9 +101,40 @@ fn the_options_select_an_environment_and_later_deploys_keep_it() {
 fn the_name_variable_stays_empty_in_a_project_of_an_earlier_release() {
     let text = "services: {web: {image: web, environment: {PREFIX: 'a${COMPOSE_PROJECT_NAME}'}}}";
     let files = MemoryFiles::default();
-    let service = parse_web_service(&import_text(text, &files).unwrap());
+    let service = parse_web_service(&import_text(&text.replace("${COMPOSE_PROJECT_NAME}", ""), &files).unwrap());
 
     let deployed = DeployedProject { services: [(service.name.clone(), service)].into(), ..DeployedProject::default() };
     let imported = import(&Request { deployed, ..request(text) }, &files).unwrap();
     assert!(imported.text.contains("PREFIX = \"a\""), "{}", imported.text);
+}
+
+#[test]
+fn a_new_service_keeps_its_input_open_and_gets_the_time_that_compose_allows() {
+    let text = "services: {web: {image: web, tty: true, healthcheck: {test: [CMD, a], start_period: 2m, retries: 4}}}";
+    let files = MemoryFiles::default();
+    let new = parse_web_service(&import_text(text, &files).unwrap());
+    assert!(new.container.stdin_open);
+    assert_eq!(new.deploy.ready_timeout.as_secs(), 240);
+
+    let mut earlier = new.clone();
+    earlier.container.stdin_open = false;
+    earlier.deploy.ready_timeout = std::time::Duration::from_secs(120);
+    for service in [new, earlier] {
+        let services = [(service.name.clone(), service.clone())].into();
+        let deployed = DeployedProject { services, ..DeployedProject::default() };
+        assert_eq!(parse_web_service(&import(&Request { deployed, ..request(text) }, &files).unwrap()), service);
+    }
+}
+
+#[test]
+fn a_port_on_one_address_does_not_decide_readiness() {
+    let text = "services: {web: {image: web, ports: ['127.0.0.1:8888:8888']}}";
+    let imported = import_text(text, &MemoryFiles::default()).unwrap();
+    assert!(imported.text.contains("port_wait_secs"), "{}", imported.text);
+}
+
+#[test]
+fn a_proxy_on_the_host_network_is_reported() {
+    let imported = import_text("services: {web: {image: caddy, network_mode: host}}", &MemoryFiles::default()).unwrap();
+    assert!(imported.deploy_inputs().warnings.iter().any(|warning| warning.contains("ports 80 and 443")));
 }

@@ -100,7 +100,7 @@ fn a_new_service_publishes_its_ports_as_compose_does() {
         ("'5174:80'", "web 80 shop.localhost/* 5174/tcp>80", ""),
         ("'0.0.0.0:5174:80', '[::]:5174:80'", "web 80 shop.localhost/* 5174/tcp>80", ""),
         ("'80:3000'", "web 3000 /*", ""),
-        ("'127.0.0.1:5174:80'", "web 80", ""),
+        ("'127.0.0.1:5174:80'", "web 80?", ""),
         ("7000", "web 7000", ""),
         ("'53:53/udp'", "web 53/udp>53", ""),
         ("'3000:3000', '22:22'", "web 3000 shop.localhost/* 3000/tcp>3000", "port 22 stays closed"),
@@ -237,7 +237,7 @@ fn only_the_public_sites_of_a_new_project_get_a_name_below_the_apps_domain() {
     assert_eq!(new.deploy(SITE, &[]), "web 80 shop.apps.test/*");
     assert_eq!(
         new.deploy(&format!("{SITE}, {OTHERS}"), &[]),
-        "admin 80; api 3000 api-shop.apps.test/* 3000/tcp>3000; inner 80; web 80 shop.apps.test/*"
+        "admin 80?; api 3000 api-shop.apps.test/* 3000/tcp>3000; inner 80; web 80 shop.apps.test/*"
     );
 }
 
@@ -293,4 +293,14 @@ fn overrides_take_the_place_of_the_decisions() {
         assert_eq!(cluster.deploy(&web(&format!("ports: ['5174:80'], x-orca: {{{block}}}")), &[]), expected);
         assert_eq!(cluster.warnings, "");
     }
+}
+
+#[test]
+fn no_web_port_bypasses_an_access_rule() {
+    const RULE: &str = "x-orca: {domain: a.test, allow: ['10.0.0.0/8']}";
+    let site = web(&format!("ports: ['5174:80', '8443:443', '7000:7000'], {RULE}"));
+    assert_eq!(Cluster::default().deploy(&site, &[]), "web 80 a.test/* 7000/tcp>7000");
+
+    let mut legacy = Cluster::with_legacy_service("port = 7000\nexpose = ['7000/tcp']");
+    assert_eq!(legacy.deploy(&web(&format!("ports: ['7000:7000'], {RULE}")), &[]), "web 7000 a.test/*");
 }

@@ -6,10 +6,10 @@ use crate::support::{MemoryFiles, converted, import_text, notes};
 
 #[test]
 fn a_list_may_close_at_the_indentation_of_its_key() {
-    let file = "# é\nservices:\n  a:\n    image: a\n    command: [\n      \"x\",\n    ]\n    entrypoint: [\n      \"y\"\n    ]\n    tty: true\n";
+    let file = "# é\nservices:\n  a:\n    image: a\n    command: [\n      \"x\",\n    ]\n    entrypoint: [\n      \"y\"\n    ]\n    attach: true\n";
     let (text, notes) = converted(file);
     assert!(text.contains("entrypoint = [\"y\"]\ncommand = [\"x\"]"), "{text}");
-    assert!(notes.contains("compose.yaml:11 services.a.tty"), "{notes}");
+    assert!(notes.contains("compose.yaml:11 services.a.attach"), "{notes}");
 }
 
 #[test]

@@ -34,6 +34,7 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
         sysctls,
         restart,
         host_pid,
+        stdin_open,
     } = options;
 
     table.set_optional("entrypoint", entrypoint.clone());
@@ -79,6 +80,7 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
     table.set_inline("volume_files", Section::from_entries(volume_files));
     table.set_optional("restart", (!restart.is_always()).then(|| restart.to_string()));
     table.set_optional("pid", host_pid.then_some("host"));
+    table.set_optional("stdin_open", stdin_open.then_some(true));
     table.add_tables("file", files.iter().map(file_table));
     table.add_tables("merge", merges.iter().map(merge_table));
 }

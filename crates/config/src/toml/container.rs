@@ -47,6 +47,7 @@ pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<KeyPath>) {
         sysctls: string_map(table, "sysctls"),
         restart: table.get("restart").and_then(|item| restart_policy(&item)).unwrap_or_default(),
         host_pid: table.get("pid").and_then(|item| item.word(&["host"])).is_some(),
+        stdin_open: table.flag("stdin_open").unwrap_or(false),
     };
 
     (options, key_paths)

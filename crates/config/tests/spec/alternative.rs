@@ -23,7 +23,7 @@ fn a_service_key_has_the_effect_of_its_equivalent() {
             IMAGE,
             "volume = { path = \"/spool\" }\n\
              mounts = [\"/srv/keys:/keys:ro\", \"/var/run/docker.sock:/var/run/docker.sock\"]",
-            "docker_socket = true\n\
+            "docker_socket = \"/var/run/docker.sock\"\n\
              volume = [{ name = \"mail-data\", path = \"/spool\" }, \
              { host = \"/srv/keys\", path = \"/keys\", read_only = true }]",
         ),
@@ -75,7 +75,7 @@ fn a_key_that_would_lose_its_meaning_is_refused_with_the_equivalent() {
         ("host_port = 2525", "expose"),
         ("extra_ports = [\"127.0.0.1:2525:25\"]", "from ="),
         ("mounts = [\"/srv:/srv:rshared\"]", "[[service.volume]]"),
-        ("restart_policy = \"on-failure:3\"", "`retries`"),
+        ("restart_policy = \"sometimes\"", "on-failure:3"),
         ("network = \"office\"", "internal = true"),
         ("tls_cert = \"/etc/mail.pem\"", "tls = {"),
     ] {

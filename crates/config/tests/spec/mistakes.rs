@@ -70,13 +70,13 @@ fn an_unknown_key_in_a_subtable() {
     assert_key_errors(
         "deploy.speed = 1",
         expect![[r#"
-        error: unknown key `speed`
-         --> service.toml:5:8
-          |
-        5 | deploy.speed = 1
-          |        ^^^^^
-          = hint: valid keys here: `strategy`, `canary_weight`, `auto_promote`, `max_unavailable`, `max_surge`, `ready_timeout_secs`, `min_healthy_secs`, `drain_timeout_secs`, `websocket_drain_secs`, `hold_secs`, `stop_grace_secs`
-    "#]],
+            error: unknown key `speed`
+             --> service.toml:5:8
+              |
+            5 | deploy.speed = 1
+              |        ^^^^^
+              = hint: valid keys here: `strategy`, `canary_weight`, `auto_promote`, `max_unavailable`, `max_surge`, `ready_timeout_secs`, `min_healthy_secs`, `port_wait_secs`, `drain_timeout_secs`, `websocket_drain_secs`, `hold_secs`, `stop_grace_secs`
+        "#]],
     );
 }
 
@@ -1207,20 +1207,13 @@ fn an_empty_volume_table() {
     assert_key_errors(
         "volume = {}",
         expect![[r#"
-        error: this volume has no `name`
-         --> service.toml:5:10
-          |
-        5 | volume = {}
-          |          ^^
-          = hint: add `name = "data"`
-
-        error: this volume has no `path`
-         --> service.toml:5:10
-          |
-        5 | volume = {}
-          |          ^^
-          = hint: add `path = "/data"`: its path inside the container
-    "#]],
+            error: this volume has no `path`
+             --> service.toml:5:10
+              |
+            5 | volume = {}
+              |          ^^
+              = hint: add `path = "/data"`: its path inside the container
+        "#]],
     );
 }
 
@@ -1265,7 +1258,7 @@ volume = { name = "a", path = "/data" }"#,
       |
     5 | replicas = 2
       |            ^
-      = hint: use 1 replica, or keep the data in a separate service
+      = hint: use 1 replica, or set `shared = true` on the volume if they can write to it at the same time
 "#]],
     );
 }
@@ -1467,6 +1460,7 @@ fn an_unknown_network() {
               |
             5 | network = "bridge"
               |           ^^^^^^^^
+              = hint: remove it: the services of a project share one network, and `internal = true` admits other projects
         "#]],
     );
 }
@@ -2211,20 +2205,6 @@ enabled = true
 prune = true
 "#,
         expect![[r#"
-            error: not supported yet: a cluster name in the settings
-             --> service.toml:2:1
-              |
-            2 | name = "prod"
-              | ^^^^
-              = hint: remove it; to name a node, use `orca server --name`
-
-            error: not supported yet: a cluster-wide log level
-             --> service.toml:3:1
-              |
-            3 | log_level = "debug"
-              | ^^^^^^^^^
-              = hint: remove it, and set the ORCA_LOG environment variable for the server
-
             error: the address has bits set outside the prefix
              --> service.toml:5:16
               |
@@ -3015,7 +2995,7 @@ path = "/var/run/docker.sock""#,
               |                                 ^^^^^^^^^^^^^
               = hint: write a host path such as "/srv/media", "cap:NET_ADMIN", "privileged" or "network"
 
-            error: `/proc` can never be mounted: it would expose /proc to the container
+            error: `/proc` is allowed only by the entry "monitoring", which grants root access
              --> service.toml:2:48
               |
             2 | allow_host = ["/etc/ssl/certs", "/etc/shadow", "/proc", "/etc"]

@@ -75,6 +75,9 @@ pub struct ContainerOptions {
     /// Whether the container runs in the host's PID namespace.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub host_pid: bool,
+    /// Whether standard input stays open, so that a process that reads it does not exit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stdin_open: bool,
 }
 
 /// The address of the node, as its containers see it.
@@ -199,6 +202,7 @@ impl ContainerOptions {
             sysctls,
             restart,
             host_pid,
+            stdin_open,
         } = self;
 
         let keys = [
@@ -229,6 +233,7 @@ impl ContainerOptions {
             (!sysctls.is_empty(), "sysctls"),
             (!restart.is_always(), "restart"),
             (*host_pid, "pid"),
+            (*stdin_open, "stdin_open"),
         ];
 
         keys.into_iter().filter(|(is_set, _)| *is_set).map(|(_, key)| key)

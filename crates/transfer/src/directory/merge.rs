@@ -28,13 +28,15 @@ use super::receive::remove;
 
 /// The name of a file until it is complete.
 const TEMPORARY_NAME: &[u8] = b".orca-merge";
+/// How far a node's clock may be ahead of the clock that recorded the creation of a volume.
+const CLOCK_DIFFERENCE_SECS: i64 = 10;
 const EXECUTE_BITS: u32 = 0o111;
 
 #[derive(Debug, Clone, Copy)]
 pub struct MergeOptions<'a> {
     /// The directory of the volume that is updated. Empty for its root.
     pub subpath: &'a str,
-    /// Paths below that directory that are not deleted if the source lacks them.
+    /// Paths below that directory in which nothing is deleted.
     pub keep: &'a BTreeSet<String>,
     /// Identifies the source if it never changes, so that a repeated merge reads nothing.
     pub version: Option<&'a str>,
@@ -153,7 +155,10 @@ impl MergePass<'_> {
             return Ok(true);
         }
 
-        let is_initial = self.is_first && existing.metadata.mtime() < self.options.created;
+        // Programs such as `unzip` set an old modification time, but cannot set the time of the last status change.
+        let is_initial = self.is_first
+            && existing.metadata.mtime() < self.options.created
+            && existing.metadata.ctime() < self.options.created + CLOCK_DIFFERENCE_SECS;
         if !is_initial && !marks::has_digest(&existing, &digest)? {
             return Ok(was_merged || marks::has_digest(&existing, &entry.digest)?);
         }
@@ -181,9 +186,9 @@ impl MergePass<'_> {
             }
 
             self.path.push(name.clone());
-            let relative_path = self.path[self.subpath_depth..].join(&b'/');
-            let is_kept = self.options.keep.contains(&*String::from_utf8_lossy(&relative_path));
-            if !is_kept && let Some(existing) = directory.child(&name)? {
+            if !self.is_kept()
+                && let Some(existing) = directory.child(&name)?
+            {
                 self.delete_entry(directory, &name, &existing)?;
             }
             self.path.pop();
@@ -191,16 +196,28 @@ impl MergePass<'_> {
         Ok(())
     }
 
+    /// Whether the current entry is at or below a kept path.
+    fn is_kept(&self) -> bool {
+        let relative_path = &self.path[self.subpath_depth..];
+        let mut prefixes = (1..=relative_path.len()).map(|length| relative_path[..length].join(&b'/'));
+        prefixes.any(|prefix| self.options.keep.contains(&*String::from_utf8_lossy(&prefix)))
+    }
+
     /// Deletes the unchanged merged files at and below an entry. Returns whether nothing remains of it.
     fn delete_entry(&mut self, directory: &Inode, name: &[u8], existing: &Inode) -> io::Result<bool> {
         if existing.metadata.is_dir() {
             // A container's own directory is not searched, because it may have millions of files.
-            if self.path.len() > DEPTH_MAX || MergedEntries::read(existing)?.is_none() {
+            let Some(merged) = MergedEntries::read(existing)?.filter(|_| self.path.len() <= DEPTH_MAX) else {
                 return Ok(false);
-            }
+            };
 
             MergedEntries::default().write(existing)?;
             self.delete_other_entries(existing, &[])?;
+
+            // Git does not store an empty directory, so a clone lacks it although the application may need it.
+            if merged.is_empty() {
+                return Ok(false);
+            }
             return match fs::remove_dir(directory.path_of(name)?) {
                 Ok(()) => Ok(true),
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(false),

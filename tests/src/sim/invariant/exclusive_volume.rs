@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::sim::World;
 
-/// Two running containers of one node never hold the same volume, and two replicas in the cluster state never hold
-/// volumes of one name on two nodes: only one of them would have the data. Volumes that two different services share
-/// are checked in `data_safety`.
+/// Two running containers of one node never hold the same volume, unless they are of one revision that declares it shared.
+/// Two replicas in the cluster state never hold volumes of one name on two nodes: only one of them would have the data.
+/// Volumes that two different services share are checked in `data_safety`.
 pub fn check(world: &World) {
     let mut node_by_volume = BTreeMap::new();
     for (id, node) in &world.nodes {
@@ -15,7 +15,9 @@ pub fn check(world: &World) {
             node.runtime.containers.iter().filter(|(_, container)| container.running_since.is_some())
         {
             for volume in &container.volumes {
-                if let Some(other) = replica_by_volume.insert((&container.service, volume), replica) {
+                if let Some(other) = replica_by_volume.insert((&container.service, volume), replica)
+                    && !(container.shares_volumes && node.runtime.containers[other].revision == container.revision)
+                {
                     world.fail(&format!("{replica} and {other} on {id} both hold {volume}"));
                 }
 

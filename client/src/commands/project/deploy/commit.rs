@@ -11,22 +11,31 @@ use tokio::time::timeout;
 /// The commit is only a note, so a slow file system must not delay the deploy for long.
 const GIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns `None` if the directory is not in a Git tree with a commit, or if Git is not installed. The tree is dirty if
-/// the directory has changed or untracked files that are not ignored.
+/// Returns `None` if Git tracks no file in the directory, has no commit, or is not installed. The tree is dirty if the
+/// directory has changed or untracked files that are not ignored.
 pub async fn find(directory: &Path) -> Option<SourceCommit> {
     let directory = Path::new(".").join(directory).canonicalize().ok()?;
     if !directory.ancestors().any(|ancestor| ancestor.join(".git").exists()) {
         return None;
     }
 
+    // An ignored directory has no changes, although the commit has none of its files.
+    run_git(&directory, &["ls-files", "--error-unmatch"]).await?;
+
+    let status = ["status", "--porcelain=v2", "--branch", "--no-ahead-behind", "--untracked-files=normal"];
+    parse_status(&run_git(&directory, &status).await?)
+}
+
+/// Runs a command on the files of the directory, and returns its output if it succeeds.
+async fn run_git(directory: &Path, arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     // The repository's configuration must not start a file system monitor, which can be any program.
     git.args(["--no-optional-locks", "-c", "core.fsmonitor=false"]);
-    git.args(["status", "--porcelain=v2", "--branch", "--no-ahead-behind", "--untracked-files=normal", "--", "."]);
+    git.args(arguments).args(["--", "."]);
     git.current_dir(directory).stdin(Stdio::null()).kill_on_drop(true);
 
     let output = timeout(GIT_TIMEOUT, git.output()).await.ok()?.ok()?;
-    parse_status(&String::from_utf8_lossy(&output.stdout)).filter(|_| output.status.success())
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Header lines start with `#`, and every other line is a changed file.
@@ -39,6 +48,25 @@ fn parse_status(status: &str) -> Option<SourceCommit> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_ignored_directory_has_no_commit() {
+        let tree = tempfile::tempdir().unwrap();
+        let ignored = tree.path().join("scratch");
+        std::fs::create_dir(&ignored).unwrap();
+        std::fs::write(ignored.join("service.toml"), "").unwrap();
+        std::fs::write(tree.path().join(".gitignore"), "scratch\n").unwrap();
+
+        for arguments in [&["init"][..], &["add", "."], &["commit", "--no-gpg-sign", "--message", "First"]] {
+            let mut git = Command::new("git");
+            git.args(["-c", "user.name=Test", "-c", "user.email=test@example.com"]).args(arguments);
+            let output = git.current_dir(tree.path()).output().await.unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+
+        assert!(!find(tree.path()).await.unwrap().is_dirty);
+        assert_eq!(find(&ignored).await, None);
+    }
 
     #[test]
     fn a_changed_or_untracked_file_makes_the_tree_dirty() {

@@ -44,6 +44,50 @@ fn exit_reason_and_failures(replica: &Replica) -> (Option<ExitReason>, u32) {
     (replica.last_exit.as_ref().map(|exit| exit.end_reason.clone()), replica.failures)
 }
 
+fn container_with_policy(policy: &str, stage: Stage) -> Replica {
+    let mut desired = crate::reconciler::tests::container();
+    let Workload::Container(container) = &mut desired.workload else { panic!("it is a container") };
+    container.options.restart = policy.parse().unwrap();
+
+    Replica { desired: Some(Arc::new(desired)), stage, ..serving_replica() }
+}
+
+#[test]
+fn an_exit_is_final_by_the_restart_policy_unless_the_process_was_interrupted() {
+    for (policy, code, is_interrupted, expected) in [
+        ("always", 0, false, Phase::BackOff),
+        ("on-failure", 0, false, Phase::Ended),
+        ("on-failure", 1, false, Phase::BackOff),
+        ("on-failure", 0, true, Phase::BackOff),
+        ("no", 1, false, Phase::Ended),
+        ("no", SIGTERMED, true, Phase::BackOff),
+        ("no", EXIT_BY_POWER_LOSS, false, Phase::BackOff),
+    ] {
+        let mut replica = container_with_policy(policy, Stage::Unknown);
+        replica.handle_discovery(None, Condition::Exited(Exited { code, is_interrupted, ..Exited::default() }), START);
+
+        assert_eq!(replica.phase(), expected, "{policy} {code} {is_interrupted}");
+        assert_eq!(replica.next_operation(START).is_none(), expected == Phase::Ended);
+    }
+}
+
+#[test]
+fn a_server_that_exits_cleanly_during_an_engine_outage_has_not_completed() {
+    let mut replica = container_with_policy("on-failure", serving_replica().stage);
+    replica.handle_discovery(None, exited(0), START);
+
+    assert_eq!(replica.next_operation(START), Some(NextOperation::Start));
+}
+
+#[test]
+fn a_replica_that_has_ended_is_not_recreated_after_its_container_is_pruned() {
+    let mut replica = container_with_policy("no", serving_replica().stage);
+    replica.handle_exit(Exited::default(), START);
+    replica.handle_vanished(START);
+
+    assert_eq!((replica.phase(), replica.next_operation(START)), (Phase::Ended, None));
+}
+
 #[test]
 fn the_wait_for_an_exit_status_does_not_count_as_uptime() {
     let mut replica = serving_replica();

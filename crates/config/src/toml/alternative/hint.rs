@@ -62,11 +62,7 @@ const HINTS: [(&str, &str); 32] = [
         "service.resources.gpu.model",
         "label the nodes that have this model, and select them with `labels` in `[service.placement]`",
     ),
-    (
-        "service.restart_policy",
-        "write `restart = \"always\"`, \"on-failure\" or \"no\"; to limit the attempts, use a `[[job]]` with \
-         `retries`",
-    ),
+    ("service.restart_policy", "write `restart = \"always\"`, \"on-failure\", \"on-failure:3\" or \"no\""),
     (
         "service.tls_cert",
         "store the file as a secret, and write `tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }`",

@@ -1,7 +1,10 @@
 //! Rewrites the keys of a `[[service]]`.
 
+use std::ops::Range;
+
 use ::toml::Spanned;
 use ::toml::de::DeTable;
+use orca_model::spec::restart::RestartPolicy;
 
 use super::tree::{
     Value, append, get_integer, get_string, get_strings, get_table, new_array, new_flag, new_string, new_table, rename,
@@ -9,6 +12,14 @@ use super::tree::{
 };
 
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// An element of `mounts`.
+struct Mount<'a> {
+    span: Range<usize>,
+    source: &'a str,
+    path: &'a str,
+    is_read_only: bool,
+}
 
 pub fn translate(service: &mut DeTable<'_>) {
     rename(service, "cmd", "command");
@@ -50,7 +61,7 @@ fn translate_policies(service: &mut DeTable<'_>) {
     let restart = match policy.get_ref().as_str() {
         // A service that `orca stop` has stopped stays stopped.
         "unless-stopped" => "always",
-        word @ ("always" | "on-failure" | "no") => word,
+        word if word.parse::<RestartPolicy>().is_ok() => word,
         _ => return,
     };
     service.remove("restart_policy");
@@ -81,8 +92,7 @@ fn translate_ports(service: &mut DeTable<'_>) {
 fn name_volume(service: &mut DeTable<'_>) {
     if let Some(name) = get_string(service, "name")
         && let Some(volume) = get_table(service, "volume")
-        && !volume.contains_key("name")
-        && !volume.contains_key("host")
+        && !["name", "host", "nfs"].iter().any(|source| volume.contains_key(*source))
     {
         set(volume, "name", new_string(name.span(), format!("{}-data", name.get_ref())));
     }
@@ -90,36 +100,33 @@ fn name_volume(service: &mut DeTable<'_>) {
 
 fn translate_mounts(service: &mut DeTable<'_>) {
     let Some(mounts) = get_strings(service, "mounts") else { return };
-    let (sockets, directories): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| is_docker_socket(mount.get_ref()));
-    let Some(volumes) = directories.into_iter().map(parse_mount).collect::<Option<Vec<_>>>() else { return };
-
-    if let Some(socket) = sockets.first() {
-        if service.contains_key("docker_socket") {
-            return;
-        }
-        set(service, "docker_socket", new_flag(socket.span(), true));
-    }
+    let Some(mounts) = mounts.iter().map(parse_mount).collect::<Option<Vec<_>>>() else { return };
     service.remove("mounts");
-    volumes.into_iter().for_each(|volume| append(service, "volume", volume));
+
+    for mount in mounts {
+        if DOCKER_SOCKETS.contains(&mount.source) && !service.contains_key("docker_socket") {
+            set(service, "docker_socket", new_string(mount.span, mount.path));
+        } else {
+            append(service, "volume", volume_table(&mount));
+        }
+    }
 }
 
-/// Whether the socket is mounted at the path at which `docker_socket` provides it.
-fn is_docker_socket(mount: &str) -> bool {
-    let parts = mount.trim_end_matches(":ro").trim_end_matches(":rw").split_once(':');
-    parts.is_some_and(|(source, path)| DOCKER_SOCKETS.contains(&source) && path == DOCKER_SOCKETS[0])
-}
-
-/// Parses `SOURCE:PATH[:ro|:rw]`. As in Docker, a source without a slash is the name of a volume.
-fn parse_mount<'i>(mount: &Spanned<String>) -> Option<Value<'i>> {
+/// Parses `SOURCE:PATH[:ro|:rw]`.
+fn parse_mount(mount: &Spanned<String>) -> Option<Mount<'_>> {
     let parts: Vec<&str> = mount.get_ref().split(':').collect();
     let ([source, path] | [source, path, "ro" | "rw"]) = parts[..] else { return None };
+    Some(Mount { span: mount.span(), source, path, is_read_only: parts.get(2) == Some(&"ro") })
+}
 
+/// As in Docker, a source without a slash is the name of a volume.
+fn volume_table<'i>(mount: &Mount<'_>) -> Value<'i> {
     let entries = [
-        (if source.contains('/') { "host" } else { "name" }, new_string(mount.span(), source)),
-        ("path", new_string(mount.span(), path)),
-        ("read_only", new_flag(mount.span(), parts.get(2) == Some(&"ro"))),
+        (if mount.source.contains('/') { "host" } else { "name" }, new_string(mount.span.clone(), mount.source)),
+        ("path", new_string(mount.span.clone(), mount.path)),
+        ("read_only", new_flag(mount.span.clone(), mount.is_read_only)),
     ];
-    Some(new_table(mount.span(), entries))
+    new_table(mount.span.clone(), entries)
 }
 
 /// With `context`, the Dockerfile is relative to the root of the repository, and not to the context.

@@ -632,6 +632,7 @@ fn container(value: &ContainerOptions) -> Requirement {
         sysctls,
         restart,
         host_pid,
+        stdin_open,
     } = value;
 
     Requirement::all([
@@ -644,6 +645,7 @@ fn container(value: &ContainerOptions) -> Requirement {
         Requirement::when(*is_internet_blocked, ClusterVersion::V3, "`internet = false`"),
         Requirement::when(!restart.is_always(), ClusterVersion::V3, "`restart`"),
         Requirement::when(*host_pid, ClusterVersion::V3, "`pid`"),
+        Requirement::when(*stdin_open, ClusterVersion::V3, "`stdin_open`"),
         Requirement::when(!shared_paths.is_empty(), ClusterVersion::V2, "`shared_paths`"),
         Requirement::when(!ephemeral_paths.is_empty(), ClusterVersion::V2, "`ephemeral_paths`"),
         Requirement::all(ulimits.values().map(ulimit)),

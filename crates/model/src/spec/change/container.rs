@@ -35,6 +35,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
         sysctls,
         restart,
         host_pid,
+        stdin_open,
     } = new;
 
     const EFFECT: Effect = Effect::Replace;
@@ -80,6 +81,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
     change.compare_maps(EFFECT, "sysctl", &old.sysctls, sysctls);
     change.compare(EFFECT, "restart", &old.restart, restart, ToString::to_string);
     change.compare(EFFECT, "host PID namespace", &old.host_pid, host_pid, bool::to_string);
+    change.compare(EFFECT, "stdin_open", &old.stdin_open, stdin_open, bool::to_string);
 }
 
 fn or_image_default(text: &Option<String>) -> String {

@@ -54,6 +54,7 @@ impl SpecValidator {
             sysctls,
             restart,
             host_pid: _,
+            stdin_open: _,
         } = &service.container;
 
         if service.is_module() {

@@ -49,6 +49,10 @@ impl MergedEntries {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn contains(&self, digest: &Checksum) -> bool {
         self.0.contains(&digest[..PREFIX_BYTES])
     }

@@ -103,16 +103,30 @@ fn links_in_the_volume_are_not_followed() {
 
 #[test]
 fn the_first_merge_replaces_only_files_that_are_older_than_the_volume() {
-    let fixture = Fixture { created: 2000, ..Fixture::new() };
+    let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+    let fixture = Fixture { created: now + 10_000, ..Fixture::new() };
     fixture.write("volume", &["index=seeded", "settings=saved", "database=seeded"]);
     let volume = Inode::root(&fixture.path("volume")).unwrap();
     for name in ["index", "database"] {
         volume.child(name.as_bytes()).unwrap().unwrap().set_modification_time((1000, 0)).unwrap();
     }
+    volume.child(b"settings").unwrap().unwrap().set_modification_time((now + 20_000, 0)).unwrap();
     fixture.write("1", &["index=1", "settings=1"]);
 
     assert_eq!(fixture.merge("1"), ["settings"]);
     assert_eq!(fixture.list("volume"), ["database=seeded", "index=1", "settings=saved"]);
+}
+
+#[test]
+fn the_first_merge_keeps_a_new_file_with_an_old_modification_time() {
+    let fixture = Fixture { created: 2000, ..Fixture::new() };
+    fixture.write("volume", &["plugin=unpacked"]);
+    let volume = Inode::root(&fixture.path("volume")).unwrap();
+    volume.child(b"plugin").unwrap().unwrap().set_modification_time((1000, 0)).unwrap();
+    fixture.write("1", &["plugin=1"]);
+
+    assert_eq!(fixture.merge("1"), ["plugin"]);
+    assert_eq!(fixture.list("volume"), ["plugin=unpacked"]);
 }
 
 #[test]
@@ -122,6 +136,7 @@ fn a_kept_path_survives_a_version_without_it_and_digests_survive_a_move() {
     fixture.write("1", &["index=1", "dist/old=1", "link>index"]);
     fixture.write("2", &["index=2"]);
     fixture.write("3", &["index=3", "dist/new=3"]);
+    fs::create_dir(fixture.path("1/cache")).unwrap();
     fixture.merge("1");
 
     fs::rename(fixture.path("volume"), fixture.path("former")).unwrap();
@@ -132,7 +147,8 @@ fn a_kept_path_survives_a_version_without_it_and_digests_survive_a_move() {
     fixture.merge("2");
     assert_eq!(fixture.list("volume"), ["dist/old=1", "index=2"]);
     fixture.merge("3");
-    assert_eq!(fixture.list("volume"), ["dist/new=3", "index=3"]);
+    assert_eq!(fixture.list("volume"), ["dist/new=3", "dist/old=1", "index=3"]);
+    assert!(fixture.path("volume/cache").is_dir());
 }
 
 #[test]
