@@ -321,7 +321,10 @@ async fn a_connection_to_a_removed_replica_closes_after_its_last_request() {
     let new = Counter::default();
     let release = Counter::default();
     let released = release.clone();
+    let requests = Counter::default();
+    let received = requests.clone();
     let slow = spawn_h2_replica(&old, move |_, responder| {
+        received.add(1);
         let released = released.clone();
         async move {
             wait_until("the response is released", || released.get() > 0).await;
@@ -335,7 +338,8 @@ async fn a_connection_to_a_removed_replica_closes_after_its_last_request() {
     let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until("it is in flight", || traffic(&dataplane).in_flight.contains_key(&ReplicaId(1))).await;
-    wait_until("it is connected", || old.get() == 1).await;
+    // A request that is still waiting for the handshake would go to the new replica.
+    wait_until("the replica has the request", || requests.get() == 1).await;
     dataplane.apply(Arc::new(tables_with_upstream(h2c_upstream(&[(2, next)])))).await;
     assert_eq!(Client::connect(&dataplane).await.get("/").await.text(), "new");
     assert_eq!(old.get(), 1);

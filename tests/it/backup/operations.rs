@@ -31,8 +31,10 @@ fn a_restore_finishes_while_another_projects_backup_hangs_and_that_backup_can_be
     node.orca(&["backup", "restore", &web, "-y"]).assert_success();
     assert_eq!(fs::read_to_string(&row).unwrap(), "saved");
 
-    // The first backup has ID 1.
-    node.orca(&["operation", "cancel", "op2", "-y"]).assert_success();
+    let listed = node.json(&["operation", "ls"]);
+    let mut operations = listed["operations"].as_array().unwrap().iter();
+    let hanging = operations.find(|operation| operation["is_cancellable"] == true).unwrap();
+    node.orca(&["operation", "cancel", &hanging["id"].to_string(), "-y"]).assert_success();
     backup.wait().assert_exit_code(1).assert_stderr_contains(&[&format!("the backup of {slow} was cancelled")]);
     wait_until("the end of the `before` command", WAIT_TIMEOUT, || !is_sleeping(&container));
 }

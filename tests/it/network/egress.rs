@@ -20,7 +20,6 @@ fn a_container_without_internet_access_reaches_only_its_project() {
     let services =
         [service(&cluster, "closed", 1), service(&cluster, "open", 1), service(&cluster, "remote", 2)].concat();
     cluster.deploy(1, &services).assert_success();
-    cluster.wait_for_paths("wireguard", "");
     assert_confined(&cluster);
     wait_until("the other node to reach the service", WAIT_TIMEOUT, || fetches(&cluster, 2, "remote", "closed"));
     assert!(!fetches(&cluster, 2, "remote", &outside(&cluster)), "the node itself is reachable");

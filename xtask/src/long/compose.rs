@@ -10,6 +10,9 @@ use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{conda, image};
 
+/// A version of Compose that builds and runs projects with Debian 12's engine.
+const COMPOSE_FOR_DOCKER_20: &str = "docker-compose=2.29";
+
 pub fn test(root: &Path, only: Option<&str>, corpus: &[PathBuf]) -> Result<()> {
     if corpus.is_empty() {
         return compare_with_compose(root, only);
@@ -23,11 +26,12 @@ pub fn test(root: &Path, only: Option<&str>, corpus: &[PathBuf]) -> Result<()> {
 }
 
 fn compare_with_compose(root: &Path, only: Option<&str>) -> Result<()> {
-    let compose = docker_compose(root)?;
     if only.is_none() {
-        run(cargo(root, &["test", "--workspace", "--test", "differential"]).env("ORCA_TEST_COMPOSE", &compose))?;
+        let newest = docker_compose(root, "docker-compose")?;
+        run(cargo(root, &["test", "--workspace", "--test", "differential"]).env("ORCA_TEST_COMPOSE", newest))?;
     }
 
+    let compose = docker_compose(root, COMPOSE_FOR_DOCKER_20)?;
     image::build(root)?;
     ensure_machine_programs()?;
     let orca = super::orca_under_test(root, "compose_projects")?;
@@ -37,9 +41,8 @@ fn compare_with_compose(root: &Path, only: Option<&str>) -> Result<()> {
     run(test.env(ORCA_BINARY_VARIABLE, orca))
 }
 
-/// Installs Compose from conda-forge. Debian's package is version 1, which has other rules, and the newest versions do
-/// not support Debian 12's engine.
-fn docker_compose(root: &Path) -> Result<PathBuf> {
-    let prefix = std::path::absolute(root.join(target(root)).join("docker-compose-2.29"))?;
-    conda::program(&prefix, "docker-compose=2.29", "docker-compose")
+/// Installs Compose from conda-forge. Debian's package is version 1, which has other rules.
+fn docker_compose(root: &Path, package: &str) -> Result<PathBuf> {
+    let prefix = std::path::absolute(root.join(target(root)).join(package.replace('=', "-")))?;
+    conda::program(&prefix, package, "docker-compose")
 }
