@@ -49,4 +49,9 @@ services:
 
     node.orca(&["rollback", &node.qualified_name("app")]).assert_success();
     assert_eq!(run_script(&node, read), "1 1 saved saved saved 1");
+
+    node.orca(&["env", "create", "pr", "--from", node.project()]).assert_success();
+    let preview = format!("{}-pr/app", node.project());
+    let read = "cat /code/* /settings.json /app.db && tail -c 1 /logo.png";
+    assert_eq!(node.orca(&["exec", &preview, "--", "sh", "-c", read]).assert_success().stdout, "1 1 1 1");
 }

@@ -264,6 +264,8 @@ impl Docker {
             let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
             if let Some(options) = &mut volume_mount.volume_options {
                 options.subpath.clone_from(&volume.subpath);
+                // A merge would take the image's files for those of a container, and keep them.
+                options.no_copy = Some(container.options.merges.iter().any(|merge| merge.into == volume.path));
             }
             mounts.push(volume_mount);
         }

@@ -55,26 +55,29 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> ApiResult {
     core.authorize(caller, Verb::Deploy, Object::Project(&request.params.from))?;
     version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
-    if !request.with_data {
+    if !request.with_data && !mounts_versions(&*core.read().await?, &request.params.from) {
         return Box::pin(commit(core, caller, &request, &VolumeCopies::new())).await;
     }
 
     // A separate task, so that the copy continues if the client disconnects.
     let core = core.clone();
     let caller = caller.clone();
-    let task = tokio::spawn(async move { Box::pin(put_with_data(&core, &caller, &request)).await });
+    let task = tokio::spawn(async move { Box::pin(put_with_copies(&core, &caller, &request)).await });
     task.await.map_err(|error| operation_failed(format!("copying the volumes failed: {error}")))?
 }
 
-async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
+/// Whether a revision of the project mounts uploaded files, which its previews need.
+fn mounts_versions(state: &State, project: &Label) -> bool {
+    let services = state.services.iter().filter(|(name, _)| name.project == *project);
+    let mut revisions = services.flat_map(|(_, deployed)| deployed.revisions.values());
+    revisions.any(|record| record.spec.version_volumes().next().is_some())
+}
+
+async fn put_with_copies(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
     let PreviewParams { from, name, .. } = &request.params;
     wait_for_removal(core, from, name).await?;
     // Nothing is copied for a preview that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
-
-    if find(&core.raft.state(), from, name).is_some() {
-        return Box::pin(commit(core, caller, request, &VolumeCopies::new())).await;
-    }
     Box::pin(data::create(core, caller, request, &command.put)).await
 }
 

@@ -158,7 +158,7 @@ pub async fn copy_directory(
 ) -> Result<u64, TransferError> {
     target.stream.sender.set_stall_timeout(IDLE_TIMEOUT);
 
-    let sender = TreeSender::new(directory.path.clone()).without(&directory.excluded);
+    let sender = TreeSender::new(directory.path.clone()).without(&directory.excluded).with_seed_digests();
     let mut reader = PassReader::start(vec![sender], true);
     let mut length = 0;
     while let Some(item) = reader.next_item().await {

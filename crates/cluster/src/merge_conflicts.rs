@@ -27,7 +27,7 @@ pub fn describe(view: View<'_>, service: &ServiceName) -> Vec<String> {
         let paths: Vec<String> = visible.map(|path| format!("{}/{}", merge.into, path.escape_debug())).collect();
         if !paths.is_empty() {
             descriptions.push(format!(
-                "{service}: these deployed files were not updated, because a container has changed them: {}",
+                "{service}: these deployed files were not updated, because a container may have changed them: {}",
                 paths.join(", ")
             ));
         }

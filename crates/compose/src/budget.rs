@@ -8,7 +8,7 @@ use orca_config::toml::{EXPANDED_BYTES_MAX, Kind, SourceFile};
 use orca_model::expansion::{Budget, BudgetExceeded};
 
 use crate::problem::{ImportError, SourceSpan};
-use crate::{EntryFilter, FileDigest, Files, PathKind};
+use crate::{EntryFilter, FileDigest, Files, PathKind, WorkingDirectory};
 
 /// Charges every file that is read, each time it is read.
 pub struct ChargedFiles<'a> {
@@ -46,6 +46,10 @@ impl Files for ChargedFiles<'_> {
         filter: EntryFilter<'_>,
     ) -> Option<BTreeMap<String, FileDigest>> {
         self.files.digest_files(path, bytes_max, filter)
+    }
+
+    fn working_directory(&self, path: &str) -> Option<WorkingDirectory> {
+        self.files.working_directory(path)
     }
 
     fn absolute(&self, path: &str) -> String {

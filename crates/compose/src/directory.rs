@@ -1,6 +1,7 @@
 //! Finds and reads the files of a Compose project in a directory.
 
 mod digests;
+mod git;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -13,7 +14,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
 
 use self::digests::ENTRY_BYTES;
-use crate::{EntryFilter, FileDigest, Files, PathKind, listed_files};
+use crate::{EntryFilter, FileDigest, Files, PathKind, WorkingDirectory, listed_files};
 
 /// The files that Compose looks for in a directory, and those that it merges into the first that it finds.
 pub const COMPOSE_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -158,6 +159,10 @@ impl Files for ProjectDirectory {
         filter: EntryFilter<'_>,
     ) -> Option<BTreeMap<String, FileDigest>> {
         digests::digest_files(&self.path(path), bytes_max, filter)
+    }
+
+    fn working_directory(&self, path: &str) -> Option<WorkingDirectory> {
+        Some(WorkingDirectory { id: git::identify(&self.directory), committed: git::committed_files(&self.path(path)) })
     }
 
     fn absolute(&self, path: &str) -> String {

@@ -69,6 +69,15 @@ pub type FileDigest = [u8; 32];
 /// before its entries.
 pub type EntryFilter<'a> = &'a mut dyn FnMut(&str, bool) -> bool;
 
+/// A directory that may have files of which Git has no copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WorkingDirectory {
+    /// Distinguishes it from every other copy, also from an earlier one at the same path.
+    pub id: String,
+    /// The files of the current commit, relative to the directory. Empty outside a repository.
+    pub committed: BTreeSet<String>,
+}
+
 /// Access to the files that an import refers to. Paths are absolute or relative to the project's directory.
 pub trait Files {
     /// Returns the file with its display name. The error contains only the reason.
@@ -83,6 +92,10 @@ pub trait Files {
     /// path. Links below the path are not followed. `None` if an entry cannot be read, or a directory exceeds the size.
     fn digest_files(&self, path: &str, bytes_max: u64, filter: EntryFilter<'_>)
     -> Option<BTreeMap<String, FileDigest>>;
+    /// `None` if all files below the path are committed, as in the checkout of a push.
+    fn working_directory(&self, _path: &str) -> Option<WorkingDirectory> {
+        None
+    }
     /// Converts a path to an absolute one, and expands `~`.
     fn absolute(&self, path: &str) -> String;
     /// The unmodified name of the project's directory, if it is known.

@@ -1,10 +1,12 @@
 //! Converts mounts: volumes, host directories, project files, configs and secrets.
 
+mod baseline;
 mod bind;
 mod content;
 mod directory;
 mod file;
 mod gitignore;
+mod kept_paths;
 mod read_only;
 mod syntax;
 mod tables;

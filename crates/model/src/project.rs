@@ -112,6 +112,9 @@ impl DeployedProject {
     /// Removes the values that may be passwords, for a caller who may plan the project but not export its services.
     pub fn redact(&mut self) {
         self.record.inputs = ProjectInputs::default();
+        for record in self.record.services.values_mut().flat_map(|service| service.mounts.targets.values_mut()) {
+            record.baseline.clear();
+        }
 
         for service in self.services.values_mut() {
             service.env.retain(|_, value| value.as_secret().is_some());

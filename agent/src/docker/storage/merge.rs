@@ -102,17 +102,16 @@ impl MountedContainer {
         let source = self.sources.get(&entry.from).ok_or(io::ErrorKind::NotFound)?;
         let source_volume = self.named_volume(&entry.from).and_then(Volume::name);
 
-        // The engine has created an empty volume in place of the version, as in a preview without data.
+        // The engine has created an empty volume in place of the version, as for one that was never uploaded.
         if source_volume.is_some() && !self.spec.mounts.contains_key(&entry.from) {
             return Ok(());
         }
 
-        let created = self.spec.mounts.get(&entry.into).and_then(|mount| mount.created).unwrap_or_default();
         let options = MergeOptions {
             subpath: &entry.subpath,
             keep: &entry.keep,
             version: source_volume.filter(|name| version_stem(name).is_some()).map(|name| name.as_str()),
-            created: i64::try_from(created.0 / 1000).unwrap_or_default(),
+            replace: &entry.replace,
         };
         let conflicts = merge(source, directory, options)?;
         store_conflicts(directory, &entry.subpath, conflicts)
@@ -141,7 +140,7 @@ fn store_conflicts(directory: &Path, subpath: &str, mut paths: Vec<String>) -> i
     }
 
     if !paths.is_empty() {
-        warn!(?paths, volume = %directory.display(), "deployed files were not updated, because a container changed them");
+        warn!(?paths, volume = %directory.display(), "deployed files were not updated, because a container may have changed them");
         conflicts.insert(subpath.to_owned(), paths);
     }
     orca_files::replace(

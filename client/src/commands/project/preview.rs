@@ -131,7 +131,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     let request = call::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
     let Previewed { generation: index, preview, outcome, notes, inherited_secrets: inherited } = match with_data {
         true => Box::pin(put_with_data(&session, &request.into(), global, output)).await?,
-        false => session.call(request).await?,
+        false => session.call_slow(request).await?,
     };
 
     if output.json {

@@ -1,12 +1,13 @@
-//! Creates a preview with copies of its project's volumes, as an [operation](crate::operation).
+//! Creates or updates a preview with copies of its project's volumes, as an [operation](crate::operation).
 //!
 //! The copies have unique names and are attached only by the log entry that creates the preview, so no container sees a
 //! partial one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
-use orca_cluster::preview::data::mounted_originals;
+use orca_cluster::preview::data::select_originals;
+use orca_model::backup::VolumeName;
 use orca_model::command::put::PutServices;
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_wire::message::client::{PreviewRequest, Reason, Refused, Response};
@@ -22,20 +23,29 @@ struct PreviewSteps<'a> {
     caller: &'a Caller,
     request: &'a PreviewRequest,
     preview: &'a PutServices,
+    originals: BTreeSet<VolumeName>,
     copies: VolumeCopies,
     response: Option<Response>,
 }
 
-/// Creates the preview whose validated services are `preview`.
+/// Stores the preview whose validated services are `preview`.
 pub async fn create(core: &Core, caller: &Caller, request: &PreviewRequest, preview: &PutServices) -> ApiResult {
     let params = &request.params;
-    let originals = mounted_originals(&core.raft.state(), &params.from, &preview.services);
+    let originals =
+        select_originals(&core.raft.state(), &params.from, &preview.project, &preview.services, request.with_data);
     if originals.is_empty() {
         return commit(core, caller, request, &BTreeMap::new()).await;
     }
 
     let kind = OperationKind::PreviewCopy { project: params.from.clone(), preview: params.name.clone() };
-    let mut steps = PreviewSteps { caller, request, preview, copies: BTreeMap::new(), response: None };
+    let mut steps = PreviewSteps {
+        caller,
+        request,
+        preview,
+        originals: originals.clone(),
+        copies: BTreeMap::new(),
+        response: None,
+    };
     let operation_request = OperationRequest { kind, caller: caller.actor(), volume_sets: vec![originals] };
     operation::run(core, operation_request, &mut steps).await?;
 
@@ -55,7 +65,7 @@ impl Steps for PreviewSteps<'_> {
 impl PreviewSteps<'_> {
     async fn execute_step(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         match context.operation.step {
-            OperationStep::Copy => self.copies = copy::create(context, &self.request.params.from, self.preview).await?,
+            OperationStep::Copy => self.copies = copy::create(context, self.originals.clone(), self.preview).await?,
             OperationStep::Switch => {
                 self.response = Some(commit(context.core, self.caller, self.request, &self.copies).await?);
             }

@@ -1,8 +1,8 @@
-//! Copies the volumes of a project for a new preview, while the project keeps running.
+//! Copies the volumes of a project for a preview, while the project keeps running.
 //!
 //! The first passes copy the data in use, and the last one copies the differences while its writers are paused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use orca_cluster::preview::data::{self, CopyError, CopyGroup};
@@ -25,10 +25,14 @@ use crate::volume::{check_locked, check_space, relay};
 /// The copies for one preview, by their volume name in the preview.
 pub type VolumeCopies = BTreeMap<VolumeName, CopiedVolume>;
 
-/// Copies the volumes of `from` that the preview's services mount. The copies are deleted unless the operation succeeds.
-pub async fn create(context: &StepContext<'_>, from: &Label, preview: &PutServices) -> Result<VolumeCopies, Refused> {
+/// Copies these volumes for the preview's services. The copies are deleted unless the operation succeeds.
+pub async fn create(
+    context: &StepContext<'_>,
+    originals: BTreeSet<VolumeName>,
+    preview: &PutServices,
+) -> Result<VolumeCopies, Refused> {
     let state = context.core.read().await?;
-    let groups = data::groups(&state, from, &preview.services)
+    let groups = data::groups(&state, originals, &preview.services)
         .map_err(|error| conflict(error.to_string(), copy_error_hint(&error)))?;
 
     let mut copies = VolumeCopies::new();

@@ -9,6 +9,7 @@ use orca_model::command::volume::VolumeRefusal;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
+use orca_model::spec::merge::version_stem;
 use orca_model::state::Removal;
 use orca_model::state::preview::PreviewError;
 use orca_model::version::ClusterVersion;
@@ -51,8 +52,10 @@ impl StateChange<'_> {
             if !self.state.nodes.contains_key(&copy.node) {
                 return Err(Refusal::NoNode(copy.node));
             }
-            // Another request has created the preview during the copy.
-            if self.state.current_volume(volume).is_some() || self.state.previews.contains_key(&project) {
+            // Another request has created the preview during the copy. Only versions are copied for an update.
+            let is_version = self.state.version >= ClusterVersion::V3 && version_stem(&volume.volume).is_some();
+            if self.state.current_volume(volume).is_some() || self.state.previews.contains_key(&project) && !is_version
+            {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
         }

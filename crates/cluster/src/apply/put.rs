@@ -8,6 +8,7 @@ mod host_access;
 mod locate;
 mod passthrough;
 mod published;
+mod renewals;
 mod secrets;
 mod store;
 #[cfg(test)]

@@ -1,13 +1,16 @@
 //! Selects the volumes that a preview copies from its original. Volumes that are mounted by the same services are
-//! copied at one instant, and to one node.
+//! copied at one instant, and to one node. The [versions](orca_model::spec::merge) of mounted files are part of the
+//! configuration, so they are also copied without `--with-data`, and for an update.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::spec::merge::version_stem;
 use orca_model::spec::{BackupSettings, Service};
 use orca_model::state::State;
+use orca_model::version::ClusterVersion;
 use orca_model::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
 /// Volumes of the original that are copied together.
@@ -31,11 +34,36 @@ pub enum CopyError {
     PauseDisabled(VolumeName),
 }
 
-/// The volumes of `from` that these services of its preview mount. One that was not created yet has nothing to copy.
-pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> Result<Vec<CopyGroup>, CopyError> {
-    // A new volume has no data yet.
-    let mut pending = mounted_originals(state, from, services);
-    pending.retain(|volume| state.volumes[volume].status != VolumeStatus::New);
+/// The volumes of `from` that must be copied for these services of the project `preview`.
+pub fn select_originals(
+    state: &State,
+    from: &Label,
+    preview: &Label,
+    services: &BTreeMap<Label, Service>,
+    with_data: bool,
+) -> BTreeSet<VolumeName> {
+    let mut originals = mounted_originals(state, from, services);
+    if with_data && !state.previews.contains_key(preview) {
+        return originals;
+    }
+
+    let versions: BTreeSet<&Label> = services.values().flat_map(Service::version_volumes).collect();
+    originals.retain(|original| {
+        let copy = VolumeName { project: preview.clone(), volume: original.volume.clone() };
+        versions.contains(&original.volume)
+            && state.version >= ClusterVersion::V3
+            && state.current_volume(&copy).is_none()
+    });
+    originals
+}
+
+/// Groups the originals for these services of a preview. One that was not created yet has nothing to copy.
+pub fn groups(
+    state: &State,
+    mut pending: BTreeSet<VolumeName>,
+    services: &BTreeMap<Label, Service>,
+) -> Result<Vec<CopyGroup>, CopyError> {
+    pending.retain(|volume| state.volumes.get(volume).is_some_and(|record| record.status != VolumeStatus::New));
 
     let mut groups = Vec::new();
     while let Some(first) = pending.pop_first() {
@@ -55,7 +83,10 @@ pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) 
         }
         let originals = group.services.iter().filter_map(|name| state.services.get(name));
         let pause = originals.filter_map(|deployed| deployed.spec().backup.as_ref()?.pause).min();
-        let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
+        let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause));
+        // No container writes to a version, so none is paused for it.
+        let has_data = volumes.keys().any(|name| version_stem(&name.volume).is_none());
+        let pause = pause.filter(|_| has_data).unwrap_or(BackupSettings::PAUSE);
         if pause.is_zero() {
             return Err(CopyError::PauseDisabled(first));
         }
@@ -67,7 +98,7 @@ pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) 
 }
 
 /// The volumes of `from` that these services of its preview mount, except host directories, which are never copied.
-pub fn mounted_originals(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> BTreeSet<VolumeName> {
+fn mounted_originals(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> BTreeSet<VolumeName> {
     let mut originals = BTreeSet::new();
     for (label, spec) in services {
         let original = ServiceName::new(from.clone(), label.clone());
@@ -94,12 +125,41 @@ mod tests {
     fn copied_volumes(state: &State) -> Result<Vec<Vec<VolumeName>>, CopyError> {
         let kept = state.services.iter().filter(|(name, _)| name.service.as_str() != "omitted");
         let services = kept.map(|(name, deployed)| (name.service.clone(), Service::clone(deployed.spec())));
-        let groups = groups(state, &Label::new("shop").unwrap(), &services.collect())?;
+        let services = services.collect();
+        let groups = groups(state, mounted_originals(state, &Label::new("shop").unwrap(), &services), &services)?;
         Ok(groups.into_iter().map(|group| group.volumes.into_keys().collect()).collect())
     }
 
     fn shop_volume(volume: &str) -> VolumeName {
         format!("shop/{volume}").parse().unwrap()
+    }
+
+    #[test]
+    fn a_preview_without_data_and_an_update_copy_only_the_versions_that_the_preview_lacks() {
+        let version = "code-1f3a9c-000000000001";
+        let mounts =
+            format!("{{ name = '{version}', path = '/c', read_only = true }}, {{ name = 'data', path = '/d' }}");
+        let mut state = State { version: ClusterVersion::V3, ..State::default() };
+        deploy(&mut state, "shop", &format!("[[service]]\nname = 'web'\nimage = 'a'\nvolume = [{mounts}]\n"));
+        store_volume(&mut state, &shop_volume(version));
+        store_volume(&mut state, &shop_volume("data"));
+
+        assert_eq!(selected_volumes(&state, true), [shop_volume(version), shop_volume("data")]);
+        assert_eq!(selected_volumes(&state, false), [shop_volume(version)]);
+        store_volume(&mut state, &format!("shop-pr/{version}").parse().unwrap());
+        assert!(selected_volumes(&state, false).is_empty());
+    }
+
+    fn store_volume(state: &mut State, name: &VolumeName) {
+        let copy = (NodeId(1), Location::of_named_volume(name));
+        state.put_volume(name, copy, VolumeKind::Named, VolumeStatus::Ready, Timestamp(1));
+    }
+
+    fn selected_volumes(state: &State, with_data: bool) -> Vec<VolumeName> {
+        let services =
+            state.services.iter().map(|(name, deployed)| (name.service.clone(), Service::clone(deployed.spec())));
+        let from = Label::new("shop").unwrap();
+        Vec::from_iter(select_originals(state, &from, &Label::new("shop-pr").unwrap(), &services.collect(), with_data))
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::Mounts;
 use super::content::{
     classify_directory, has_data_name, has_file_extension, is_configuration_directory, is_data_file, is_only_read,
 };
-use super::directory::can_be_volume_root;
+use super::directory::{can_be_volume_root, volume_name};
 use super::syntax::{Mount, MountKind, parse_long_syntax, parse_short_syntax};
 use super::version::LocalVersion;
 use crate::load::join;
@@ -115,6 +115,16 @@ impl BindMounts {
 }
 
 impl Mounts<'_> {
+    /// The records of the mounts that merge this directory, also those of services that were renamed.
+    pub(super) fn records_of_code<'a>(&'a self, code: &'a str) -> impl Iterator<Item = &'a MountRecord> {
+        let prefix = format!("{}-", volume_name(code));
+        let records =
+            self.request.deployed.record.services.values().flat_map(|service| service.mounts.targets.values());
+        records.filter(move |record| {
+            record.volume.as_ref().map_or(record.source == code, |name| name.starts_with(&prefix))
+        })
+    }
+
     /// Records the project paths and subpaths that any service mounts. Errors in `volumes` are reported when the
     /// service is converted.
     pub fn record_mounts(&mut self, services: &[&Entry], report: &mut Report) {

@@ -132,7 +132,13 @@ impl Mounts<'_> {
                 from
             }
         };
-        service.add_merge(Merge { from, into, subpath: String::new(), keep: BTreeSet::new() });
+        service.add_merge(Merge {
+            from,
+            into,
+            subpath: String::new(),
+            keep: BTreeSet::new(),
+            replace: BTreeSet::new(),
+        });
     }
 
     fn mount_missing_file(&mut self, mount: &BindMount, service: &mut ServiceContext<'_>) {

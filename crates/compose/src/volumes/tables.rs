@@ -62,7 +62,7 @@ impl ServiceContext<'_> {
         path
     }
 
-    pub(super) fn add_merge(&mut self, Merge { from, into, subpath, keep }: Merge) {
+    pub(super) fn add_merge(&mut self, Merge { from, into, subpath, keep, replace }: Merge) {
         if self.table.tables.iter().any(|(key, _, merge)| *key == "merge" && has_text(merge, "from", &from)) {
             return;
         }
@@ -75,6 +75,9 @@ impl ServiceContext<'_> {
         }
         if !keep.is_empty() {
             table.set("keep", Item::texts(keep));
+        }
+        if !replace.is_empty() {
+            table.set("replace", Item::texts(replace));
         }
         self.table.tables.push(("merge", true, table));
     }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::rc::Rc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use orca_model::project::mounts::MountFingerprint;
@@ -43,6 +44,8 @@ pub struct LocalVersion {
     pub data_paths: BTreeSet<String>,
     /// The directories with ignored entries that the fingerprint has no room for.
     pub partly_ignored: BTreeSet<String>,
+    /// The uploaded files that are not in an ignored path.
+    pub files: Rc<BTreeMap<String, FileDigest>>,
 }
 
 struct Scanner<'a> {
@@ -73,6 +76,9 @@ impl LocalVersion {
         let mut digests =
             files.digest_files(root, options.bytes_max, &mut |path, is_directory| scanner.visit(path, is_directory))?;
 
+        let mut unignored = digests.clone();
+        unignored.retain(|path, _| ignored_parent(path, &scanner.ignored).is_none());
+
         // An edit of these files restarts the services whose configuration it changes, and no others.
         if root.is_empty() {
             digests.retain(|path, _| !is_project_file(path));
@@ -80,7 +86,7 @@ impl LocalVersion {
 
         let fingerprint = combine_digests(&digests, &scanner.ignored);
         let Scanner { excluded, data_paths, partly_ignored, .. } = scanner;
-        Some(LocalVersion { fingerprint, excluded, data_paths, partly_ignored })
+        Some(LocalVersion { fingerprint, excluded, data_paths, partly_ignored, files: Rc::new(unignored) })
     }
 
     /// Adds the ignored paths of the recorded version that this machine lacks, and returns them.
@@ -109,6 +115,16 @@ impl LocalVersion {
             add_entry(&mut context, path, digest.as_bytes());
         }
         shorten(context)
+    }
+
+    /// The digests of the files for [`Merge::replace`](orca_model::spec::merge::Merge::replace). Env files have none,
+    /// because it would confirm a guess of their passwords.
+    pub fn file_digests(&self) -> impl Iterator<Item = String> {
+        self.files.iter().filter(|(path, _)| !is_project_file(path)).map(|(path, digest)| {
+            let mut context = Context::new(&SHA256);
+            add_entry(&mut context, path, digest);
+            shorten(context)
+        })
     }
 }
 

@@ -1,16 +1,17 @@
 //! Converts the mount of a project directory that containers may write to. Its volume is filled once. If it holds code,
 //! each later version is uploaded and [merged](orca_model::spec::merge) into that volume.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::project::mounts::{MountContent, MountFingerprint, MountRecord};
-use orca_model::spec::check::is_relative_path;
-use orca_model::spec::merge::{KEPT_PATHS_MAX, Merge};
+use orca_model::spec::merge::Merge;
 
 use super::bind::{Access, BindMount};
 use super::content::{has_content, has_data_name};
 use super::directory::volume_name;
+use super::kept_paths::Comparison;
 use super::tables::internal_path;
+use super::version::LocalVersion;
 use super::{Mounts, ServiceContext};
 use crate::load::format_path;
 use crate::problem::printable;
@@ -111,17 +112,34 @@ impl Mounts<'_> {
         // A service from before the record keeps its specification until the first edit.
         let recorded = record.fingerprint.replace(version.fingerprint.clone());
         let is_unedited = recorded.is_none_or(|recorded| recorded == version.fingerprint);
-        if mount.is_legacy && record.volume.is_none() && is_unedited {
-            return;
-        }
+        let is_legacy = mount.is_legacy && record.volume.is_none() && is_unedited;
 
         let name = format!("{}-{}", volume_name(code), version.id());
-        let env_file = code.is_empty().then(|| ".env".to_owned());
-        let keep = env_file.into_iter().chain(version.fingerprint.ignored.into_keys()).chain(options.skipped);
-        let last_merge = deployed.and_then(|spec| spec.container.merges.iter().find(|last| last.into == mount.target));
-        let earlier =
-            earlier_kept_paths(last_merge.filter(|_| !request.drop_missing_inputs), &name, &version.data_paths);
-        let keep = limit_kept_paths(keep.chain(version.partly_ignored).chain(earlier));
+        let last_merge = self.last_merge(mount, code);
+        let same_merge = last_merge.filter(|last| last.from == internal_path(&name));
+        let comparison = self.compare_version(code, &version, last_merge, same_merge.is_none());
+        let is_update = last_merge.is_some() && same_merge.is_none();
+        let keeps_data = is_update && !request.drop_missing_inputs;
+        let kept = comparison.select_kept_paths(required_paths(code, &version, options.skipped, keeps_data));
+        record.untracked = kept.untracked;
+        if is_legacy {
+            return self.record_baseline(mount, code, &version, record);
+        }
+
+        if !kept.missing.is_empty() {
+            service.warn(format!(
+                "another directory has deployed files at {} in {display_path} that are not in Git, so nothing is deleted \
+                 there; commit them, or pass --drop-missing to delete those that this directory lacks",
+                list_paths(kept.missing.iter())
+            ));
+        }
+
+        // The baseline stays until the next version, because this rollout may fail before its merge.
+        let replace =
+            same_merge.map_or_else(|| self.edited_baseline_files(code, &version), |same| same.replace.clone());
+        if is_update {
+            record.baseline.clear();
+        }
 
         self.record_seed(&name, code, false, version.excluded);
         let from = service.mount_internally(&name, true);
@@ -129,9 +147,39 @@ impl Mounts<'_> {
             from,
             into: mount.target.clone(),
             subpath: relative_path(code, root).to_owned(),
-            keep,
+            keep: kept.paths,
+            replace,
         });
         record.volume = Some(name);
+    }
+
+    /// The deployed merge of a directory. A new or renamed service continues that of another, because they share the volume.
+    fn last_merge(&self, mount: &BindMount, code: &str) -> Option<&Merge> {
+        let project = &self.request.deployed;
+        let prefix = internal_path(&format!("{}-", volume_name(code)));
+        let services = project.service(&mount.service).into_iter().chain(project.services.values());
+        services.flat_map(|spec| &spec.container.merges).find(|merge| merge.from.starts_with(&prefix))
+    }
+
+    fn compare_version<'a>(
+        &'a self,
+        code: &'a str,
+        version: &'a LocalVersion,
+        last_merge: Option<&Merge>,
+        is_new_version: bool,
+    ) -> Comparison<'a> {
+        let mut recorded = BTreeMap::new();
+        let mut last_kept = BTreeSet::new();
+        if !self.request.drop_missing_inputs {
+            last_kept.extend(last_merge.iter().flat_map(|last| last.keep.iter().cloned()));
+            for (path, sender) in self.records_of_code(code).flat_map(|record| &record.untracked) {
+                let known: &mut String = recorded.entry(path.clone()).or_insert_with(|| sender.clone());
+                if *known != *sender {
+                    known.clear();
+                }
+            }
+        }
+        Comparison { code, files: self.files, version, is_new_version, recorded, last_kept }
     }
 
     /// The record keeps the first fingerprint, so the warning is repeated until the user decides.
@@ -156,27 +204,14 @@ impl Mounts<'_> {
     }
 }
 
-/// The paths that the last merge kept, which this clone may lack, and the data directories that its version may have had
-/// as code. Only a new version adds the latter, so that local data alone restarts nothing.
-fn earlier_kept_paths(last_merge: Option<&Merge>, volume: &str, data_paths: &BTreeSet<String>) -> BTreeSet<String> {
-    let Some(last_merge) = last_merge else { return BTreeSet::new() };
-
-    let mut paths = last_merge.keep.clone();
-    if last_merge.from != internal_path(volume) {
-        paths.extend(data_paths.iter().filter(|path| has_data_name(path)).cloned());
-    }
+/// The ignored paths of a version, and those that it omits. `keeps_data` adds the data directories that the last version
+/// may have had as code. Only a new version does that, so that local data alone restarts nothing.
+fn required_paths(code: &str, version: &LocalVersion, skipped: BTreeSet<String>, keeps_data: bool) -> BTreeSet<String> {
+    let mut paths = skipped;
+    paths.extend(code.is_empty().then(|| ".env".to_owned()));
+    paths.extend(version.fingerprint.ignored.keys().chain(&version.partly_ignored).cloned());
+    paths.extend(version.data_paths.iter().filter(|path| keeps_data && has_data_name(path)).cloned());
     paths
-}
-
-/// The first valid paths, up to the limit.
-fn limit_kept_paths(paths: impl Iterator<Item = String>) -> BTreeSet<String> {
-    let mut kept = BTreeSet::new();
-    for path in paths.filter(|path| is_relative_path(path)) {
-        if kept.len() < KEPT_PATHS_MAX {
-            kept.insert(path);
-        }
-    }
-    kept
 }
 
 fn relative_path<'a>(path: &'a str, root: &str) -> &'a str {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 
 use orca_compose::directory::ProjectDirectory;
 use orca_compose::{Files as _, ImportResult, Request, SeedSource, import};
@@ -41,6 +42,26 @@ impl Project {
     fn remove(&self, path: &str) {
         let path = self.directory.path().join(path);
         fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).expect("an existing path");
+    }
+
+    fn run_git(&self, arguments: &[&str]) {
+        let mut git = Command::new("git");
+        git.args(["-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]);
+        let output = git.args(arguments).current_dir(self.directory.path()).output().expect("Git is installed");
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Continues in a new directory with these files, and returns the former one.
+    fn switch_directory(&mut self, files: &[&str]) -> TempDir {
+        let former = std::mem::replace(&mut self.directory, tempfile::tempdir().expect("a directory"));
+        for path in files {
+            self.write(path, "first");
+        }
+        former
+    }
+
+    fn kept_paths(&self) -> Vec<String> {
+        Vec::from_iter(self.service().container.merges.remove(0).keep)
     }
 
     fn files(&self) -> ProjectDirectory {
@@ -173,10 +194,14 @@ fn an_upgrade_changes_no_service_until_its_files_are_edited() {
     project.write("code/index.php", "second");
     project.deploy_changed();
     assert_eq!(project.service().container.merges.len(), 1);
+    project.deploy_unchanged();
 
     // The rollout has failed, but the record was stored.
     project.request.deployed.services = before_edit;
     project.deploy_changed();
+
+    // A node computes this digest for the former `index.php`.
+    assert_eq!(Vec::from_iter(&project.service().container.merges[0].replace), ["6f14dbd573c9"]);
 }
 
 #[test]
@@ -225,6 +250,49 @@ fn a_clone_without_ignored_paths_keeps_them_or_is_refused() {
 
     project.write("site/index.html", "second");
     assert!(project.convert().unwrap_err()[0].message.contains("cannot be kept"));
+}
+
+#[test]
+fn an_uncommitted_file_is_deleted_only_by_the_directory_that_deployed_it() {
+    let mut project = Project::new("volumes: ['./code:/code']", &["code/a.php", "code/old.php"]);
+    for arguments in [&["init"][..], &["add", "."], &["commit", "--message", "First"]] {
+        project.run_git(arguments);
+    }
+    project.write("code/license.txt", "first");
+    project.deploy();
+
+    let original = project.switch_directory(&["code/a.php"]);
+    let warnings = project.deploy_changed().deploy_inputs().warnings.concat();
+    assert!(warnings.contains("license.txt in ./code") && warnings.contains("--drop-missing"), "{warnings}");
+    assert_eq!(project.kept_paths(), ["license.txt"]);
+    assert!(project.deploy_unchanged().contains("license.txt"));
+
+    project.directory = original;
+    project.remove("code/old.php");
+    project.remove("code/license.txt");
+    assert!(project.deploy_changed().deploy_inputs().warnings.is_empty());
+    assert!(project.kept_paths().is_empty());
+}
+
+#[test]
+fn any_number_of_uncommitted_files_stays_until_it_is_dropped() {
+    let mut project = Project::new("volumes: ['./code:/code']", &["code/a.php"]);
+    for number in 0..200 {
+        project.write(&format!("code/assets/{number}.js"), "first");
+    }
+    project.deploy();
+    project.write("code/a.php", "second");
+    project.deploy_changed();
+    assert!(project.kept_paths().is_empty());
+
+    project.switch_directory(&["code/a.php", "code/assets/1.js"]);
+    project.deploy_changed();
+    assert_eq!(project.kept_paths(), ["assets"]);
+    project.deploy_unchanged();
+
+    project.request.drop_missing_inputs = true;
+    project.deploy_changed();
+    assert!(project.kept_paths().is_empty());
 }
 
 #[test]

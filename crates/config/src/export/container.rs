@@ -103,12 +103,13 @@ fn log_limits_table(LogLimits { max_size, max_files }: LogLimits) -> Section {
     table
 }
 
-fn merge_table(Merge { from, into, subpath, keep }: &Merge) -> Section {
+fn merge_table(Merge { from, into, subpath, keep, replace }: &Merge) -> Section {
     let mut table = Section::default();
     table.set("from", from.as_str());
     table.set("into", into.as_str());
     table.set_unless_default("subpath", subpath.as_str(), "");
     table.set_strings("keep", keep);
+    table.set_strings("replace", replace);
     table
 }
 

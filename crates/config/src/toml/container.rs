@@ -144,7 +144,8 @@ fn read_merge(merge: &mut Table<'_>) -> Option<Merge> {
     let into = merge.string("into").map(str::to_owned);
     let subpath = merge.string("subpath").unwrap_or_default().to_owned();
     let keep = paths(merge, "keep");
-    Some(Merge { from: from?, into: into?, subpath, keep })
+    let replace = paths(merge, "replace");
+    Some(Merge { from: from?, into: into?, subpath, keep, replace })
 }
 
 fn log(table: &mut Table<'_>) -> LogLimits {

@@ -42,10 +42,8 @@ impl Container {
             };
             let is_shared = is_command && matches!(volume.source, VolumeSource::Host(_));
             let exclusive = !volume.read_only && !is_shared;
-            let is_merged = self.options.merges.iter().any(|merge| merge.into == volume.path);
             if let Some(record) = record {
-                let created = is_merged.then_some(record.created);
-                self.mounts.insert(volume.path.clone(), Mount { created, ..mount_of(record, exclusive) });
+                self.mounts.insert(volume.path.clone(), mount_of(record, exclusive));
             }
         }
 
@@ -68,7 +66,7 @@ impl Container {
 
 /// The mount of a volume's current copy.
 fn mount_of(record: &VolumeRecord, exclusive: bool) -> Mount {
-    Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive, created: None }
+    Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive }
 }
 
 /// The current and retained copies on a node.

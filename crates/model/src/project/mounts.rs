@@ -1,6 +1,6 @@
 //! The files and directories of a project that its services mount.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,14 @@ pub struct MountRecord {
     /// The volume of the version with that fingerprint, once one has been uploaded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
+    /// For merged code: the uploaded paths that Git has no copy of, each with the ID of the working directory that sent
+    /// it. The ID is empty if several did.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub untracked: BTreeMap<String, String>,
+    /// For code that was deployed without a record: the digests of its files before the first edit, in the form of
+    /// [`Merge::replace`](crate::spec::merge::Merge::replace).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub baseline: BTreeSet<String>,
 }
 
 /// What a writable mount holds, which decides whether its edits are deployed.

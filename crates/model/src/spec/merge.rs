@@ -14,6 +14,10 @@ use crate::id::Label;
 pub const CONTENT_FILE: &str = "content";
 /// The maximum number of paths in [`Merge::keep`], which are part of every revision.
 pub const KEPT_PATHS_MAX: usize = 64;
+/// The entry of [`Merge::keep`] that stands for all paths.
+pub const ROOT_PATH: &str = ".";
+/// The maximum number of digests in [`Merge::replace`], which are part of a revision.
+pub const REPLACED_FILES_MAX: usize = 1024;
 /// The number of hexadecimal digits that identify a version in the name of its volume.
 pub const VERSION_DIGITS: usize = 12;
 /// The number of hexadecimal digits before those, which identify the uploaded path.
@@ -32,6 +36,10 @@ pub struct Merge {
     /// Paths relative to `from` that are not deleted if it lacks them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub keep: BTreeSet<String>,
+    /// Files that are replaced although no merge has written them. Each digest has the first [`VERSION_DIGITS`] of the
+    /// SHA-256 of the path relative to `from`, a zero byte, and the SHA-256 of `f` (`x` if executable) and the content.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replace: BTreeSet<String>,
 }
 
 impl Volume {
@@ -60,6 +68,6 @@ pub fn version_stem(volume: &Label) -> Option<&str> {
     (is_hexadecimal(version, VERSION_DIGITS) && is_hexadecimal(checksum, CHECKSUM_DIGITS)).then_some(stem)
 }
 
-fn is_hexadecimal(text: &str, length: usize) -> bool {
+pub(super) fn is_hexadecimal(text: &str, length: usize) -> bool {
     text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -10,7 +10,6 @@ use super::label::{CopyLabel, FoundCopy};
 use super::{Location, VolumeId};
 use crate::backup::VolumeName;
 use crate::id::{ReplicaId, Revision, ServiceName};
-use crate::time::Timestamp;
 
 /// The storage behind one path of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,9 +21,6 @@ pub struct Mount {
     /// Only one container of the service may run with it at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exclusive: bool,
-    /// When the volume was created, if files are merged into it. Older files are from its initial content.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub created: Option<Timestamp>,
 }
 
 /// The volume part of a node's desired state.

@@ -1,5 +1,6 @@
 //! Merges a version of a project's files into a volume that containers also write to. A file is replaced or deleted
-//! only if it still has the content that an earlier merge left; all other entries stay.
+//! only if it still has the content that an earlier merge left. One that still has its uploaded content is replaced, but
+//! not deleted, because an upload may include data. All other entries stay.
 //!
 //! The digests are stored in extended attributes, which backups and moves preserve and web servers do not serve. Each
 //! file changes in one rename together with its digest, so an interrupted merge can be repeated with any version.
@@ -18,18 +19,18 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
+use orca_model::spec::merge::ROOT_PATH;
 use rustix::fs::{CWD, RenameFlags};
 
 use self::marks::MergedEntries;
-use self::source::{SourceEntry, SourceTree, digest_entry};
-use super::format::{DEPTH_MAX, Name};
+pub(super) use self::marks::add_seed_digest;
+use self::source::{SourceEntry, SourceTree, baseline_digest, digest_entry};
+use super::format::{Checksum, DEPTH_MAX, Name};
 use super::inode::{Inode, with_path};
 use super::receive::remove;
 
 /// The name of a file until it is complete.
 const TEMPORARY_NAME: &[u8] = b".orca-merge";
-/// How far a node's clock may be ahead of the clock that recorded the creation of a volume.
-const CLOCK_DIFFERENCE_SECS: i64 = 10;
 const EXECUTE_BITS: u32 = 0o111;
 
 #[derive(Debug, Clone, Copy)]
@@ -40,14 +41,12 @@ pub struct MergeOptions<'a> {
     pub keep: &'a BTreeSet<String>,
     /// Identifies the source if it never changes, so that a repeated merge reads nothing.
     pub version: Option<&'a str>,
-    /// When the volume was created, in seconds since the epoch. The first merge finds no digests, and replaces the
-    /// files that were last modified before this time.
-    pub created: i64,
+    /// See [`Merge::replace`](orca_model::spec::merge::Merge::replace).
+    pub replace: &'a BTreeSet<String>,
 }
 
 struct MergePass<'a> {
     options: MergeOptions<'a>,
-    is_first: bool,
     /// The current entry, relative to the volume.
     path: Vec<Name>,
     /// The number of leading components of `path` that are the subpath.
@@ -59,20 +58,24 @@ struct MergePass<'a> {
 /// changed in both, and keep the volume's content.
 pub fn merge(source: &Path, volume: &Path, options: MergeOptions<'_>) -> io::Result<Vec<String>> {
     let path = split_path(options.subpath);
-    let Some(target) = open_directory(volume, &path)? else { return Ok(vec![options.subpath.to_owned()]) };
+    let Some(mut target) = open_directory(volume, &path)? else { return Ok(vec![options.subpath.to_owned()]) };
 
     let version = options.version.map(|version| marks::version_key(version, options.keep));
     let previous_version = marks::read_version(&target)?;
     if version.is_some() && version == previous_version {
         return Ok(Vec::new());
     }
-    let is_first = previous_version.is_none();
-    if !is_first {
-        marks::write_version(&target, &[])?;
-    }
+    marks::write_version(&target, &[])?;
 
     let tree = SourceTree::read(source, &path)?;
-    let mut pass = MergePass { options, is_first, subpath_depth: path.len(), path, conflicts: Vec::new() };
+    // No upload has filled the volume of a preview, so it belongs to root.
+    if previous_version.is_none() && source.is_dir() && target.names()?.is_empty() {
+        let metadata = &tree.directory.metadata;
+        set_owner_and_mode(&target, metadata, metadata.mode())?;
+        target = reopen(&target)?;
+    }
+
+    let mut pass = MergePass { options, subpath_depth: path.len(), path, conflicts: Vec::new() };
     pass.merge_directory(&tree.directory, &tree.entries, &target).map_err(|error| with_path(&pass.path, &error))?;
 
     // The next merge must look at the conflicts again.
@@ -155,12 +158,8 @@ impl MergePass<'_> {
             return Ok(true);
         }
 
-        // Programs such as `unzip` set an old modification time, but cannot set the time of the last status change.
-        let is_initial = self.is_first
-            && existing.metadata.mtime() < self.options.created
-            && existing.metadata.ctime() < self.options.created + CLOCK_DIFFERENCE_SECS;
-        if !is_initial && !marks::has_digest(&existing, &digest)? {
-            return Ok(was_merged || marks::has_digest(&existing, &entry.digest)?);
+        if !self.is_unchanged(&existing, &digest)? {
+            return Ok(was_merged || marks::was_deployed_with(&existing, &entry.digest)?);
         }
 
         if entry.children.is_some() {
@@ -168,6 +167,17 @@ impl MergePass<'_> {
             return self.create_entry(&source, entry, target);
         }
         write_entry(&source, entry, target, Some(&existing.metadata))
+    }
+
+    /// Whether the current entry, which has this digest, has content that came from the project.
+    fn is_unchanged(&self, existing: &Inode, digest: &Checksum) -> io::Result<bool> {
+        if marks::was_deployed_with(existing, digest)? {
+            return Ok(true);
+        }
+        if self.options.replace.is_empty() || marks::may_have_digest(existing)? {
+            return Ok(false);
+        }
+        Ok(self.options.replace.contains(&baseline_digest(existing, &self.path[self.subpath_depth..])?))
     }
 
     fn create_entry(&mut self, source: &Inode, entry: &SourceEntry, target: &Inode) -> io::Result<bool> {
@@ -200,7 +210,8 @@ impl MergePass<'_> {
     fn is_kept(&self) -> bool {
         let relative_path = &self.path[self.subpath_depth..];
         let mut prefixes = (1..=relative_path.len()).map(|length| relative_path[..length].join(&b'/'));
-        prefixes.any(|prefix| self.options.keep.contains(&*String::from_utf8_lossy(&prefix)))
+        self.options.keep.contains(ROOT_PATH)
+            || prefixes.any(|prefix| self.options.keep.contains(&*String::from_utf8_lossy(&prefix)))
     }
 
     /// Deletes the unchanged merged files at and below an entry. Returns whether nothing remains of it.
@@ -242,9 +253,18 @@ fn create_directory(parent: &Inode, name: &[u8], mode: u32) -> io::Result<Inode>
     fs::create_dir(parent.path_of(name)?)?;
     let directory = parent.child(name)?.filter(|child| child.metadata.is_dir()).ok_or(io::ErrorKind::NotADirectory)?;
 
-    chown(directory.path(), Some(parent.metadata.uid()), Some(parent.metadata.gid()))?;
-    fs::set_permissions(directory.path(), Permissions::from_mode(mode & 0o777))?;
-    Ok(directory)
+    set_owner_and_mode(&directory, &parent.metadata, mode)?;
+    reopen(&directory)
+}
+
+/// An inode has the metadata from the time at which it was opened.
+fn reopen(directory: &Inode) -> io::Result<Inode> {
+    Inode::root(&directory.path())
+}
+
+fn set_owner_and_mode(entry: &Inode, owner: &Metadata, mode: u32) -> io::Result<()> {
+    chown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
+    fs::set_permissions(entry.path(), Permissions::from_mode(mode & 0o777))
 }
 
 /// Creates or replaces a file or a link. Returns false if a container has written to its path meanwhile.
@@ -284,8 +304,7 @@ fn copy_file(source: &Inode, entry: &SourceEntry, path: &Path, owner: &Metadata,
 
     let inode = Inode::from_file(file.try_clone()?)?;
     marks::write_digest(&inode, &entry.digest)?;
-    chown(inode.path(), Some(owner.uid()), Some(owner.gid()))?;
-    file.set_permissions(Permissions::from_mode(mode & 0o777))?;
+    set_owner_and_mode(&inode, owner, mode)?;
     // After a power failure, a file without its content would count as changed by a container.
     file.sync_all()
 }

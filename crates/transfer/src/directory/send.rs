@@ -21,11 +21,15 @@ use rustix::io::Errno;
 
 use super::format::{Attributes, BLOCK_LENGTH, Checksum, DEPTH_MAX, Frame, Name, block_range, checksum};
 use super::inode::{Inode, with_path};
+use super::merge::add_seed_digest;
 
 /// Longer than the coarsest timestamp tick of the file systems below, which is one second.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// `statfs` types of ext4, XFS and Btrfs.
 const RELIABLE_CHANGE_TIMES: [u32; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
+
+/// The bytes of a project's directory that are read a second time for their digests. A larger one is rarely code.
+const SEED_DIGEST_BYTES_MAX: u64 = 256 << 20;
 
 /// The type and permissions of the directory around a single file.
 const FILE_DIRECTORY_MODE: u32 = 0o040_755;
@@ -41,6 +45,8 @@ pub struct TreeSender {
     directory: PathBuf,
     /// Paths relative to the directory that are not sent.
     excluded: BTreeSet<Vec<u8>>,
+    /// The bytes of files that each pass sends with their digests.
+    seed_digest_bytes: Option<u64>,
     /// The regular files that the receiver has, by the checksum of their path.
     sent: HashMap<Checksum, SentFile>,
 }
@@ -65,6 +71,7 @@ struct FileVersion {
 struct Pass<'a, S> {
     sink: &'a mut S,
     excluded: &'a BTreeSet<Vec<u8>>,
+    remaining_digest_bytes: Option<u64>,
     /// In the final pass, any concurrent change of the tree is an error.
     is_final: bool,
     /// Files whose change time is before this one, in seconds since the epoch, are settled.
@@ -80,12 +87,18 @@ struct Pass<'a, S> {
 impl TreeSender {
     /// A regular file is sent as a directory that has only the [`CONTENT_FILE`].
     pub fn new(directory: PathBuf) -> TreeSender {
-        TreeSender { directory, excluded: BTreeSet::new(), sent: HashMap::new() }
+        TreeSender { directory, excluded: BTreeSet::new(), seed_digest_bytes: None, sent: HashMap::new() }
     }
 
     #[must_use]
     pub fn without(self, excluded: &BTreeSet<String>) -> TreeSender {
         TreeSender { excluded: excluded.iter().map(|path| path.as_bytes().to_vec()).collect(), ..self }
+    }
+
+    /// Gives the files digests, from which a [merge](super::merge()) can tell that no container has changed them.
+    #[must_use]
+    pub fn with_seed_digests(self) -> TreeSender {
+        TreeSender { seed_digest_bytes: Some(SEED_DIGEST_BYTES_MAX), ..self }
     }
 
     /// Sends one pass. The final pass fails if it notices a concurrent change; the others tolerate any.
@@ -104,6 +117,7 @@ impl TreeSender {
         let mut pass = Pass {
             sink,
             excluded: &self.excluded,
+            remaining_digest_bytes: self.seed_digest_bytes,
             is_final,
             settled_before,
             previous: std::mem::take(&mut self.sent),
@@ -198,7 +212,7 @@ impl<S: Sink> Pass<'_, S> {
 
         let is_sparse = stored_bytes(&entry.metadata) < size;
         let file = File::open(entry.path())?;
-        Frame::File { name, size, is_new: previous_blocks.is_none(), is_sparse }.write(self.sink)?;
+        Frame::File { name: name.clone(), size, is_new: previous_blocks.is_none(), is_sparse }.write(self.sink)?;
 
         let previous_blocks = previous_blocks.unwrap_or_default();
         let mut blocks = Vec::new();
@@ -223,11 +237,23 @@ impl<S: Sink> Pass<'_, S> {
             next_index = index + 1;
         }
 
+        let attributes = self.file_attributes(name, entry)?;
         self.check_unchanged(entry)?;
         blocks.shrink_to_fit();
         self.sent.insert(key, SentFile { version, is_settled: version.ctime.0 < self.settled_before, blocks });
-        Frame::End { attributes: entry.attributes()? }.write(self.sink)?;
+        Frame::End { attributes }.write(self.sink)?;
         self.sink.advance(unreported_bytes)
+    }
+
+    fn file_attributes(&mut self, name: Name, file: &Inode) -> io::Result<Attributes> {
+        let mut attributes = file.attributes()?;
+        if let Some(remaining) = self.remaining_digest_bytes.and_then(|bytes| bytes.checked_sub(file.metadata.len())) {
+            self.remaining_digest_bytes = Some(remaining);
+            let single_file_path = [name];
+            let path = if self.path.is_empty() { &single_file_path[..] } else { &self.path[..] };
+            add_seed_digest(file, path, &mut attributes)?;
+        }
+        Ok(attributes)
     }
 
     fn check_unchanged(&self, entry: &Inode) -> io::Result<()> {

@@ -17,6 +17,7 @@ use orca_model::version::ClusterVersion;
 
 use super::conflict::ConflictRules;
 use super::dry_run_with_rules;
+use super::renewals::renew_certificates;
 use crate::apply::StateChange;
 
 impl StateChange<'_> {
@@ -94,6 +95,9 @@ impl StateChange<'_> {
         if let Some(record) = record {
             self.state.projects.insert(project.clone(), *record);
             self.prune_project_record(&project);
+        }
+        if self.state.version >= ClusterVersion::V3 {
+            outcome.services.keys().for_each(|name| renew_certificates(self.state, name));
         }
 
         debug_assert!(outcome.services.keys().all(|name| name.project == project));

@@ -1,13 +1,13 @@
 //! Validation of `merge` and `volume_files`.
 
 use super::{KeyPath, SpecValidator, VOLUMES_MAX, check_file_path};
-use crate::spec::merge::{KEPT_PATHS_MAX, Merge};
+use crate::spec::merge::{KEPT_PATHS_MAX, Merge, REPLACED_FILES_MAX, ROOT_PATH, VERSION_DIGITS, is_hexadecimal};
 use crate::spec::{Service, Volume};
 
 impl SpecValidator {
     pub(super) fn check_merges(&mut self, service: &Service, merges: &[Merge]) {
         self.check_count("merge", merges.len(), VOLUMES_MAX, "merges");
-        for (index, Merge { from, into, subpath, keep }) in merges.iter().enumerate().take(VOLUMES_MAX) {
+        for (index, Merge { from, into, subpath, keep, replace }) in merges.iter().enumerate().take(VOLUMES_MAX) {
             let key_path = KeyPath::of("merge").index(index);
 
             let is_file = service.container.files.iter().any(|file| file.path == *from);
@@ -25,9 +25,14 @@ impl SpecValidator {
                 self.add_at(key_path.key("subpath"), "this is not a directory inside the volume".to_owned())
                     .with_hint("use a relative path without `.` or `..`: \"themes/shop\"");
             }
-            if keep.len() > KEPT_PATHS_MAX || !keep.iter().all(|path| is_relative_path(path)) {
+            if keep.len() > KEPT_PATHS_MAX || !keep.iter().all(|path| path == ROOT_PATH || is_relative_path(path)) {
                 self.add_at(key_path.key("keep"), format!("expected at most {KEPT_PATHS_MAX} relative paths"))
                     .with_hint("for example [\"vendor\", \".env\"]");
+            }
+            if replace.len() > REPLACED_FILES_MAX || !replace.iter().all(|text| is_hexadecimal(text, VERSION_DIGITS)) {
+                let message = format!("expected at most {REPLACED_FILES_MAX} digests of {VERSION_DIGITS} digits");
+                self.add_at(key_path.key("replace"), message)
+                    .with_hint("remove the key; only Compose projects need it");
             }
         }
     }

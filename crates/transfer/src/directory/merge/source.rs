@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_model::spec::merge::CONTENT_FILE;
+use orca_model::spec::merge::{CONTENT_FILE, VERSION_DIGITS};
 
 use crate::directory::format::{Checksum, DEPTH_MAX, Name};
 use crate::directory::inode::Inode;
@@ -105,12 +105,33 @@ pub fn digest_entry(entry: &Inode, path: &[Name]) -> io::Result<Option<Checksum>
     }
 
     let mut context = start_digest(b'f', path);
+    add_content(&mut context, entry)?;
+    Ok(Some(finish_digest(context)))
+}
+
+/// The digest of a regular file in [`Merge::replace`](orca_model::spec::merge::Merge::replace).
+pub fn baseline_digest(file: &Inode, path: &[Name]) -> io::Result<String> {
+    let mut content = Context::new(&SHA256);
+    content.update(if file.metadata.mode() & 0o100 == 0 { b"f" } else { b"x" });
+    add_content(&mut content, file)?;
+
+    let mut context = Context::new(&SHA256);
+    context.update(&path.join(&b'/'));
+    context.update(b"\0");
+    context.update(content.finish().as_ref());
+
+    let mut text = format!("{:032x}", u128::from_be_bytes(finish_digest(context)));
+    text.truncate(VERSION_DIGITS);
+    Ok(text)
+}
+
+fn add_content(context: &mut Context, entry: &Inode) -> io::Result<()> {
     let mut file = File::open(entry.path())?;
     let mut buffer = vec![0; READ_BYTES];
     while let length @ 1.. = file.read(&mut buffer)? {
         context.update(&buffer[..length]);
     }
-    Ok(Some(finish_digest(context)))
+    Ok(())
 }
 
 fn start_digest(file_type: u8, path: &[Name]) -> Context {

@@ -7,14 +7,14 @@ use super::*;
 struct Fixture {
     root: TempDir,
     keep: BTreeSet<String>,
-    created: i64,
+    replace: BTreeSet<String>,
 }
 
 impl Fixture {
     fn new() -> Fixture {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("volume")).unwrap();
-        Fixture { root, keep: BTreeSet::new(), created: 0 }
+        Fixture { root, keep: BTreeSet::new(), replace: BTreeSet::new() }
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -32,7 +32,7 @@ impl Fixture {
     }
 
     fn merge(&self, version: &str) -> Vec<String> {
-        let options = MergeOptions { subpath: "", keep: &self.keep, version: Some(version), created: self.created };
+        let options = MergeOptions { subpath: "", keep: &self.keep, version: Some(version), replace: &self.replace };
         merge(&self.path(version), &self.path("volume"), options).unwrap()
     }
 
@@ -102,31 +102,45 @@ fn links_in_the_volume_are_not_followed() {
 }
 
 #[test]
-fn the_first_merge_replaces_only_files_that_are_older_than_the_volume() {
-    let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
-    let fixture = Fixture { created: now + 10_000, ..Fixture::new() };
-    fixture.write("volume", &["index=seeded", "settings=saved", "database=seeded"]);
+fn the_first_merge_replaces_only_files_that_have_their_uploaded_content() {
+    let fixture = Fixture::new();
+    fixture.write("seed", &["pages/index=0", "settings=0", "theme=0", "upload=0"]);
+    let mut sender = crate::directory::TreeSender::new(fixture.path("seed")).with_seed_digests();
+    crate::directory::copy_pass(&mut sender, &fixture.path("volume"), true).unwrap();
+
+    fixture.write("volume", &["settings=saved", "theme=saved"]);
     let volume = Inode::root(&fixture.path("volume")).unwrap();
-    for name in ["index", "database"] {
-        volume.child(name.as_bytes()).unwrap().unwrap().set_modification_time((1000, 0)).unwrap();
-    }
-    volume.child(b"settings").unwrap().unwrap().set_modification_time((now + 20_000, 0)).unwrap();
-    fixture.write("1", &["index=1", "settings=1"]);
+    volume.child(b"settings").unwrap().unwrap().set_modification_time((1000, 0)).unwrap();
+    fixture.write("1", &["pages/index=1", "settings=1", "theme=0"]);
 
     assert_eq!(fixture.merge("1"), ["settings"]);
-    assert_eq!(fixture.list("volume"), ["database=seeded", "index=1", "settings=saved"]);
+    assert_eq!(fixture.list("volume"), ["pages/index=1", "settings=saved", "theme=saved", "upload=0"]);
 }
 
 #[test]
-fn the_first_merge_keeps_a_new_file_with_an_old_modification_time() {
-    let fixture = Fixture { created: 2000, ..Fixture::new() };
-    fixture.write("volume", &["plugin=unpacked"]);
-    let volume = Inode::root(&fixture.path("volume")).unwrap();
-    volume.child(b"plugin").unwrap().unwrap().set_modification_time((1000, 0)).unwrap();
-    fixture.write("1", &["plugin=1"]);
+fn a_volume_without_digests_keeps_every_file_that_differs_from_the_baseline() {
+    // The conversion of a Compose project gives this digest to `index.php` with the content `first`.
+    let fixture = Fixture { replace: BTreeSet::from(["6f14dbd573c9".to_owned()]), ..Fixture::new() };
+    fixture.write("volume", &["index.php=first", "other.php=first", "removed.php=first"]);
+    fixture.write("1", &["index.php=1", "other.php=1"]);
 
-    assert_eq!(fixture.merge("1"), ["plugin"]);
-    assert_eq!(fixture.list("volume"), ["plugin=unpacked"]);
+    assert_eq!(fixture.merge("1"), ["other.php"]);
+    assert_eq!(fixture.list("volume"), ["index.php=1", "other.php=first", "removed.php=first"]);
+}
+
+#[test]
+fn nothing_is_deleted_while_the_root_is_kept() {
+    let mut fixture = Fixture::new();
+    fixture.write("1", &["index=1", "old/page=1"]);
+    fixture.write("2", &["index=2"]);
+    fixture.merge("1");
+
+    fixture.keep.insert(ROOT_PATH.to_owned());
+    fixture.merge("2");
+    assert_eq!(fixture.list("volume"), ["index=2", "old/page=1"]);
+    fixture.keep.clear();
+    fixture.merge("2");
+    assert_eq!(fixture.list("volume"), ["index=2"]);
 }
 
 #[test]

@@ -304,7 +304,7 @@ async fn upload(
 
     let mut sender = TreeSender::new(directory.to_owned());
     if let Origin::Directory { excluded, .. } = &seed.origin {
-        sender = sender.without(excluded);
+        sender = sender.without(excluded).with_seed_digests();
     }
 
     match orca_transfer::directory::upload(sender, stream, progress).await {
