@@ -79,6 +79,7 @@ fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Er
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

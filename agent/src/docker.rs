@@ -8,6 +8,7 @@
 mod address_owners;
 mod addresses;
 mod attach;
+mod bridges;
 mod build;
 mod create;
 pub(crate) mod disk_reserve;
@@ -18,8 +19,10 @@ mod gpu;
 mod healthcheck;
 mod image;
 mod interruption;
+mod ipv6;
 mod lifecycle;
 pub mod listening;
+mod live_restore;
 pub(crate) mod login;
 mod logs;
 mod mounts;
@@ -31,6 +34,7 @@ mod pause;
 mod pid_namespace;
 mod process;
 mod pull;
+mod reboot;
 mod records;
 mod registry_error;
 mod resolv_conf;
@@ -74,6 +78,7 @@ pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, re
 pub use self::stats::Measurements;
 pub use self::storage::scan::AnonymousVolumes;
 use crate::clock::now;
+use crate::host::state::HostState;
 
 /// Marks this cluster's objects; its value is the cluster ID.
 const LABEL_CLUSTER: &str = "orca.cluster";
@@ -118,12 +123,17 @@ struct Inner {
     network_settings: watch::Sender<network::NetworkSettings>,
     /// See [`Docker::postpone_migration`].
     is_migration_postponed: AtomicBool,
+    /// See [`Docker::lacks_live_restore`].
+    lacks_live_restore: AtomicBool,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
     dns_mode: watch::Sender<DnsMode>,
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
     egress: egress::EgressState,
+    bridges: bridges::BridgeState,
+    host_state: Arc<HostState>,
+    ipv6: ipv6::Ipv6State,
     images: image::ImageCache,
     copy_labels: storage::labels::DesiredLabels,
     host_label_directory: std::sync::OnceLock<PathBuf>,
@@ -148,11 +158,15 @@ impl Docker {
             networks: tokio::sync::Mutex::default(),
             network_settings: watch::Sender::default(),
             is_migration_postponed: AtomicBool::new(false),
+            lacks_live_restore: AtomicBool::new(false),
             network_changes: AtomicU64::new(0),
             dns_mode: watch::Sender::new(DnsMode::Aliases),
             resolv_conf: resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
             egress: egress::EgressState::default(),
+            bridges: bridges::BridgeState::default(),
+            host_state: Arc::default(),
+            ipv6: ipv6::Ipv6State::default(),
             images: image::ImageCache::new(image_sender),
             copy_labels: storage::labels::DesiredLabels::default(),
             host_label_directory: std::sync::OnceLock::new(),
@@ -261,10 +275,8 @@ impl Docker {
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),
                 out_of_memory: state.oom_killed.unwrap_or_default(),
-                is_interrupted: interruption::precedes_engine_start(
-                    state.finished_at.as_deref().and_then(timestamp),
-                    &self.config().socket,
-                ),
+                is_interrupted: self.was_interrupted(inspected).await,
+                uptime_before_reboot: reboot::uptime_before_reboot(state, &self.config().socket),
                 last_lines: self.last_lines(inspected, None).await,
             }),
             ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,
@@ -358,6 +370,11 @@ fn is_running(inspected: &ContainerInspectResponse) -> bool {
 /// The container's main process, in the engine's PID namespace.
 fn pid(inspected: &ContainerInspectResponse) -> Option<u32> {
     u32::try_from(inspected.state.as_ref()?.pid?).ok().filter(|pid| *pid > 0)
+}
+
+/// Formats a time as fractional seconds for the engine.
+fn format_seconds(at: Timestamp) -> String {
+    format!("{}.{:03}000000", at.0 / 1000, at.0 % 1000)
 }
 
 /// Docker writes times as RFC 3339 with nanoseconds, and uses the year 1 for a time that is not set.

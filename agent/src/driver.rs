@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::inventory::REPORT_INTERVAL_MIN;
+use orca_cluster::reachability::{self, isolation};
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
 use orca_model::desired::DesiredState;
@@ -18,10 +19,12 @@ use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::symptoms::Symptoms;
 use orca_model::report::traffic::HandoverCounters;
+use orca_model::route::Tables;
 use orca_wasm::module_files;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use tracing::info;
 
 use self::checkpoint_queue::CheckpointQueue;
 use crate::checkpoint::Checkpoint;
@@ -33,7 +36,10 @@ use crate::host::facts;
 use crate::host::gpu::HostGpus;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
+use crate::network::paths::PeerPaths;
 use crate::network::tunnel::TunnelHandle;
+use crate::session::Session;
+use crate::shutdown::MachineShutdown;
 
 /// How often replica resource usage is sampled.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,14 +57,17 @@ pub struct Driver {
     pub dataplane: DataPlane,
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
+    pub shutdown: MachineShutdown,
     /// The counters of the predecessor proxy during a handover.
     pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
     pub reports: watch::Sender<Option<Arc<NodeReport>>>,
     pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
     pub tunnel: TunnelHandle,
+    pub session: Session,
     pub version: String,
     pub labels: BTreeMap<String, String>,
+    pub public_address: Option<String>,
 }
 
 impl Driver {
@@ -78,14 +87,28 @@ impl Driver {
         let mut scans = JoinSet::new();
         let mut links = self.mesh.links();
         let mut routing = self.tunnel.routing();
+        let paths = PeerPaths { links: links.clone(), tunnel: self.tunnel.clone() };
+        let mut is_isolated = false;
         let mut is_fenced = false;
         let mut newest_version = self.reconciler.desired().number;
 
         loop {
             self.reconciler.handle_clock(now(), monotonic_now());
+            let reachability = paths.reachability();
+            // Reports wake the loop every second, so the loss of the leader needs no notification.
+            let tables = &self.reconciler.desired().tables;
+            if isolation::fails_health_path(tables, &reachability, self.session.has_leader()) != is_isolated {
+                is_isolated = !is_isolated;
+                info!(is_isolated, "the status of the health path has changed");
+                self.reconciler.handle_path_change(monotonic_now());
+            }
+
             while let Some(mut action) = self.reconciler.poll_action() {
                 if let Task::Apply { tables, .. } = &mut action.task {
-                    self.tunnel.filter(tables);
+                    reachability.select_paths(tables);
+                    if is_isolated {
+                        mark_isolated(tables);
+                    }
                 }
                 self.executor.start(action);
             }
@@ -95,7 +118,9 @@ impl Driver {
 
             has_changes |= self.reconciler.take_changed();
             let mut report_due = reported_at + self.reconciler.report_interval();
-            if has_changes {
+            // The scheduler avoids a node whose engine is unknown, so the first report waits one interval for it.
+            let awaits_engine = engine == Engine::Unknown && self.reports.borrow().is_none();
+            if has_changes && !awaits_engine {
                 let earliest = reported_at + REPORT_INTERVAL_MIN;
                 let limit = deferred_until.filter(|_| self.reconciler.is_busy());
                 report_due = report_due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
@@ -106,6 +131,10 @@ impl Driver {
                 deferred_until = None;
                 report_due = reported_at + self.reconciler.report_interval();
                 self.report(&engine, checkpoint_queue.error().as_deref());
+                if self.reconciler.is_shutting_down() {
+                    self.advance_shutdown();
+                    continue;
+                }
             }
 
             let wake_at = self.reconciler.poll_timeout().map(|(at, _reason)| at);
@@ -126,6 +155,10 @@ impl Driver {
                     self.reconciler.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
                     checkpoint_queue.enqueue(empty_desired_state(newest_version));
+                }
+                () = self.shutdown.requested.cancelled(), if !self.reconciler.is_shutting_down() => {
+                    checkpoint_queue.begin_shutdown(self.reconciler.desired());
+                    self.reconciler.handle_shutdown(monotonic_now());
                 }
                 desired = checkpoint_queue.next_persisted() => {
                     // A rollout's baseline needs the counters from before its first replica is ready.
@@ -156,7 +189,10 @@ impl Driver {
                 }
                 Some(scan) = scans.join_next() => self.reconciler.handle_scan(scan.ok().flatten(), monotonic_now()),
                 usage = self.usage.next() => self.reconciler.handle_usage(usage),
-                Ok(()) = links.changed() => has_changes = true,
+                Ok(()) = links.changed() => {
+                    has_changes = true;
+                    self.configure_tunnel();
+                }
                 Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
                 () = sleep_until(report_due) => {}
                 () = sleep_until_deadline(wake_at) => self.reconciler.handle_timeout(monotonic_now()),
@@ -166,7 +202,21 @@ impl Driver {
 
     fn configure(&self) {
         self.executor.configure(self.reconciler.desired());
-        self.tunnel.configure(self.reconciler.desired());
+        self.configure_tunnel();
+    }
+
+    fn configure_tunnel(&self) {
+        let links = self.mesh.links().borrow().clone();
+        self.tunnel.configure(self.reconciler.desired(), &links);
+    }
+
+    fn advance_shutdown(&mut self) {
+        let now = monotonic_now();
+        let in_flight = self.dataplane.traffic(now).in_flight;
+        self.reconciler.handle_shutdown_progress(self.session.has_leader(), &in_flight, now);
+        if self.reconciler.is_shutdown_complete() {
+            self.shutdown.completed.cancel();
+        }
     }
 
     /// Deletes unused module files if the set of desired modules has changed since the last call.
@@ -221,12 +271,15 @@ impl Driver {
             gpus: devices.into_iter().map(|device| device.gpu).collect(),
             gpu_error,
             container_engine: engine.clone(),
+            lacks_live_restore: self.executor.lacks_live_restore(),
             http_addresses: self.dataplane.addresses(),
             https_addresses: self.dataplane.secure_addresses(),
             mesh_address: self.mesh.advertised_address(),
+            public_address: self.public_address.clone(),
             peers,
             version: self.version.clone(),
             labels: self.labels.clone(),
+            is_shutting_down: self.reconciler.is_shutting_down(),
             error_message: checkpoint_error.map(str::to_owned),
             write_errors: self.executor.write_errors(),
             module_memory: self.executor.module_memory(),
@@ -241,11 +294,18 @@ impl Driver {
                 ports: self.executor.exposed_ports().paths(),
                 host_ports: self.executor.exposed_ports().host_ports(),
                 virtual_address_error: self.executor.discovery().unstable_names_reason(),
+                pinned_addresses: reachability::pinned_addresses(&self.reconciler.desired().tables),
                 ..self.tunnel.report()
             },
             log_exports: self.executor.log_exporter().statuses(),
             ..facts::read_host_facts(&self.directory)
         }
+    }
+}
+
+fn mark_isolated(tables: &mut Arc<Tables>) {
+    if let Some(ingress) = &mut Arc::make_mut(tables).ingress {
+        Arc::make_mut(ingress).is_isolated = true;
     }
 }
 
@@ -267,7 +327,6 @@ mod tests {
     use orca_logs::Logs;
     use orca_model::id::{ClusterId, DesiredStateVersion, NodeId};
     use orca_model::resource::Memory;
-    use orca_model::route::Tables;
     use orca_wire::identity::SealingKey;
     use tokio::time::timeout;
 
@@ -278,7 +337,6 @@ mod tests {
     use crate::executor::secret_sets::SecretSets;
     use crate::network::discovery::Discovery;
     use crate::network::expose::ExposedPorts;
-    use crate::session::Session;
     use crate::testing::control_and_agent_endpoints;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
@@ -309,6 +367,7 @@ mod tests {
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
         let (_server, _accepted, endpoint) = control_and_agent_endpoints();
+        let session = Session::new(endpoint, None);
         let (executor, results) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: orca_wasm::Engine::new(
@@ -323,7 +382,7 @@ mod tests {
             logs: Logs::open(directory.join("logs")),
             anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
-            session: Session::new(endpoint, None),
+            session: session.clone(),
             discovery: Discovery::default(),
             exposed_ports: ExposedPorts::default(),
             cluster: ClusterId(7),
@@ -349,13 +408,16 @@ mod tests {
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),
+            shutdown: MachineShutdown::default(),
             handover_counters: None,
             reports,
             directory: directory.to_owned(),
             mesh: Arc::default(),
             tunnel: TunnelHandle::default(),
+            session,
             version: "test".to_owned(),
             labels: BTreeMap::new(),
+            public_address: None,
         };
         (driver, desired_states, report_receiver)
     }

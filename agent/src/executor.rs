@@ -195,6 +195,10 @@ impl Executor {
         self.pulls.lock().clone()
     }
 
+    pub(crate) fn lacks_live_restore(&self) -> bool {
+        self.config.docker.lacks_live_restore()
+    }
+
     /// The node memory shared by modules; `None` on a node that runs none.
     pub fn module_memory(&self) -> Option<ModuleMemoryUse> {
         let runs_any = !self.components.lock().is_empty();
@@ -288,7 +292,10 @@ impl Executor {
                 };
                 result.map_or(ActionResult::ProbeNotRun, ActionResult::Probed)
             }
-            Task::Inspect { replica } => ActionResult::Listening(self.config.docker.listening_addresses(replica).await),
+            Task::Inspect { replica } => ActionResult::Inspected {
+                sockets: self.config.docker.listening_addresses(replica).await,
+                start_period: Box::pin(self.config.docker.start_period(replica)).await,
+            },
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
                 Some(module) => {
                     module.stop();
@@ -766,7 +773,7 @@ fn result_after_panic(task: &Task) -> ActionResult {
         | Task::Remove { .. }
         | Task::Apply { .. } => ActionResult::Failed(Cause::Refused { reason }),
         Task::Probe { .. } => ActionResult::Probed(Err(ProbeFailure::Error(reason))),
-        Task::Inspect { .. } => ActionResult::Listening(None),
+        Task::Inspect { .. } => ActionResult::Inspected { sockets: None, start_period: None },
         Task::Run { .. } => ActionResult::Ran(RunState::Failed { reason }),
     }
 }

@@ -18,6 +18,7 @@ pub mod executor;
 pub mod fence;
 pub mod rpc;
 pub mod session;
+pub mod shutdown;
 
 pub mod mesh;
 
@@ -25,6 +26,7 @@ mod blocking;
 pub mod build;
 pub mod docker;
 pub mod health;
+mod history;
 mod symptoms;
 
 pub mod logs;

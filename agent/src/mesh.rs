@@ -2,7 +2,8 @@
 //!
 //! A node connects to a peer on first use and opens one stream for each connection to a replica ([`peer`]). The
 //! peer resolves the replica's address, which no other node knows, and connects to it ([`inbound`]). The routing tables
-//! list the peers and their addresses. Each peer is also probed continuously ([`probe`]).
+//! list the peers and their addresses. Each peer is also probed continuously ([`probe`]). Across NAT, a node searches
+//! for a [`route`] that works ([`traversal`]), which may lead through a server ([`relay`]).
 //!
 //! The mesh has its own thread, so a packet is processed without handoffs between threads.
 //!
@@ -25,6 +26,7 @@ use orca_wire::cause::error_chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
 use orca_wire::message::mesh::{Connect, ConnectResponse, Notice, TunnelMode};
+use orca_wire::stream::Pipe;
 use orca_wire::{Connection, Endpoint, Listener, Path, Rejection, Stream};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
@@ -33,10 +35,15 @@ use tracing::{debug, error, info};
 
 use self::peer::MeshPeer;
 use self::probe::Probes;
+use self::route::{Route, Routes, Source};
+use crate::clock::monotonic_now;
 
 mod inbound;
 mod peer;
 mod probe;
+mod relay;
+mod route;
+mod traversal;
 
 /// The reason given to a node that is no longer in the tables.
 const NOT_A_MEMBER_REASON: &str = "the connecting node is not a member of the cluster, or was removed or declared dead";
@@ -70,7 +77,6 @@ const PORT_COUNT: u16 = 4;
 #[derive(Debug, Default)]
 pub struct Mesh {
     shared: Arc<Shared>,
-    probes: Probes,
     /// Stops the thread when dropped.
     stop_sender: Mutex<Option<oneshot::Sender<()>>>,
 }
@@ -78,7 +84,10 @@ pub struct Mesh {
 #[derive(Debug, Default)]
 struct Shared {
     open: RwLock<Option<Arc<OpenEndpoint>>>,
+    /// Its write lock also orders the changes of `routes` that affect the peers and the probes.
     peers: RwLock<BTreeMap<NodeId, Arc<MeshPeer>>>,
+    routes: watch::Sender<Routes>,
+    probes: Probes,
     /// The IDs of the peers, for the tasks that serve their connections.
     members: watch::Sender<BTreeSet<NodeId>>,
     is_draining: watch::Sender<bool>,
@@ -140,7 +149,8 @@ impl Mesh {
         *self.stop_sender.lock() = Some(stop_sender);
         info!(address = %local, advertised = %advertised, "the mesh is listening");
 
-        runtime.spawn(self.probes.clone().run(endpoint.clone(), local.port()));
+        runtime.spawn(self.shared.probes.clone().run(endpoint.clone(), local.port()));
+        runtime.spawn(traversal::run(Arc::clone(&self.shared), endpoint.clone()));
         let open = Arc::new(OpenEndpoint { endpoint, advertised, runtime });
         *self.shared.open.write() = Some(open);
         Ok(advertised)
@@ -179,14 +189,15 @@ impl Mesh {
 
         for (&node, &address) in &tables.mesh_peers {
             let peer = peers.entry(node).or_insert_with(|| Arc::new(MeshPeer::new(node, address)));
-            peer.update(address, serving.contains(&node));
+            peer.set_serving(serving.contains(&node));
         }
-        self.probes.set_targets(&tables.mesh_peers);
+        self.shared.routes.send_modify(|routes| routes.apply(tables, monotonic_now()));
+        self.shared.apply_routes(&peers);
     }
 
     /// The probe result of each peer. The receiver is notified when one changes.
     pub fn links(&self) -> watch::Receiver<Vec<PeerLink>> {
-        self.probes.links()
+        self.shared.probes.links()
     }
 
     /// The path statistics of each connected peer.
@@ -218,7 +229,7 @@ impl Mesh {
     /// Closes each connection to another node when its last stream has ended. Returns whether any connection remains, in
     /// either direction.
     pub fn release(&self) -> bool {
-        self.probes.set_targets(&BTreeMap::new());
+        self.shared.probes.set_targets(&BTreeMap::new());
         let peers = self.shared.peers.read();
         peers.values().for_each(|peer| peer.release());
         self.shared.open_endpoint().is_some_and(|open| open.endpoint.connection_count() > 0)
@@ -248,10 +259,16 @@ impl MeshConnector for Mesh {
             Channel::Stream => TunnelMode::Stream,
             Channel::Datagrams => TunnelMode::Datagrams,
         };
-        Box::pin(self.shared.connect(node, Connect { replica, mode, port }))
+        Box::pin(self.shared.connect(node, Connect { replica, mode, port, relay_to: None }))
     }
 
     fn lease(&self, node: NodeId) -> Option<Lease> {
+        if self.shared.relay_of(node).is_some() {
+            // No drain notice crosses a relay, so a relayed stream is never reused.
+            let lease = Lease::default();
+            lease.revoke();
+            return Some(lease);
+        }
         self.shared.peer(node).map(|peer| peer.lease())
     }
 
@@ -269,14 +286,53 @@ impl Shared {
         self.peers.read().get(&node).cloned()
     }
 
+    fn relay_of(&self, node: NodeId) -> Option<NodeId> {
+        self.routes.borrow().route(node)?.relay
+    }
+
+    fn select_route(&self, node: NodeId, route: Route) {
+        let peers = self.peers.write();
+        if self.routes.borrow().selected(node) != Some(route) {
+            info!(%node, address = %route.address, is_relayed = route.relay.is_some(), "found a route across NAT");
+            self.routes.send_modify(|routes| routes.select(node, route));
+            self.apply_routes(&peers);
+        }
+    }
+
+    fn apply_routes(&self, peers: &BTreeMap<NodeId, Arc<MeshPeer>>) {
+        let routes = self.routes.borrow().routes();
+        for (node, route) in routes.iter().filter(|(_, route)| route.relay.is_none()) {
+            if let Some(peer) = peers.get(node) {
+                peer.set_address(route.address);
+            }
+        }
+        self.probes.set_targets(&routes);
+    }
+
     async fn connect(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
+        let pipe = match self.relay_of(node) {
+            Some(relay) => self.open_direct_stream(relay, Connect { relay_to: Some(node), ..connect }).await?,
+            None => self.open_direct_stream(node, connect).await?,
+        };
+        Ok(Box::new(pipe))
+    }
+
+    /// Fails with [`RESTARTING`] if waiting helps.
+    async fn open_direct_stream(&self, node: NodeId, connect: Connect) -> io::Result<Pipe> {
+        let was_pending = self.routes.borrow().is_pending(node, monotonic_now());
         self.open_stream(node, connect).await.map_err(|error| {
             let is_restarting = self.peer(node).is_some_and(|peer| peer.is_restarting());
-            if is_restarting { io::Error::new(RESTARTING, error) } else { error }
+            let awaits_route = was_pending && error.kind() == io::ErrorKind::HostUnreachable;
+            let is_response_to_probe = connect == Connect::PROBE && error.kind() == io::ErrorKind::NotFound;
+            if (is_restarting || awaits_route) && !is_response_to_probe {
+                io::Error::new(RESTARTING, error)
+            } else {
+                error
+            }
         })
     }
 
-    async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
+    async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Pipe> {
         let replica = connect.replica;
 
         let open =
@@ -297,10 +353,13 @@ impl Shared {
             .map_err(|error: orca_wire::stream::StreamError| unreachable_error(replica, &error_chain(&error)))?;
 
         match response {
-            Some(ConnectResponse::Established) => Ok(Box::new(stream.into_pipe())),
+            Some(ConnectResponse::Established) => Ok(stream.into_pipe()),
             Some(ConnectResponse::NotFound) => {
                 let error = format!("replica {replica} was not found on the peer node");
                 Err(io::Error::new(io::ErrorKind::NotFound, error))
+            }
+            Some(ConnectResponse::Refused { reason }) if connect.relay_to.is_some() && reason == RESTARTING_REASON => {
+                Err(io::Error::new(RESTARTING, reason))
             }
             Some(ConnectResponse::Refused { reason }) => {
                 let error = format!("replica {replica} on a peer node refused the connection: {reason}");
@@ -400,24 +459,37 @@ async fn serve_connection(connection: Connection, services: Services, shared: We
     let Some((mut members, mut is_draining)) = subscriptions else { return };
     let Peer::Node { node, .. } = connection.peer().clone() else { return };
 
+    let connected_at = monotonic_now();
+    let inbound_connection = connection.clone();
     let handle_stream = move |connect: Connect, stream: Stream| {
         // Count the request first, so that a shutdown that has started refusing streams and sees none in flight cannot
         // miss one.
-        let active = (connect != Connect::PROBE).then(|| services.activity().begin(Stage::Request));
+        let is_probe = connect.replica == Connect::PROBE.replica;
+        let active = (!is_probe).then(|| services.activity().begin(Stage::Request));
         let services = services.clone();
-        let is_refusing = shared.upgrade().is_none_or(|shared| shared.is_refusing.load(Ordering::Relaxed));
+        let shared = shared.upgrade();
+        if let Some(shared) = shared.as_ref().filter(|_| is_probe) {
+            let address = inbound_connection.remote_address();
+            let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+            let source = Source { address, connected_at, received_at: monotonic_now() };
+            shared.routes.send_if_modified(|routes| routes.record_source(node, source));
+        }
+
+        let accepting = shared.filter(|shared| !shared.is_refusing.load(Ordering::Relaxed));
         async move {
-            let Some(active) = active else {
-                // It fails only if the peer has stopped waiting for its probe.
-                let _ = stream.respond(&ConnectResponse::NotFound).await;
-                return;
+            let response = match (active, connect.relay_to, accepting) {
+                (None, None, _) => ConnectResponse::NotFound,
+                (_, _, None) => ConnectResponse::Refused { reason: RESTARTING_REASON.to_owned() },
+                (Some(active), None, Some(_)) => return inbound::serve_stream(services, connect, stream, active).await,
+                (None, Some(destination), Some(shared)) => {
+                    return Box::pin(relay::serve_probe(&shared, destination, stream)).await;
+                }
+                (Some(active), Some(destination), Some(shared)) => {
+                    return Box::pin(relay::serve_stream(&shared, destination, connect, stream, active)).await;
+                }
             };
-            if is_refusing {
-                // Without a response, the other node also knows that nothing was sent.
-                let _ = stream.respond(&ConnectResponse::Refused { reason: RESTARTING_REASON.to_owned() }).await;
-            } else {
-                inbound::serve_stream(services, connect, stream, active).await;
-            }
+            // Without a response, the other node also knows that nothing was sent.
+            let _ = stream.respond(&response).await;
         }
     };
 

@@ -208,6 +208,11 @@ impl Session {
         notices.join_all().await;
     }
 
+    /// Whether one of the connected servers is the leader.
+    pub fn has_leader(&self) -> bool {
+        self.connected.borrow().values().any(|server| server.is_leader)
+    }
+
     /// Fetches a module; `None` if no reachable server has it.
     pub async fn fetch_module(&self, digest: &str) -> Result<Option<Bytes>, FetchError> {
         let mut last_error = None;
@@ -364,8 +369,7 @@ impl Session {
     /// removed. The leader closes the session of a removed node, so an open session with the leader disproves such a
     /// refusal.
     fn handle_dial_error(&self, error: &str) {
-        let has_leader = self.connected.borrow().values().any(|server| server.is_leader);
-        if !(has_leader && error.contains(REMOVED_PREFIX)) {
+        if !(self.has_leader() && error.contains(REMOVED_PREFIX)) {
             self.fence.handle_refusal(error);
         }
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use orca_cluster::reconciler::Reconciler;
 use orca_dataplane::DataPlane;
 use orca_logs::Logs;
@@ -31,6 +32,7 @@ use crate::executor::run_once::RunOnceMarkers;
 use crate::executor::secret_sets::SecretSets;
 use crate::executor::{Executor, ExecutorConfig};
 use crate::fence::Fence;
+use crate::history::HistoryFile;
 use crate::host::gpu::{self, HostGpus};
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
@@ -38,10 +40,13 @@ use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, S
 use crate::network::expose;
 use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
+use crate::network::host_repair;
+use crate::network::paths::PeerPaths;
 use crate::network::tunnel::TunnelHandle;
 use crate::rpc::RpcHandler;
 use crate::rpc::attach::Attachments;
 use crate::session::{Servers, Session};
+use crate::shutdown::MachineShutdown;
 use crate::symptoms::Sampler;
 use crate::volumes::backup;
 
@@ -79,6 +84,8 @@ pub struct Config {
     pub is_witness: bool,
     /// The labels that the operator assigned to the node, for `placement.labels`.
     pub labels: BTreeMap<String, String>,
+    /// The host name or IP address at which clients reach the node, if it is configured or detected.
+    pub public_address: Option<String>,
     /// The node's last desired state, as [loaded](Agent::load_checkpoint) from the checkpoint.
     pub desired: Option<DesiredState>,
     /// The counters of the predecessor proxy in a handover, from before this proxy accepts connections.
@@ -121,6 +128,7 @@ pub struct Modules {
 pub struct Agent {
     tasks: JoinSet<()>,
     session: Session,
+    shutdown: MachineShutdown,
     resolver: Resolver,
     #[expect(dead_code, reason = "it is kept, not used")]
     resume_guard: docker::ResumeGuard,
@@ -190,6 +198,7 @@ impl Agent {
             mesh: mesh_config,
             is_witness,
             labels,
+            public_address,
             desired,
             mut predecessor_counters,
             sockets,
@@ -240,6 +249,8 @@ impl Agent {
         let switch = EbpfSwitch::in_directory(directory.clone());
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
         let handed_over = CancellationToken::new();
+        let repairs = Box::pin(host_repair::maintain(docker.clone(), switch.bridge_table()));
+        network_tasks.spawn(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
         let services = dataplane.services();
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
@@ -248,7 +259,7 @@ impl Agent {
             switch.clone(),
             docker.clone(),
             services,
-            tunnel.clone(),
+            PeerPaths { links: mesh.links(), tunnel: tunnel.clone() },
             handed_over.clone(),
             &mut network_tasks,
         );
@@ -317,9 +328,13 @@ impl Agent {
 
         let now = crate::clock::monotonic_now();
         let mut reconciler = Reconciler::new(desired, now);
+        let history_file = HistoryFile::in_directory(&directory);
+        reconciler.restore_histories(&history_file.read());
+        let history_writer = history_file.record(reports.subscribe());
         if let Some(predecessor_counters) = &mut predecessor_counters {
             reconciler.handle_predecessor_counters(predecessor_counters.borrow_and_update().clone(), now);
         }
+        let shutdown = MachineShutdown::default();
         let driver = Driver {
             reconciler,
             executor,
@@ -332,13 +347,16 @@ impl Agent {
             dataplane,
             desired_states: desired_receiver,
             fence,
+            shutdown: shutdown.clone(),
             handover_counters: predecessor_counters,
             reports,
             directory,
             mesh,
             tunnel,
+            session: session.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             labels,
+            public_address,
         };
 
         let mut tasks = JoinSet::new();
@@ -352,19 +370,27 @@ impl Agent {
             receiver
         } else {
             tasks.spawn(gpu::monitor(gpu_sender));
+            tasks.spawn(docker.clone().monitor_live_restore());
             report_receiver
         };
         tasks.spawn(driver.run());
         tasks.spawn(log_export);
+        tasks.spawn(history_writer);
         tasks.spawn(sampler.run());
         tasks.spawn(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
-        Ok(Agent { tasks, session, resolver, resume_guard })
+        Ok(Agent { tasks, session, shutdown, resolver, resume_guard })
     }
 
     /// Notifies the servers that this process is about to stop on request, so that they wait for the node to return
     /// before they replace its replicas. During a handover they also keep routing to it. Takes at most a second.
     pub async fn announce_restart(&self, is_handover: bool) {
         self.session.announce_restart(is_handover).await;
+    }
+
+    /// Drains and stops the node's replicas because the machine is shutting down. This agent starts none afterwards.
+    pub async fn stop_replicas(&self) {
+        self.shutdown.requested.cancel();
+        self.shutdown.completed.cancelled().await;
     }
 
     /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.

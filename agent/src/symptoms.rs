@@ -55,6 +55,7 @@ impl Sampler {
             let mut symptoms = window.advance(observations, monotonic_now());
             meter.mark_measured(&mut symptoms.replicas);
             symptoms.resolver = self.discovery.resolver_checks();
+            symptoms.host_network = self.docker.host_state().report();
             symptoms.certificate = Some(self.certificate());
             symptoms.wall_ahead_ms = wall_ahead_ms(now(), monotonic_now());
             self.symptoms.send_replace(Some(Arc::new(symptoms)));

@@ -49,6 +49,7 @@ pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

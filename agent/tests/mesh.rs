@@ -31,6 +31,9 @@ use tokio::time::timeout;
 #[path = "../../dataplane/tests/proxy/fixtures.rs"]
 mod fixtures;
 
+#[path = "mesh/nat.rs"]
+mod nat;
+
 use fixtures::*;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -59,6 +62,8 @@ struct Node {
 struct Cluster {
     authority: CertificateAuthority,
     nodes: BTreeMap<u64, Node>,
+    /// The nodes that the tables list as behind NAT, with their public addresses.
+    behind_nat: BTreeMap<u64, SocketAddr>,
 }
 
 /// A replica's number, its node's number, and how it is reached on that node.
@@ -99,7 +104,7 @@ impl Cluster {
                 (number, Node::start(issue_identity(&authority, number), ANY_PORT, SealingKey::generate().reset_key()))
             })
             .collect();
-        Cluster { authority, nodes }
+        Cluster { authority, nodes, behind_nat: BTreeMap::new() }
     }
 
     /// Applies tables with these replicas to one node.
@@ -116,6 +121,7 @@ impl Cluster {
         let mut tables = tables_with_upstream(upstream);
         let peers = self.nodes.iter().filter(|(number, _)| **number != node);
         tables.mesh_peers = peers.map(|(number, other)| (NodeId(*number), other.address)).collect();
+        tables.nat_peers = self.nat_peers(node);
 
         let target = &self.nodes[&node];
         target.mesh.apply(&tables);

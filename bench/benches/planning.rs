@@ -154,6 +154,7 @@ fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         pulling: None,
         registry_error: None,
         ready_after_ms: Some(100),
+        start_period_ms: None,
         is_probe_unconfirmed: false,
         runs: BTreeMap::new(),
     }

@@ -226,6 +226,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

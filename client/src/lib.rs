@@ -10,6 +10,7 @@ pub mod host;
 pub mod log;
 pub mod options;
 pub mod output;
+mod public_address;
 pub mod session;
 pub mod shell;
 pub mod signals;

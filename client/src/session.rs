@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use orca_model::id::{Label, ReplicaId, ServiceName};
-use orca_model::status::Status;
+use orca_model::status::{NodeStatus, Status};
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, UntrustedPeer};
@@ -19,7 +19,7 @@ use orca_wire::message::call::{self, Call};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::message::output::FromResponse;
 use orca_wire::stream::{Item, Receiver, StreamError};
-use orca_wire::{Client, Endpoint, Plane, Stream};
+use orca_wire::{Client, Endpoint, Peer, Plane, Stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -32,6 +32,7 @@ use self::quorum::{Outcome, ProbeResult};
 use crate::context::{ClientEnvironment, ClusterTarget, Origin};
 use crate::exit::{Exit, Failure};
 use crate::options::{ServiceArg, StaleMarker};
+use crate::public_address;
 
 /// The timeout for one response, unless `--timeout` overrides it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -41,6 +42,8 @@ const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A local server responds within this time. After that, the client checks whether one exists at all.
 const LOCAL_RESPONSE_TIME: Duration = Duration::from_millis(200);
+/// A small request that every release forwards to the leader and that every token may send.
+const QUORUM_PROBE: Request = Request::UpdateSource;
 
 #[derive(Debug)]
 pub struct Session {
@@ -354,12 +357,27 @@ impl Session {
         Ok(ResponseStream::new(stream.receiver))
     }
 
+    /// Opens a stream on a server that has a quorum.
     pub async fn stream(&self, request: &Request) -> Result<Stream, Failure> {
         if let Some(marker) = self.stale_marker(request) {
             return Box::pin(self.stale_stream(request, marker)).await;
         }
+        if !request.is_local() {
+            Box::pin(self.select_server()).await?;
+        }
+
         self.check_server(request).await?;
         self.client.open(request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))
+    }
+
+    /// Selects a server with an ordinary request. A stream cannot be repeated on the next server after a refusal, because
+    /// its input has been consumed by then.
+    async fn select_server(&self) -> Result<(), Failure> {
+        match self.request(&QUORUM_PROBE).await {
+            Err(failure) if matches!(failure.exit, Exit::NoQuorum | Exit::Unreachable) => Err(failure),
+            // The stream's own request reports any other cause.
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Reads the response after the data has been sent on a stream.
@@ -372,7 +390,21 @@ impl Session {
     }
 
     pub async fn status(&self, service: Option<ServiceName>) -> Result<Status, Failure> {
-        self.call(call::Status { service }).await
+        let mut status = self.call(call::Status { service }).await?;
+        self.complete_public_addresses(&mut status.nodes);
+        Ok(status)
+    }
+
+    pub async fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
+        let mut nodes = self.call(call::Nodes).await?;
+        self.complete_public_addresses(&mut nodes);
+        Ok(nodes)
+    }
+
+    fn complete_public_addresses(&self, nodes: &mut [NodeStatus]) {
+        let Some(connection) = self.client.current_connection() else { return };
+        let server = if let Peer::Node { node, .. } = connection.peer() { Some(*node) } else { None };
+        public_address::complete(nodes, server, connection.remote_address().ip().to_canonical());
     }
 
     /// Resolves the argument to a service, and to a replica if it names one.
@@ -510,11 +542,11 @@ impl Session {
     }
 }
 
-/// Sends a small request that every release forwards to the leader and that every token may send.
+/// Tests whether one server has a quorum.
 async fn probe(client: Arc<Client>) -> ProbeResult {
     let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return ProbeResult::Failed };
     let serves_stale = server.negotiated().cluster_version() >= ClusterVersion::V2;
-    match client.request(&Request::UpdateSource, RESPONSE_TIMEOUT).await {
+    match client.request(&QUORUM_PROBE, RESPONSE_TIMEOUT).await {
         Ok(Response::UpdateSource { .. }) => ProbeResult::Quorum,
         Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => ProbeResult::NoQuorum,
         Ok(_) | Err(_) => ProbeResult::Failed,

@@ -234,8 +234,8 @@ async fn dispatch(
         Request::EditWebhook { webhook, settings } => {
             boxed(|| webhook::edit::edit(core, caller, &webhook, *settings)).await
         }
-        Request::SetStatusReporting { webhook, reporting } => {
-            boxed(|| webhook::status::configure(core, caller, &webhook, reporting)).await
+        Request::SetStatusReporting { webhook, reporting, host } => {
+            boxed(|| webhook::status::configure(core, caller, &webhook, reporting, host.as_deref())).await
         }
         Request::ConfirmWebhook { webhook } => boxed(|| webhook::confirmation::confirm(core, caller, &webhook)).await,
         Request::RemoveWebhook { webhook } => boxed(|| webhook::remove(core, caller, &webhook)).await,

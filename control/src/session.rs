@@ -263,9 +263,8 @@ impl AgentServer {
         connection: Connection,
         stream: Stream,
     ) -> Result<(), StreamError> {
-        let source = connection.remote_address().ip().to_canonical();
         let is_witness = self.raft.state().is_witness(node);
-        let (serial, mut desired_states) = self.sessions.open(node, connection, is_witness);
+        let (serial, mut desired_states) = self.sessions.open(node, connection.clone(), is_witness);
         self.sessions.with_table(|table| {
             if let Some(session) = table.sessions.get_mut(&node).filter(|session| session.serial == serial) {
                 session.instance = instance;
@@ -305,7 +304,7 @@ impl AgentServer {
                         match term {
                             Some(term) => {
                                 self.inbox.record_connection(term, node);
-                                self.note_address(node, address.as_deref(), source);
+                                self.note_address(node, address.as_deref(), source_address(&connection));
                                 ToAgent::BecameLeader
                             }
                             None => ToAgent::BecameFollower,
@@ -353,8 +352,15 @@ impl AgentServer {
 
         let receiving = async {
             let mut last: Option<NodeReport> = None;
+            let mut source = source_address(&connection);
             while let Some(message) = receiver.next().await? {
                 self.inbox.record_contact(node, monotonic_now());
+                // A QUIC connection survives a change of the public address of a router.
+                let previous_source = std::mem::replace(&mut source, source_address(&connection));
+                if source != previous_source && requested_term.borrow().is_some() {
+                    self.note_address(node, address.as_deref(), source);
+                }
+
                 let report = match (message, last.take()) {
                     (FromAgent::Heartbeat, previous) => {
                         last = previous;
@@ -421,6 +427,10 @@ impl AgentServer {
             Err(error) => RenewResponse::Failed { reason: error_chain(&error) },
         }
     }
+}
+
+fn source_address(connection: &Connection) -> IpAddr {
+    connection.remote_address().ip().to_canonical()
 }
 
 /// The close reason that a removed node receives.

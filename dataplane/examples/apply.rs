@@ -68,6 +68,7 @@ fn upstream(number: u64) -> Upstream {
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: BTreeMap::new(),

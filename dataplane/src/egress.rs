@@ -11,13 +11,12 @@
 //! them from the container's device. The table outlives the process, so containers stay confined while Orca is stopped.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
 
-use crate::nftables::{self, Condition, Message, Verdict};
+use crate::nftables::{Action, Condition, Family, Hook, Ruleset, Table};
 
 const CHAIN: &str = "egress";
 /// After connection tracking, and before Docker's address translation. Prerouting covers both the host and other machines.
@@ -33,52 +32,37 @@ pub struct EgressRules {
     pub service_range: Option<Ipv4Net>,
 }
 
-/// An nftables table in the network namespace of the calling thread. All calls block.
-#[derive(Debug, Clone)]
-pub struct EgressTable {
-    name: String,
-}
-
-impl EgressTable {
-    pub fn new(name: String) -> EgressTable {
-        EgressTable { name }
-    }
-
-    /// Replaces the rules atomically. Without a blocked address, the table is removed.
-    pub fn install(&self, rules: &EgressRules) -> io::Result<()> {
-        if rules.blocked.is_empty() {
-            return nftables::remove_table(&self.name);
+impl EgressRules {
+    /// The contents of the cluster's table. Without a blocked address, it is empty.
+    pub fn ruleset(&self, cluster: &str) -> Ruleset {
+        let mut ruleset = Ruleset::new(table(cluster));
+        if self.blocked.is_empty() {
+            return ruleset;
         }
 
-        let mut messages = Message::empty_table(&self.name);
-        messages.push(Message::prerouting_chain(&self.name, CHAIN, PRIORITY));
-        messages.push(self.rule(&[Condition::Reply], Verdict::Accept));
-        if let Some(range) = rules.service_range {
-            messages.push(self.rule(&[Condition::Destination(all_addresses(range))], Verdict::Accept));
+        ruleset.add_base_chain(CHAIN, Hook::Prerouting, PRIORITY);
+        ruleset.add_rule(CHAIN, &[Condition::Reply], Action::Accept);
+        if let Some(range) = self.service_range {
+            ruleset.add_rule(CHAIN, &[Condition::Destination(all_addresses(range))], Action::Accept);
         }
 
         // With `br_netfilter`, packets between the containers of one bridge pass the chain too.
-        for subnet in &rules.subnets {
+        for subnet in &self.subnets {
             let conditions =
                 [Condition::Source(all_addresses(*subnet)), Condition::Destination(container_addresses(*subnet))];
-            messages.push(self.rule(&conditions, Verdict::Accept));
+            ruleset.add_rule(CHAIN, &conditions, Action::Accept);
         }
 
-        for source in &rules.blocked {
-            messages.push(self.rule(&[Condition::Source(all_addresses(*source))], Verdict::Drop));
+        for source in &self.blocked {
+            ruleset.add_rule(CHAIN, &[Condition::Source(all_addresses(*source))], Action::Drop);
         }
 
-        nftables::commit(&messages)
+        ruleset
     }
+}
 
-    /// Also false if this process cannot use nftables.
-    pub fn exists(&self) -> bool {
-        nftables::has_table(&self.name)
-    }
-
-    fn rule(&self, conditions: &[Condition], verdict: Verdict) -> Message {
-        Message::filter_rule(&self.name, CHAIN, conditions, verdict)
-    }
+fn table(cluster: &str) -> Table {
+    Table::new(Family::Ipv4, format!("orca-egress-{cluster}"))
 }
 
 fn all_addresses(network: Ipv4Net) -> RangeInclusive<Ipv4Addr> {

@@ -378,6 +378,18 @@ impl EbpfBalancer {
         Ok(std::mem::take(&mut self.has_network_changed) || has_changed)
     }
 
+    /// Whether another process has detached a program. The next [`EbpfBalancer::apply`] then attaches all of them again.
+    pub fn check_attachments(&mut self) -> bool {
+        // A missing directory belongs to a successor that has replaced the programs.
+        if !self.pins.has_detached_program().unwrap_or(false) {
+            return false;
+        }
+
+        self.hooks.clear();
+        self.rate_limited_interfaces.clear();
+        true
+    }
+
     /// The path of each port of the last successful [`EbpfBalancer::apply`].
     pub fn paths(&self) -> Vec<PortPath> {
         let Some(applied) = &self.applied else { return Vec::new() };

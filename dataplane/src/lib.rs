@@ -4,16 +4,18 @@
 //! It receives complete [routing tables](orca_model::route::Tables) and reports traffic metrics. It makes no decisions
 //! about the cluster.
 
+pub mod bridges;
 mod compiled;
 mod config;
 pub mod drain;
 pub mod egress;
 mod handle;
+pub mod ipv6;
 pub mod l4;
 mod listeners;
 pub mod mesh;
 pub mod netlink;
-mod nftables;
+pub mod nftables;
 mod proxy;
 mod services;
 pub mod splice;

@@ -9,26 +9,40 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use netlink_packet_core::{
-    ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_ALIGNTO, NLMSG_DONE,
-    NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NetlinkSerializable, NlaBuffer, NlasIterator,
+    ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_ALIGNTO,
+    NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NetlinkSerializable, NlaBuffer, NlasIterator,
 };
+use netlink_packet_route::link::LinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::Socket;
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_ROUTE};
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 /// Larger than any datagram of a dump.
 const BUFFER_SIZE: usize = 64 << 10;
 /// Loopback is the first device of every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
+/// When systemd-networkd starts, it deletes the routes of other programs that have no device or one that it manages,
+/// except those with this protocol.
+pub(crate) const PERSISTENT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
-/// Equivalent to `ip route replace local RANGE dev lo src SOURCE`.
+/// Equivalent to `ip route replace local RANGE dev lo src SOURCE proto kernel`.
 pub fn replace_local_route(range: Ipv4Net, source: Ipv4Addr) -> io::Result<()> {
+    execute(local_route(range, source), NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+/// Adds the route of [`replace_local_route`], and returns whether it was missing.
+pub fn restore_local_route(range: Ipv4Net, source: Ipv4Addr) -> io::Result<bool> {
+    create_if_missing(local_route(range, source))
+}
+
+fn local_route(range: Ipv4Net, source: Ipv4Addr) -> RouteNetlinkMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = AddressFamily::Inet;
     route.header.destination_prefix_length = range.prefix_len();
     route.header.table = libc::RT_TABLE_LOCAL;
-    route.header.protocol = RouteProtocol::Static;
+    route.header.protocol = PERSISTENT_PROTOCOL;
     route.header.scope = RouteScope::Host;
     route.header.kind = RouteType::Local;
     route.attributes = vec![
@@ -37,7 +51,16 @@ pub fn replace_local_route(range: Ipv4Net, source: Ipv4Addr) -> io::Result<()> {
         RouteAttribute::PrefSource(source.into()),
     ];
 
-    execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
+    RouteNetlinkMessage::NewRoute(route)
+}
+
+/// Creates a route or an address, and returns whether it was missing. An existing one is not changed, even if it differs,
+/// and causes no notification.
+pub(crate) fn create_if_missing(request: RouteNetlinkMessage) -> io::Result<bool> {
+    match execute(request, NLM_F_CREATE | NLM_F_EXCL) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        created => created.map(|()| true),
+    }
 }
 
 /// Requests a change and waits for its acknowledgement. A rejection is returned as the kernel's error number.
@@ -58,6 +81,12 @@ pub(crate) fn get(request: RouteNetlinkMessage) -> io::Result<Vec<u8>> {
     exchange(NETLINK_ROUTE, request.into(), NLM_F_ACK)?.pop().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
+pub(crate) fn has_device(index: u32) -> bool {
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+    get(RouteNetlinkMessage::GetLink(link)).is_ok()
+}
+
 /// Lists objects, and returns the payload of each: a fixed header followed by attributes.
 pub(crate) fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
     exchange(NETLINK_ROUTE, request.into(), NLM_F_DUMP)
@@ -72,6 +101,10 @@ pub(crate) fn generic(request: NetlinkMessage<impl NetlinkSerializable>, flags: 
 /// The attributes that follow a header of the given length.
 pub(crate) fn attributes(payload: &[u8], header_length: usize) -> impl Iterator<Item = NlaBuffer<&[u8]>> {
     NlasIterator::new(payload.get(header_length..).unwrap_or_default()).map_while(Result::ok)
+}
+
+pub(crate) fn parse_c_string(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
 fn exchange(
@@ -90,6 +123,10 @@ fn exchange(
 /// Sends one or more messages, and returns the payloads up to the first acknowledgement or error.
 pub(crate) fn exchange_encoded(protocol: isize, messages: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let socket = Socket::new(protocol)?;
+    if messages.len() > BUFFER_SIZE {
+        // A transaction must fit the send buffer. Without the privilege to enlarge it, the default may suffice.
+        let _ = set_socket_send_buffer_size_force(&socket, messages.len());
+    }
     socket.send(messages, 0)?;
 
     let mut payloads = Vec::new();
@@ -119,8 +156,6 @@ pub(crate) fn exchange_encoded(protocol: isize, messages: &[u8]) -> io::Result<V
 
 #[cfg(test)]
 mod tests {
-    use netlink_packet_route::link::LinkMessage;
-
     use super::*;
 
     #[test]

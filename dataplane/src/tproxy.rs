@@ -9,49 +9,32 @@
 //! The rules change no packet and bypass no firewall. They have no effect unless a socket with `IP_TRANSPARENT` is bound to
 //! the listener's address, so a table that outlives Orca is harmless.
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
-use crate::nftables::{self, Message};
+use crate::nftables::{Action, Condition, Family, Hook, Ruleset, Table};
 
 /// With `br_netfilter`, the prerouting chains run in the bridge, and the kernel then discards the socket that they chose.
 /// Only a chain with the lowest priority that is newer than the hook of `br_netfilter` runs a second time. Without
 /// `br_netfilter`, that chain runs before fragments are reassembled, so another one has the usual priority.
 const CHAINS: [(&str, i32); 2] = [("bridged", i32::MIN), ("reassembled", -150)];
 
-/// An nftables table in the network namespace of the calling thread. All calls block.
-#[derive(Debug, Clone)]
-pub struct TproxyTable {
-    name: String,
+/// The table of the node with this suffix.
+pub fn table(suffix: &str) -> Table {
+    Table::new(Family::Ipv4, format!("orca-{suffix}"))
 }
 
-impl TproxyTable {
-    pub fn new(name: String) -> TproxyTable {
-        TproxyTable { name }
-    }
+/// The rules must be installed again after `br_netfilter` has been activated.
+pub fn ruleset(table: Table, destinations: &RangeInclusive<Ipv4Addr>, listener: SocketAddrV4) -> Ruleset {
+    let mut ruleset = Ruleset::new(table);
 
-    /// Creates the table, or replaces it atomically. It must be repeated after `br_netfilter` has been activated.
-    pub fn install(&self, destinations: &RangeInclusive<Ipv4Addr>, listener: SocketAddrV4) -> io::Result<()> {
-        let mut messages = Message::empty_table(&self.name);
-
-        for (chain, priority) in CHAINS {
-            messages.push(Message::prerouting_chain(&self.name, chain, priority));
-            for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP] {
-                messages.push(Message::tproxy_rule(&self.name, chain, destinations, protocol as u8, listener));
-            }
+    for (chain, priority) in CHAINS {
+        ruleset.add_base_chain(chain, Hook::Prerouting, priority);
+        for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP] {
+            let conditions = [Condition::Destination(destinations.clone()), Condition::Protocol(protocol as u8)];
+            ruleset.add_rule(chain, &conditions, Action::Tproxy(listener));
         }
-
-        nftables::commit(&messages)
     }
 
-    /// Also false if this process cannot use nftables.
-    pub fn exists(&self) -> bool {
-        nftables::has_table(&self.name)
-    }
-
-    /// Removes the table if it exists.
-    pub fn remove(&self) -> io::Result<()> {
-        nftables::remove_table(&self.name)
-    }
+    ruleset
 }

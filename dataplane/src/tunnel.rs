@@ -117,6 +117,8 @@ pub enum Unavailable {
 pub struct Tunnel {
     config: Config,
     device: u32,
+    /// The blocks that are routed to the device.
+    peer_blocks: BTreeSet<Ipv4Net>,
     peers: HashMap<MapData, u32, Raw<maps::Peer>>,
     containers: HashMap<MapData, u32, Raw<maps::Container>>,
     internal_endpoints: HashMap<MapData, u64, u32>,
@@ -185,10 +187,12 @@ impl Tunnel {
 
         let owner = pins;
         let mut pins = Pins::open(pins)?;
-        // The caller retries, and loading the programs parses the kernel's type information, which takes about 20 MB.
-        if config.kind == Kind::Wireguard && existing.is_none() && wireguard::is_missing() {
-            return Err(Unavailable::Unsupported(config.kind));
+        // The caller retries, and loading the programs parses the kernel's type information, which takes about 20 MB. A
+        // port that is in use and a missing module are therefore detected first.
+        if existing.as_ref().is_none_or(|link| !link.is_up) && device::is_port_in_use(config.port) {
+            return Err(Unavailable::PortInUse(config.port));
         }
+        let device = device::ensure(existing, &config, owner)?;
 
         let mut programs = l4::load(&pins, OBJECT, &LAYOUTS)?;
         for name in [CONTAINER_EGRESS, TUNNEL_EGRESS, TUNNEL_INGRESS] {
@@ -201,7 +205,6 @@ impl Tunnel {
         let containers = map("CONTAINERS").try_into().map_err(rejection_error)?;
         let internal_endpoints = map("INTERNAL").try_into().map_err(rejection_error)?;
 
-        let device = device::ensure(existing, &config, owner)?;
         let current = Settings {
             range: config.range.network().into(),
             range_mask: config.range.netmask().into(),
@@ -213,7 +216,16 @@ impl Tunnel {
         settings.set(0, Raw(current), 0).map_err(rejection_error)?;
         pins.remove_stale().map_err(rejection_error)?;
 
-        let mut tunnel = Tunnel { config, device, peers, containers, internal_endpoints, pins, programs };
+        let mut tunnel = Tunnel {
+            config,
+            device,
+            peer_blocks: BTreeSet::new(),
+            peers,
+            containers,
+            internal_endpoints,
+            pins,
+            programs,
+        };
         // A new device is still down, so no packet passes it unchecked.
         tunnel.attach_programs().map_err(device_error("attach the eBPF programs of"))?;
         device::start(device, &tunnel.config)?;
@@ -241,7 +253,26 @@ impl Tunnel {
             wireguard::set_peers(self.device, self.config.port, &usable)?;
         }
         replace_entries(&mut self.peers, &entries).map_err(io::Error::other)?;
-        routes::set_blocks(self.device, &self.config, &usable.iter().map(|peer| peer.block.trunc()).collect())
+        self.peer_blocks = usable.iter().map(|peer| peer.block.trunc()).collect();
+        routes::set_blocks(self.device, &self.config, &self.peer_blocks)
+    }
+
+    /// Restores the parts that another program has changed or removed, and returns whether there were any. A deleted device
+    /// needs a new tunnel.
+    pub fn repair(&mut self) -> io::Result<bool> {
+        let Some(link) = Link::by_index(self.device)? else { return Ok(false) };
+
+        // The programs come first, so that no packet passes the device unchecked.
+        let has_lost_program = !self.pins.devices(TUNNEL_INGRESS)?.contains(&self.device)
+            || self.pins.has_detached_program()?
+            || !self.egress_filter().exists_on_egress();
+        if has_lost_program {
+            self.attach_programs()?;
+        }
+
+        let has_changed_device = device::restore(&link, &self.config)?;
+        let has_lost_route = routes::restore(self.device, &self.config, &self.peer_blocks)?;
+        Ok(has_lost_program || has_changed_device || has_lost_route)
     }
 
     /// Connects a container to the tunnel. Until then it can neither reach other nodes nor be reached from them.
@@ -299,9 +330,9 @@ impl Tunnel {
             self.pins.detach(TUNNEL_INGRESS, device)?;
         }
         self.attach_ingress(TUNNEL_INGRESS, self.device, DEVICE)?;
-        // This filter needs no pin, because it is removed only together with the device.
+        let filter = self.egress_filter();
         let program = classifier(&mut self.programs, TUNNEL_EGRESS).fd().map_err(io::Error::other)?;
-        Filter { device: self.device, handle: 1 }.attach_to_egress(program.as_fd(), TUNNEL_EGRESS)?;
+        filter.attach_to_egress(program.as_fd(), TUNNEL_EGRESS)?;
 
         let block = self.config.block;
         let links = Link::all()?;
@@ -315,6 +346,11 @@ impl Tunnel {
             }
         }
         Ok(())
+    }
+
+    /// It needs no pin, because Orca removes it only together with the device.
+    fn egress_filter(&self) -> Filter {
+        Filter { device: self.device, handle: 1 }
     }
 
     fn attach_ingress(&mut self, program: &str, device: u32, name: &str) -> io::Result<()> {

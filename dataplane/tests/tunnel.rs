@@ -233,14 +233,44 @@ fn containers_stay_attached_when_the_port_and_the_underlay_change() {
 }
 
 #[test]
+fn changes_by_other_programs_are_repaired() {
+    let Some(Cluster { mut tunnels, nodes, web, .. }) = Cluster::new() else { return };
+    let [node, other] = &nodes;
+    assert!(!node.host.run_in_namespace(|| tunnels[0].repair()).unwrap());
+
+    for change in [
+        "ip route flush type unreachable".to_owned(),
+        format!("ip route flush dev {DEVICE}"),
+        format!("ip address flush dev {DEVICE}"),
+        format!("ip link set {DEVICE} down"),
+        format!("ip link set {DEVICE} mtu 1000"),
+        format!("tc qdisc delete dev {DEVICE} clsact"),
+    ] {
+        node.host.output(&change);
+        assert!(node.host.run_in_namespace(|| tunnels[0].repair()).unwrap(), "{change}");
+        assert!(!node.host.run_in_namespace(|| tunnels[0].repair()).unwrap(), "{change}");
+        node.probe(other).unwrap();
+    }
+
+    let _listener = web[1].host.serve("web", web[1].address.into(), 80);
+    assert_connects(&web[0], &web[1], 80);
+    // systemd-networkd deletes routes with any other protocol.
+    assert_eq!(node.host.output("ip route show type unreachable proto kernel").lines().count(), 2);
+}
+
+fn count_pins(node: &Node) -> usize {
+    let directories = fs::read_dir(&node.pins).unwrap().map(|entry| entry.unwrap().path());
+    directories.flat_map(|directory| fs::read_dir(directory).unwrap()).count()
+}
+
+#[test]
 fn programs_are_loaded_only_if_the_kernel_has_wireguard() {
     if skip::should_skip_without_root() {
         return;
     }
     let [node, _] = cluster::nodes(Kind::Wireguard);
     let opened = node.host.run_in_namespace(|| Tunnel::open(&node.pins, node.config.clone()));
-    let directories = fs::read_dir(&node.pins).unwrap().map(|entry| entry.unwrap().path());
-    let pinned = directories.flat_map(|directory| fs::read_dir(directory).unwrap()).count();
+    let pinned = count_pins(&node);
 
     let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "type", "wireguard"]).output().unwrap();
     if probe.status.success() {
@@ -262,6 +292,7 @@ fn errors_name_their_cause() {
     assert!(matches!(open(&node.pins, &outside), Err(Unavailable::InvalidBlock { .. })));
     let socket = udp(&node.host, Ipv4Addr::UNSPECIFIED, TUNNEL_PORT);
     assert!(matches!(open(&node.pins, &node.config), Err(Unavailable::PortInUse(TUNNEL_PORT))));
+    assert_eq!(count_pins(&node), 0, "the programs were loaded");
     drop(socket);
 
     let mut tunnel = node.open();

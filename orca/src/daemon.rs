@@ -14,6 +14,7 @@ pub mod handover;
 pub mod isolation;
 mod limits;
 mod listeners;
+mod machine_shutdown;
 mod memory;
 pub(crate) mod rejoin;
 pub mod reload;
@@ -114,6 +115,9 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             successor = handover_request => successor.map(Some).map_err(|error| general_failure(&error)),
         };
 
+        if matches!(outcome, Ok(None)) {
+            machine_shutdown::stop_replicas_if_due(&server.agent).await;
+        }
         if let Ok(successor) = &outcome {
             server.agent.announce_restart(successor.is_some()).await;
         }

@@ -36,7 +36,7 @@ fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
 #[test]
 fn a_container_that_is_killed_externally_is_restarted_promptly() {
     requires_docker!();
-    let node = Node::start();
+    let mut node = Node::start();
     node.deploy(&container_toml("web", "1", "")).assert_success();
     let killed = container_ids(&node, "web");
     let before = started_at(&killed);
@@ -73,6 +73,26 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
     assert_eq!(status["replicas"][0]["last_exit"]["code"], 137, "{status}");
     let events = node.orca(&["events", &node.qualified_name("web")]).assert_success().stdout;
     assert!(events.contains("exited with code 137"), "{events}");
+
+    check_history_survives_restart(&mut node);
+}
+
+/// The replica of `web`, which has restarted once, keeps its restart count and its age when the server is killed.
+fn check_history_survives_restart(node: &mut Node) {
+    wait_until("the stored history", WAIT_TIMEOUT, || {
+        let text = fs::read_to_string(node.data_dir().join("agent/replica-history.json")).unwrap_or_default();
+        text.contains("\"restarts\":1") && !text.contains("null")
+    });
+    let before = node.status("web")["replicas"][0]["since"].as_u64().unwrap();
+
+    node.kill9();
+    node.boot();
+    wait_for_ready(node, "web", 1);
+
+    let replica = node.status("web")["replicas"][0].take();
+    assert_eq!(replica["restarts"], 1);
+    // Each process converts the time with its own clock readings.
+    assert!(replica["since"].as_u64().unwrap().abs_diff(before) < 1_000, "{before} {replica}");
 }
 
 /// Stops the server with `stop_server` and restarts it while three containers serve.

@@ -1,10 +1,18 @@
 //! Seeded random operations on PostgreSQL and SQLite under writes, on three systemd machines. No acknowledged row may be
 //! lost, and every backup that was reported as good must restore to a consistent database.
 //!
-//! PostgreSQL has a named volume. SQLite is in a `VOLUME` of its image, which the service file does not mention. The suite
-//! runs each quick operation once; `cargo xtask long data` runs 200, including the slow ones.
+//! PostgreSQL has a named volume. SQLite is in a `VOLUME` of its image, which the service file does not mention.
+//! `cargo xtask long data` runs 200 operations. With `--operations 9`, it runs each quick operation once.
 
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
+
+#[expect(dead_code, reason = "it is shared with the normal suite, which uses all of it")]
+#[path = "acceptance/clients.rs"]
+mod clients;
+#[path = "data/slow_operations.rs"]
 mod slow_operations;
+#[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
+mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +24,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
-use crate::acceptance::clients::{Clients, Request, http};
+use crate::clients::{Clients, Request, http};
 use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];

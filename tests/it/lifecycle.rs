@@ -10,6 +10,7 @@
 
 mod files;
 mod git;
+mod maintenance;
 mod project;
 mod recovery;
 mod sequence;

@@ -58,13 +58,16 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     assert!(machines.shell(2, "ufw status").contains("6880:6884/udp"));
     assert_eq!(machines.shell(2, "ls -A /usr/local/bin | grep orca"), "orca\n");
 
-    // The current context selects the cluster, whose settings are kept. This machine already has the binary.
+    // The current context selects the cluster, whose settings are kept. This machine already has the binary, and an
+    // engine without `live-restore`.
+    machines.shell(3, r#"echo '{"log-level":"warn"}' > /etc/docker/daemon.json && systemctl restart docker"#);
     let third = node_add(&workstation, "-y --agent --label zone=b --acme-email other@example.test worker=host3")
         .assert_success();
     let third = third
         .assert_stdout_contains(&["worker", "agent"])
         .assert_stderr_contains(&["the cluster already has settings"]);
     assert!(!third.stderr.contains("copy the binary"), "{third}");
+    machines.shell(3, "docker info | grep 'Live Restore Enabled: true' && grep log-level /etc/docker/daemon.json");
 
     workstation.orca("plan --exit-code -f cluster.toml").assert_success();
     let nodes = workstation.orca("nodes --json").assert_success().json()["nodes"].take();

@@ -50,4 +50,12 @@ services:
         let status = node.status("api");
         status["replicas"][0]["restarts"] == 1 && status["ready"] == 1
     });
+
+    let container = container_ids(&node, "api").remove(0);
+    node.kill9();
+    docker(&["stop", &container]);
+    node.boot();
+    wait_until("the server to run again", WAIT_TIMEOUT, || {
+        docker(&["inspect", "--format", "{{.State.Running}}", &container]).trim() == "true"
+    });
 }

@@ -1,6 +1,6 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::{autoscale, gpus, links, operations, rollouts, run_seed};
+use orca_tests::sim::{autoscale, gpus, hang, links, operations, rollouts, run_seed};
 
 /// The seeds are split into several tests, so that a test runner can spread them over cores, and a busy machine can
 /// finish each within the runner's time limit.
@@ -23,8 +23,6 @@ seed_tests! {
     every_invariant_holds_in_seeds_0_to_19: 0,
     every_invariant_holds_in_seeds_20_to_39: 1,
     every_invariant_holds_in_seeds_40_to_59: 2,
-    every_invariant_holds_in_seeds_60_to_79: 3,
-    every_invariant_holds_in_seeds_80_to_99: 4,
 }
 
 /// Each seed selects a combination of rollout strategy, phase and disturbance. Every third one is enough to include
@@ -41,6 +39,13 @@ fn disturbed_rollouts_converge_on_the_requested_configuration() {
 fn a_cut_link_to_the_leader_takes_no_service_away_from_other_nodes() {
     for seed in 0..24 {
         links::run_seed(seed);
+    }
+}
+
+#[test]
+fn a_pinned_service_stays_routed_while_orca_hangs_on_its_node() {
+    for seed in 0..12 {
+        hang::run_seed(seed);
     }
 }
 

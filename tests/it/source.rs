@@ -118,6 +118,7 @@ impl Shop {
         machines.shell(2, "rm /root/offline");
         workstation.orca(&add).assert_success().assert_stdout_contains(&["n1", "n2", "n3"]);
         machines.wait_for_voters(1, NODES.len());
+        assert_eq!(machines.shell(2, "docker info --format '{{.LiveRestoreEnabled}}'"), "true\n");
         workstation.check_tokens_not_logged(&machines, 2);
         Shop { tls_config: tls_config_with_root(&pebble.issuing_root()), pebble, machines, workstation, builds }
     }

@@ -7,10 +7,12 @@
 mod agent;
 mod faults;
 mod leader;
+mod shutdown;
 mod traffic;
 
 pub mod autoscale;
 pub mod gpus;
+pub mod hang;
 pub mod invariant;
 pub mod links;
 pub mod operations;
@@ -34,6 +36,7 @@ use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
 use orca_model::gpu::Gpu;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::network::PeerPath;
 use orca_model::report::peers::PeerLink;
 use orca_model::report::replica::NodeReport;
 use orca_model::route::Tables;
@@ -55,7 +58,7 @@ pub struct Faults {
     pub leaders: bool,
     /// Agents are killed and come back from their checkpoint.
     pub agents: bool,
-    /// Whole hosts lose power.
+    /// Whole hosts lose power, or reboot.
     pub hosts: bool,
     /// Containers are killed or removed externally.
     pub containers: bool,
@@ -114,6 +117,8 @@ pub struct Node {
     cluster_version_max: ClusterVersion,
     /// When it announced a restart, until its next agent starts.
     restarting: Option<Restart>,
+    /// The orderly shutdown of the machine, until its next agent starts.
+    shutdown: Option<shutdown::Shutdown>,
     /// Its last contact with a control node, with or without a report.
     last_contact: Option<Timestamp>,
     pub runtime: Runtime,
@@ -130,8 +135,10 @@ pub struct Node {
     /// The tables that the proxy is about to use.
     pending_tables: Arc<Tables>,
     pub cut_off: bool,
-    /// Its probe results. Only the `links` workload simulates the mesh.
+    /// Its probe results. Only the `links` and `hang` workloads simulate the mesh.
     peers: Vec<PeerLink>,
+    /// Its paths to its peers. Only the `hang` workload simulates the tunnel.
+    paths: BTreeMap<NodeId, PeerPath>,
     disk_full: bool,
     /// Identifies the agent's session with the leader by term and incarnation; 0 if there is no session.
     session_id: u64,
@@ -306,6 +313,7 @@ impl World {
                 gpus: Vec::new(),
                 cluster_version_max: version,
                 restarting: None,
+                shutdown: None,
                 last_contact: None,
                 runtime: Runtime::default(),
                 checkpoint: None,
@@ -317,6 +325,7 @@ impl World {
                 pending_tables: Arc::default(),
                 cut_off: false,
                 peers: Vec::new(),
+                paths: BTreeMap::new(),
                 disk_full: false,
                 session_id: 0,
                 last_report_arrival: START,
@@ -384,7 +393,9 @@ impl World {
             }
 
             // Longer than any backoff that can make progress, and than the time to finalize a rollout's record.
-            if self.now.since(quiet_since) >= Duration::from_secs(40) && self.leader.is_some() {
+            if self.now.since(quiet_since) >= Duration::from_secs(40)
+                && self.leader.as_ref().is_some_and(|leader| !leader.is_spread_scheduled(self.now))
+            {
                 return true;
             }
         }
@@ -714,7 +725,10 @@ fn local_time(now: Timestamp, clock_offset_millis: i64) -> Timestamp {
 
 impl Node {
     fn is_impaired(&self) -> bool {
-        self.cut_off || self.reconciler.is_none() || self.runtime.engine_down || self.disk_full
+        self.cut_off
+            || self.reconciler.as_ref().is_none_or(Reconciler::is_shutting_down)
+            || self.runtime.engine_down
+            || self.disk_full
     }
 
     /// Converts the simulation's monotonic time to this node's clock.

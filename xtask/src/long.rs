@@ -12,6 +12,7 @@ mod nixpacks;
 mod operations;
 mod postgres_backup;
 mod templates;
+mod vm;
 mod web;
 
 use std::fs;
@@ -84,6 +85,9 @@ pub enum Task {
     },
     /// Test NFS volumes with Docker and an NFS server in a virtual machine. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Nfs,
+    /// Restart host services, reboot and cut the power of two Debian 13 guests with WireGuard, under requests and writes.
+    /// Makes a release build unless ORCA_TEST_BINARY is set
+    Vm,
     /// Test builds without a Dockerfile with the real `nixpacks`, which is compiled once with `cargo install`
     Nixpacks,
     /// Fuzz the packet parser, HTTP/1 framing, wire frames and configuration files. Needs the Debian packages libfuzzer-14-dev and g++
@@ -133,6 +137,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Arm64 => arm64::test(root),
         Task::Compose { only, corpus } => compose::test(root, only.as_deref(), &corpus),
         Task::Nfs => nfs::test(root),
+        Task::Vm => vm::test(root),
         Task::Nixpacks => nixpacks::test(root),
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),
@@ -202,10 +207,9 @@ fn test_stream(root: &Path) -> Result<()> {
 fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
     image::build(root)?;
     ensure_machine_programs()?;
-    let orca = orca_under_test(root, "it")?;
+    let orca = orca_under_test(root, "data")?;
 
-    let mut test =
-        cargo(root, &["test", "--workspace", "--test", "it", "data::random_operations", "--", "--nocapture"]);
+    let mut test = cargo(root, &["test", "--workspace", "--test", "data", "random_operations", "--", "--nocapture"]);
     test.env("ORCA_TEST_SEED", seed.to_string()).env("ORCA_TEST_OPERATIONS", operations.to_string());
     run(test.env(ORCA_BINARY_VARIABLE, orca))
 }

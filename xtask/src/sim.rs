@@ -12,9 +12,10 @@ use crate::cargo::{cargo, run};
 pub struct Arguments {
     /// `general`: random commands and faults; `rollouts`: a single rollout with faults, which is much shorter;
     /// `links`: a cut link between the leader and a node;
+    /// `hang`: a node on which only Orca hangs;
     /// `gpus`: updates without a spare GPU; `autoscale`: a tenfold load step;
     /// `operations`: concurrent backups, restores and moves
-    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "gpus", "autoscale", "operations"])]
+    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "hang", "gpus", "autoscale", "operations"])]
     workload: String,
     /// Number of seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]

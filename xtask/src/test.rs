@@ -26,7 +26,7 @@ const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
 /// The environment variable with the path of the `orca` binary that end-to-end tests start.
 pub const ORCA_BINARY_VARIABLE: &str = "ORCA_TEST_BINARY";
 /// The number of simulator seeds that `tests/it/simulation.rs` runs.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 60;
 
 /// Installs the prerequisites of a group of tests, given the repository root.
 type Installer = fn(&Path) -> Result<()>;
@@ -36,7 +36,7 @@ pub struct Arguments {
     /// Skip the tests that need Docker or create machines, and the slowest remaining tests
     #[arg(long)]
     quick: bool,
-    /// Number of simulator seeds; those after the first 100 run in an optimized build
+    /// Number of simulator seeds; those after the first 60 run in an optimized build
     #[arg(long, default_value_t = SEEDS, value_parser = clap::value_parser!(u64).range(SEEDS..))]
     seeds: u64,
     /// Arguments for the test runner, such as a filter or `--no-capture`

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerCreateResponse, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountType,
@@ -23,7 +24,7 @@ use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
 use super::{
     DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
-    LABEL_SERVICE, egress, error, nfs, resolv_conf,
+    LABEL_SERVICE, egress, error, ipv6, nfs, resolv_conf,
 };
 
 /// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
@@ -107,6 +108,8 @@ impl Docker {
             working_dir: options.working_dir.clone(),
             hostname: options.hostname.clone(),
             stop_signal: options.stop_signal.clone(),
+            // Applies when Docker or an operator stops the container.
+            stop_timeout: Some(grace_seconds(desired.deploy.stop_grace).into()),
             cmd: Some(environment.arguments.iter().map(|argument| argument.to_string()).collect::<Vec<_>>())
                 .filter(|command| !command.is_empty()),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
@@ -228,6 +231,7 @@ impl Docker {
             (LABEL_SERVICE, desired.service.to_string()),
             (LABEL_REVISION, desired.revision.to_string()),
             (LABEL_DIGEST, digest),
+            (ipv6::LABEL_IPV6, ipv6::gets_ipv6(container).to_string()),
         ];
         labels.extend(desired.port.map(|port| (LABEL_PORT, port.to_string())));
         labels.extend(dns_mode.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
@@ -356,6 +360,11 @@ pub(super) fn container_name(replica: ReplicaId, desired: &DesiredReplica) -> St
 
 pub(super) fn volume_name(desired: &DesiredReplica, volume: &Label) -> String {
     super::volume::docker_volume_name(&desired.service.project, volume)
+}
+
+/// The engine accepts only whole seconds, so a grace period is rounded up.
+pub(super) fn grace_seconds(grace: Duration) -> i32 {
+    i32::try_from(grace.as_secs() + u64::from(grace.subsec_nanos() > 0)).unwrap_or(i32::MAX)
 }
 
 fn host_config(

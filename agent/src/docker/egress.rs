@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bollard::models::ContainerSummary;
 use ipnet::Ipv4Net;
-use orca_dataplane::egress::{EgressRules, EgressTable};
+use orca_dataplane::egress::EgressRules;
 use orca_model::id::{Label, ReplicaId};
 use orca_model::report::replica::Cause;
 use parking_lot::Mutex;
@@ -26,11 +26,11 @@ use crate::host::routes;
 /// The label of a restricted container, with the value [`BLOCKED`].
 pub(super) const LABEL_INTERNET: &str = "orca.internet";
 pub(super) const BLOCKED: &str = "false";
-/// How long the rules may be missing after a firewall has flushed them.
+/// How long the rules may differ from the containers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter than the four seconds after which Docker's DNS server gives up on a query.
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_millis(2500);
-/// An unresponsive engine must neither delay DNS queries for long, nor keep flushed rules from being restored.
+/// An unresponsive engine must not delay DNS queries for long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node without restricted containers lists them only once in this many checks. During a handover, the previous process
 /// may have started one.
@@ -88,7 +88,7 @@ impl Sources {
 }
 
 impl Docker {
-    /// Returns a task that keeps the rules current, and restores them if a firewall deletes them.
+    /// Returns a task that keeps the rules current. The [host state](crate::host::state) restores deleted ones.
     pub(crate) fn maintain_egress_rules(&self) -> impl Future<Output = ()> + use<> {
         self.inner.egress.sources.send_modify(|sources| sources.is_loading = true);
         let docker = self.clone();
@@ -170,8 +170,7 @@ impl Docker {
             return;
         }
 
-        let table = self.egress_table();
-        if installed.as_ref() == Some(&rules) && spawn_blocking(move || table.exists()).await.unwrap_or_default() {
+        if installed.as_ref() == Some(&rules) {
             return;
         }
 
@@ -201,19 +200,15 @@ impl Docker {
     }
 
     async fn install_egress_rules(&self, rules: &EgressRules) -> Result<(), Cause> {
-        let table = self.egress_table();
-        let new_rules = rules.clone();
-        let result = spawn_blocking(move || table.install(&new_rules)).await;
+        let host_state = self.host_state();
+        let ruleset = rules.ruleset(&self.config().cluster);
+        let result = spawn_blocking(move || host_state.install(ruleset)).await;
         result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             enforcement_failure(&format!("nftables, which needs CAP_NET_ADMIN and the module nft_ct, reports: {error}"))
         })?;
 
         self.inner.egress.sources.send_modify(|sources| sources.blocked.clone_from(&rules.blocked));
         Ok(())
-    }
-
-    fn egress_table(&self) -> EgressTable {
-        EgressTable::new(format!("orca-egress-{}", self.config().cluster))
     }
 }
 

@@ -29,8 +29,8 @@ use super::oom::{self, OomKills, Termination};
 use super::process::Process;
 use super::records::ContainerRecords;
 use super::{
-    Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, interruption, is_running, now,
-    timestamp,
+    Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, format_seconds, healthcheck, interruption,
+    is_running, now, timestamp,
 };
 
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
@@ -480,7 +480,7 @@ impl EventWatcher {
         let out_of_memory = self.oom.attribute_oom_kill(id, exit);
         let signals = self.received_signals.remove(id).unwrap_or_default();
         let is_interrupted = signals.iter().any(|signal| interruption::is_stop_signal(signal, &stop_signal));
-        let exited = Exited { code, out_of_memory, is_interrupted, last_lines };
+        let exited = Exited { code, out_of_memory, is_interrupted, uptime_before_reboot: None, last_lines };
         self.send_runtime_event(RuntimeEvent::Exited { replica, exited }).await
     }
 
@@ -523,9 +523,4 @@ impl From<Cause> for StreamEnd {
     fn from(cause: Cause) -> StreamEnd {
         StreamEnd::Engine(cause)
     }
-}
-
-/// Formats a time as fractional seconds for the engine.
-fn format_seconds(at: Timestamp) -> String {
-    format!("{}.{:03}000000", at.0 / 1000, at.0 % 1000)
 }

@@ -55,6 +55,13 @@ impl Docker {
         }
     }
 
+    /// The time for which the replica's own health check may fail after a start.
+    pub async fn start_period(&self, replica: ReplicaId) -> Option<Duration> {
+        let id = self.find(replica).await.ok()??;
+        let inspected = self.inspect(&id).await.ok()??;
+        positive_duration(config(&inspected)?.start_period)
+    }
+
     async fn run_check(
         &self,
         replica: ReplicaId,
@@ -82,8 +89,12 @@ fn command(check: &HealthConfig, shell: Option<Vec<String>>) -> Vec<String> {
 }
 
 fn timeout(check: &HealthConfig) -> Duration {
-    let nanos = check.timeout.and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
-    nanos.map_or(TIMEOUT_DEFAULT, Duration::from_nanos)
+    positive_duration(check.timeout).unwrap_or(TIMEOUT_DEFAULT)
+}
+
+/// The engine writes zero for a duration that is not set.
+fn positive_duration(nanos: Option<i64>) -> Option<Duration> {
+    u64::try_from(nanos?).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos)
 }
 
 /// The most recent result in the engine's health log.

@@ -1,16 +1,55 @@
 //! Recognizes a container that the engine has stopped, as it does at a shutdown. Many servers exit with code 0 on SIGTERM, so
 //! the code does not distinguish them from a task that has completed.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bollard::models::{ContainerInspectResponse, EventMessage};
+use bollard::query_parameters::EventsOptionsBuilder;
+use futures_util::TryStreamExt as _;
 use orca_model::time::Timestamp;
+use tokio::time::timeout;
+
+use super::{Docker, format_seconds, now, timestamp};
 
 /// SIGKILL alone is `docker kill`, which counts as a failure.
 const SIGKILL: &str = "9";
 /// The numbers and names of the signals that reload a process, unless they are its stop signal, as in the `haproxy` image.
 const RELOAD_SIGNALS: [(&str, &str); 3] = [("1", "HUP"), ("10", "USR1"), ("12", "USR2")];
+/// The engine has its past events in memory.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Docker {
+    /// Whether an exited container was stopped from outside, while Orca did not receive the engine's events.
+    pub(super) async fn was_interrupted(&self, inspected: &ContainerInspectResponse) -> bool {
+        let finished_at = inspected.state.as_ref().and_then(|state| state.finished_at.as_deref()).and_then(timestamp);
+        if precedes_engine_start(finished_at, &self.config().socket) {
+            return true;
+        }
+
+        let stop_signal =
+            inspected.config.as_ref().and_then(|config| config.stop_signal.as_deref()).unwrap_or_default();
+        let events = Box::pin(self.past_kill_events(inspected)).await.unwrap_or_default();
+        let mut signals = events.iter().filter_map(|event| event.actor.as_ref()?.attributes.as_ref()?.get("signal"));
+        signals.any(|signal| is_stop_signal(signal, stop_signal))
+    }
+
+    /// The `kill` events since the container's last start. The engine keeps only its last 256 events.
+    async fn past_kill_events(&self, inspected: &ContainerInspectResponse) -> Option<Vec<EventMessage>> {
+        let started_at = timestamp(inspected.state.as_ref()?.started_at.as_deref()?)?;
+        let filters = HashMap::from([("container", vec![inspected.id.clone()?]), ("event", vec!["kill".to_owned()])]);
+        let options = EventsOptionsBuilder::default()
+            .since(&format_seconds(started_at))
+            .until(&format_seconds(now()))
+            .filters(&filters)
+            .build();
+
+        let client = self.client().ok()?;
+        timeout(HISTORY_TIMEOUT, client.events(Some(options)).try_collect::<Vec<_>>()).await.ok()?.ok()
+    }
+}
 
 /// Whether the `signal` of a `kill` event starts an orderly stop. `stop_signal` is the container's, as a name or a number.
 pub(super) fn is_stop_signal(signal: &str, stop_signal: &str) -> bool {

@@ -19,7 +19,7 @@ use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
 use super::address_owners::Owner;
-use super::create::{container_spec, volume_name};
+use super::create::{container_spec, grace_seconds, volume_name};
 use super::listening::port_holder;
 use super::network::static_address;
 use super::secrets::{Environment, UnsealSecret, redact_secrets};
@@ -175,7 +175,9 @@ impl Docker {
         spec: &Container,
     ) -> Result<Result<(), bollard::errors::Error>, Cause> {
         let restricted_start = self.prepare_egress(replica, spec.options.is_internet_blocked).await?;
-        let started = self.client()?.start_container(id, None::<StartContainerOptions>).await;
+        let client = self.client()?;
+        let start = client.start_container(id, None::<StartContainerOptions>);
+        let started = Box::pin(self.start_with_ipv6(replica, id, start)).await;
 
         if let Some(restricted_start) = restricted_start {
             drop(restricted_start);
@@ -255,9 +257,7 @@ impl Docker {
     async fn try_stop(&self, replica: ReplicaId, grace: Duration) -> Result<(), Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(()) };
 
-        // The engine accepts only whole seconds, so round up.
-        let seconds = grace.as_secs() + u64::from(grace.subsec_nanos() > 0);
-        let options = StopContainerOptionsBuilder::default().t(i32::try_from(seconds).unwrap_or(i32::MAX)).build();
+        let options = StopContainerOptionsBuilder::default().t(grace_seconds(grace)).build();
         let client = self.client_with_timeout(RESPONSE_TIMEOUT.saturating_add(grace))?;
 
         match client.stop_container(&id, Some(options)).await {

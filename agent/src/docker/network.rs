@@ -245,8 +245,11 @@ impl Docker {
             ..Default::default()
         };
 
+        self.restore_engine_chains().await;
         let created = self.client()?.create_network(request).await;
         self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+        // The network is isolated before its first container starts.
+        self.refresh_bridge_rules().await;
 
         let network = ProjectNetwork { name: name.to_owned(), subnet };
         match created {

@@ -4,7 +4,9 @@
 //! A write can take seconds, so it runs in the background. One state is written at a time; of those that arrive
 //! meanwhile, only the newest is written next.
 
+use orca_cluster::reconciler::checkpoint_for_next_boot;
 use orca_model::desired::DesiredState;
+use orca_model::route::Tables;
 use orca_wire::cause::error_chain;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
@@ -27,6 +29,8 @@ pub struct CheckpointQueue {
     writing: Option<PendingWrite>,
     /// The last write error and the time of the retry.
     last_error: Option<(String, Instant)>,
+    /// Present once the machine is shutting down.
+    tables_before_shutdown: Option<Tables>,
 }
 
 #[derive(Debug)]
@@ -38,7 +42,14 @@ struct PendingWrite {
 
 impl CheckpointQueue {
     pub fn new(checkpoint: Checkpoint) -> CheckpointQueue {
-        CheckpointQueue { checkpoint, writer: None, waiting: None, writing: None, last_error: None }
+        CheckpointQueue {
+            checkpoint,
+            writer: None,
+            waiting: None,
+            writing: None,
+            last_error: None,
+            tables_before_shutdown: None,
+        }
     }
 
     /// Queues this desired state for writing, unless one at least as new is already pending.
@@ -47,6 +58,11 @@ impl CheckpointQueue {
         if pending.is_none_or(|pending| pending.number < desired.number) {
             self.waiting = Some(desired);
         }
+    }
+
+    /// Stores the desired states after `current` in the form that the next boot needs.
+    pub fn begin_shutdown(&mut self, current: &DesiredState) {
+        self.tables_before_shutdown = Some(current.tables.clone());
     }
 
     /// Why desired states cannot currently be written: the write failed or has not returned.
@@ -73,7 +89,10 @@ impl CheckpointQueue {
                 }
                 self.writing = self.waiting.take().map(|desired| {
                     let mut writer = self.writer.take().unwrap_or_else(|| self.checkpoint.writer());
-                    let to_write = desired.clone();
+                    let to_write = match &self.tables_before_shutdown {
+                        Some(tables) => checkpoint_for_next_boot(&desired, tables),
+                        None => desired.clone(),
+                    };
                     let task = tokio::task::spawn_blocking(move || {
                         let result = writer.write(&to_write);
                         (writer, result)

@@ -8,7 +8,7 @@ use orca_dataplane::tunnel;
 use orca_model::network::overlay::{Overlay, overlaps};
 use orca_model::report::network::HostRoute;
 
-use super::resolv_conf;
+use super::{ipv6_routes, resolv_conf};
 
 /// Shorter prefixes act as default routes; VPN clients add `0.0.0.0/1` or `8.0.0.0/5`, for example.
 const FOREIGN_PREFIX_MIN: u8 = 8;
@@ -20,13 +20,21 @@ pub fn read() -> String {
     fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default()
 }
 
-/// The devices that have a default route, and therefore receive client traffic, without duplicates.
+/// The devices that have a default route, and therefore receive client traffic, without duplicates. IPv6 routes count only
+/// on a host that has no IPv4 default route, because they may lead into a tunnel.
 pub fn default_route_devices() -> Vec<String> {
     let text = read();
+    let mut candidates: Vec<String> =
+        parse(&text).filter(|(_, route)| route.prefix_len() == 0).map(|(device, _)| device.to_owned()).collect();
+    if candidates.is_empty() {
+        let ipv6_defaults = ipv6_routes::outbound_routes().into_iter().filter(ipv6_routes::Route::is_default);
+        candidates.extend(ipv6_defaults.map(|route| route.device));
+    }
+
     let mut devices: Vec<String> = Vec::new();
-    for (device, _) in parse(&text).filter(|(_, route)| route.prefix_len() == 0) {
-        if !devices.iter().any(|known| known == device) {
-            devices.push(device.to_owned());
+    for device in candidates {
+        if !devices.contains(&device) {
+            devices.push(device);
         }
     }
     devices

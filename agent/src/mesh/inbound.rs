@@ -35,7 +35,7 @@ const LENGTH_BYTES: usize = 2;
 /// Connects a stream from another node to the requested replica, or responds with the reason why it cannot.
 pub async fn serve_stream(
     services: Services,
-    Connect { replica, mode, port }: Connect,
+    Connect { replica, mode, port, .. }: Connect,
     mut stream: Stream,
     activity_guard: ActivityGuard,
 ) {

@@ -102,12 +102,18 @@ impl MeshPeer {
         MeshPeer { node, state: Mutex::new(state), dialed: Notify::new() }
     }
 
-    /// Updates the peer from the tables.
-    pub fn update(&self, address: SocketAddr, is_serving: bool) {
+    /// Records whether the tables list replicas on the peer.
+    pub fn set_serving(&self, is_serving: bool) {
         let mut state = self.state.lock();
         state.is_serving = is_serving;
+        state.close_if_unreachable_and_unused();
+    }
+
+    pub fn set_address(&self, address: SocketAddr) {
+        let mut state = self.state.lock();
         if state.address != address {
-            // Another process has taken over on the peer. Streams on the old connection continue until they finish.
+            // Another process has taken over on the peer, or its router has a new mapping. Streams on the old connection
+            // continue until they finish or time out.
             state.address = address;
             state.connection = None;
             state.failed_attempt = None;
@@ -116,7 +122,6 @@ impl MeshPeer {
             self.dialed.notify_waiters();
             std::mem::take(&mut state.lease).revoke();
         }
-        state.close_if_unreachable_and_unused();
     }
 
     /// Closes the connection because the node is no longer a peer.

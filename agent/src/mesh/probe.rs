@@ -5,7 +5,6 @@
 //! thread sends the response, so a frozen process is unreachable although its kernel is running.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use orca_model::id::NodeId;
@@ -20,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::info;
 
+use super::route::Route;
 use crate::clock::monotonic_now;
 
 /// This interval plus [`RESPONSE_TIMEOUT`] is shorter than the time after which an unresponsive node is suspect. By
@@ -33,14 +33,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The peers to probe and the results. A handle; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Probes {
-    targets: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
+    targets: watch::Sender<BTreeMap<NodeId, Route>>,
     /// Sorted by node.
     links: watch::Sender<Vec<PeerLink>>,
 }
 
 impl Probes {
     /// Probes exactly these peers from now on.
-    pub fn set_targets(&self, targets: &BTreeMap<NodeId, SocketAddr>) {
+    pub fn set_targets(&self, targets: &BTreeMap<NodeId, Route>) {
         if *self.targets.borrow() != *targets {
             self.targets.send_replace(targets.clone());
         }
@@ -53,11 +53,11 @@ impl Probes {
     /// Keeps one task for each target, until the mesh thread ends.
     pub async fn run(self, endpoint: Endpoint, local_port: u16) {
         let mut changes = self.targets.subscribe();
-        let mut tasks: BTreeMap<(NodeId, SocketAddr), JoinHandle<()>> = BTreeMap::new();
+        let mut tasks: BTreeMap<(NodeId, Route), JoinHandle<()>> = BTreeMap::new();
         loop {
             let targets = changes.borrow_and_update().clone();
-            tasks.retain(|(node, address), task| {
-                let is_target = targets.get(node) == Some(address);
+            tasks.retain(|(node, route), task| {
+                let is_target = targets.get(node) == Some(route);
                 if !is_target {
                     task.abort();
                 }
@@ -67,18 +67,21 @@ impl Probes {
             self.links.send_modify(|links| {
                 let updated: Vec<PeerLink> = targets
                     .iter()
-                    .map(|(&node, &address)| {
-                        let existing = links.iter().find(|link| link.node == node && link.address == address);
-                        existing.cloned().unwrap_or(PeerLink { node, address, local_port, status: LinkStatus::Unknown })
+                    .map(|(&node, &Route { address, relay })| {
+                        let existing = links
+                            .iter()
+                            .find(|link| link.node == node && link.address == address && link.relay == relay);
+                        let added = PeerLink { node, address, relay, local_port, status: LinkStatus::Unknown };
+                        existing.cloned().unwrap_or(added)
                     })
                     .collect();
                 *links = updated;
             });
 
-            for (node, address) in targets {
+            for (node, route) in targets {
                 tasks
-                    .entry((node, address))
-                    .or_insert_with(|| tokio::spawn(self.clone().monitor(endpoint.clone(), node, address)));
+                    .entry((node, route))
+                    .or_insert_with(|| tokio::spawn(self.clone().monitor(endpoint.clone(), node, route)));
             }
 
             if changes.changed().await.is_err() {
@@ -87,11 +90,12 @@ impl Probes {
         }
     }
 
-    async fn monitor(self, endpoint: Endpoint, node: NodeId, address: SocketAddr) {
+    async fn monitor(self, endpoint: Endpoint, node: NodeId, route: Route) {
+        let address = route.address;
         let mut connection = None;
         loop {
             let started_at = monotonic_now();
-            let result = probe(&endpoint, node, address, connection.take()).await;
+            let result = probe(&endpoint, node, route, connection.take()).await;
             let result = result.map(|open| connection = Some(open));
 
             self.links.send_if_modified(|links| {
@@ -116,23 +120,29 @@ impl Probes {
 
 /// Returns the connection for the next probe. After a failure a new one is dialed, because QUIC retransmits on the old
 /// one at ever longer intervals.
-async fn probe(
+pub async fn probe(
     endpoint: &Endpoint,
     node: NodeId,
-    address: SocketAddr,
+    route: Route,
     connection: Option<Connection>,
 ) -> Result<Connection, LinkFailure> {
     let connection = match connection {
         Some(connection) => connection,
-        None => match endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(node)).await {
-            Ok(connection) => connection,
-            Err(DialError::TimedOut { .. }) => return Err(LinkFailure::Timeout),
-            Err(error) => return Err(LinkFailure::Error(error_chain(&error))),
-        },
+        None => {
+            match endpoint.dial(route.address, Plane::Mesh, ExpectedPeer::Node(route.relay.unwrap_or(node))).await {
+                Ok(connection) => connection,
+                Err(DialError::TimedOut { .. }) => return Err(LinkFailure::Timeout),
+                Err(error) => return Err(LinkFailure::Error(error_chain(&error))),
+            }
+        }
     };
 
-    let response = connection.request::<Connect, ConnectResponse>(&Connect::PROBE, RESPONSE_TIMEOUT).await;
+    let request = Connect { relay_to: route.relay.map(|_| node), ..Connect::PROBE };
+    let response = connection.request::<Connect, ConnectResponse>(&request, RESPONSE_TIMEOUT).await;
     match response {
+        Ok(response) if route.relay.is_some() && response != ConnectResponse::Established => {
+            Err(LinkFailure::Error("the relay does not reach the peer".to_owned()))
+        }
         Ok(_) => Ok(connection),
         Err(StreamError::Deadline(_)) => Err(LinkFailure::Timeout),
         Err(error) => Err(LinkFailure::Error(error_chain(&error))),

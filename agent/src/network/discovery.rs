@@ -170,6 +170,7 @@ impl Discovery {
         let discovery =
             Discovery::start_with_callers(callers, direct, switch, docker.clone(), forwarding, previous, tasks);
         tasks.spawn(docker.maintain_egress_rules());
+        tasks.spawn(docker.maintain_ipv6());
         tasks.spawn(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
         discovery
     }
@@ -338,6 +339,7 @@ async fn follow_tables(
             }
         }
 
+        docker.host_state().set_service_range(open.as_ref().map(|open| open.range));
         drop(early_resolver.take());
         if open.is_none() {
             state.sockets.replace(Vec::new());

@@ -1,7 +1,6 @@
 //! Exposed ports (`expose`). Each has a socket on all addresses, served by a [forwarder](crate::network::forward). Where the
 //! kernel supports it, [eBPF](kernel) handles most of the traffic.
 
-mod host_changes;
 mod host_ports;
 mod http_limit;
 mod kernel;
@@ -33,13 +32,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::host_changes::HostChanges;
 use self::host_ports::{HostPorts, RELEASE_DELAY, listening_ports};
 pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
 pub use self::switch::{EbpfSwitch, SERVICE_PIN_DIRECTORY, remove_from_kernel};
 use crate::clock::{monotonic_now, sleep_until_deadline};
 use crate::docker::listening::port_holder;
+use crate::host::changes::{HostChanges, next_change};
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
 use crate::network::socket;
 use crate::network::socket::{Datagrams, PortSharing};
@@ -310,13 +309,6 @@ fn subscribe_to_host_changes() -> Option<HostChanges> {
     subscribed
         .inspect_err(|error| warn!(%error, "cannot watch the host's network; changes are detected periodically"))
         .ok()
-}
-
-async fn next_change(changes: Option<&HostChanges>) {
-    match changes {
-        Some(changes) => changes.next().await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Records the traffic that the ports have received so far.

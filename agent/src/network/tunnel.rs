@@ -1,7 +1,7 @@
 //! The tunnel that carries container traffic to other nodes in the kernel, and the choice between it and the mesh.
 //!
 //! Each node decides alone: it uses the tunnel to a peer while its own [probes](probe) of that peer pass. For all other
-//! peers, [`TunnelHandle::filter`] clears `Backend::routed` before the tables are applied, which selects the mesh.
+//! peers, the driver clears `Backend::overlay_address` before the tables are applied, which selects the mesh.
 //! Applying tables never waits for the tunnel.
 //!
 //! The device, the routes and the programs outlive the process. The next process adopts them, and starts from the
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Label, NodeId, ReplicaId};
 use orca_model::report::network::NetworkReport;
-use orca_model::route::{Backend, BackendLocation, Tables};
+use orca_model::report::peers::PeerLink;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -93,17 +93,12 @@ impl TunnelHandle {
         TunnelHandle { channels, requests: Some(requests) }
     }
 
-    /// Passes a desired state to the task.
-    pub fn configure(&self, desired: &DesiredState) {
+    /// Passes a desired state to the task, with the mesh links, from which it takes the addresses of peers behind NAT.
+    pub fn configure(&self, desired: &DesiredState, links: &[PeerLink]) {
         // A node without a checkpoint has no desired state yet, and leaves the kernel as it is.
         if desired.number != DesiredStateVersion::default() {
-            publish(&self.channels.desired, Some(Arc::new(DesiredTunnel::from_state(desired))));
+            publish(&self.channels.desired, Some(Arc::new(DesiredTunnel::from_state(desired, links))));
         }
-    }
-
-    /// Clears `routed` for the replicas on peers that the tunnel does not reach.
-    pub fn filter(&self, tables: &mut Arc<Tables>) {
-        self.channels.routing.borrow().filter(tables);
     }
 
     pub fn routing(&self) -> watch::Receiver<Routing> {
@@ -126,9 +121,10 @@ impl TunnelHandle {
         self.channels.routing.borrow().is_open
     }
 
-    /// Whether the probes of a peer pass.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        self.channels.routing.borrow().reachable.contains(&node)
+    /// The peers whose probes pass, or `None` if the tunnel is closed.
+    pub(crate) fn reachable_peers(&self) -> Option<BTreeSet<NodeId>> {
+        let routing = self.channels.routing.borrow();
+        routing.is_open.then(|| routing.reachable.clone())
     }
 
     pub(crate) fn subscribe_to_attached(&self) -> watch::Receiver<AttachedContainers> {
@@ -147,29 +143,6 @@ impl TunnelHandle {
     }
 }
 
-impl Routing {
-    fn filter(&self, tables: &mut Arc<Tables>) {
-        let is_unreachable = |backend: &Backend| {
-            backend.overlay_address.is_some()
-                && !matches!(backend.location, BackendLocation::Remote(node) if self.reachable.contains(&node))
-        };
-        // Tables and services that need no change stay shared.
-        if !tables.services.values().any(|upstream| upstream.replicas().any(is_unreachable)) {
-            return;
-        }
-
-        for upstream in Arc::make_mut(tables).services.values_mut() {
-            if upstream.replicas().any(is_unreachable) {
-                for backend in Arc::make_mut(upstream).replicas_mut() {
-                    if is_unreachable(backend) {
-                        backend.overlay_address = None;
-                    }
-                }
-            }
-        }
-    }
-}
-
 /// Notifies the receivers only if the value has changed.
 fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
     channel.send_if_modified(|current| {
@@ -177,38 +150,4 @@ fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
         *current = value;
         has_changed
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use orca_model::route::Endpoint;
-
-    use super::*;
-    use crate::testing::upstream;
-
-    #[test]
-    fn only_reachable_peers_keep_their_routed_addresses() {
-        let mut db =
-            upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2)), BackendLocation::Remote(NodeId(3))]);
-        for backend in &mut Arc::make_mut(&mut db).backends {
-            backend.overlay_address = Some("10.225.1.2:5432".parse().unwrap());
-        }
-
-        let number = DesiredStateVersion { term: 1, count: 7 };
-        let tables =
-            Arc::new(Tables { number, services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() });
-        let filtered = |reachable: &[u64]| {
-            let mut tables = Arc::clone(&tables);
-            Routing { is_open: true, reachable: reachable.iter().copied().map(NodeId).collect() }.filter(&mut tables);
-            tables
-        };
-        let routed = |tables: Arc<Tables>| {
-            assert_eq!(tables.number, number);
-            let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-            backends.map(|backend| backend.overlay_address.is_some()).collect::<Vec<_>>()
-        };
-        assert_eq!(routed(filtered(&[])), [false, false]);
-        assert_eq!(routed(filtered(&[3])), [false, true]);
-        assert!(Arc::ptr_eq(&filtered(&[2, 3]), &tables));
-    }
 }

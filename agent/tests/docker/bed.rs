@@ -85,6 +85,8 @@ impl TestBed {
             readiness: None,
             startup_request: None,
             probe_timeouts: Default::default(),
+            depends_on: Default::default(),
+            shutdown_step: None,
             runs: BTreeMap::new(),
             deploy: Deploy {
                 strategy: Strategy::Rolling,

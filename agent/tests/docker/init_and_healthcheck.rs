@@ -1,5 +1,7 @@
 //! Images that provide their own init process or health check.
 
+use std::time::Duration;
+
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, RuntimeEvent};
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::ReplicaId;
@@ -124,7 +126,7 @@ async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     requires_docker!();
     let bed = TestBed::new("starting");
     // The exec form, and the shell form, whose shell is missing from the image.
-    let health = "HEALTHCHECK --interval=1h CMD [\"/orca-test-app\", \"echo\", \"fine\"]";
+    let health = "HEALTHCHECK --interval=1h --start-period=5m CMD [\"/orca-test-app\", \"echo\", \"fine\"]";
     let passing = Image::derive(&bed, "passes", APP, &[health]);
     let no_shell = Image::derive(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);
 
@@ -132,6 +134,7 @@ async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     assert_eq!(bed.docker.health_check_result(R1).await, Some(Ok(())));
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "starting");
+    assert_eq!(bed.docker.start_period(R1).await, Some(Duration::from_secs(300)));
 
     let other = ReplicaId(2);
     bed.create_and_start(other, &replica_with_image(&bed, &no_shell.0, None)).await;

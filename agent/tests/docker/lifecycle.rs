@@ -227,6 +227,7 @@ async fn a_container_has_the_desired_limits_and_the_default_confinement() {
         "\"RestartPolicy\":{\"Name\":\"no\"",
         "\"max-size\":\"10485760\"",
         "\"Init\":true",
+        "\"StopTimeout\":10",
         "\"Privileged\":false",
         "\"ExtraHosts\":[\"db:10.1.2.3\"]",
     ] {

@@ -34,6 +34,7 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
     };

@@ -78,7 +78,7 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         nodes: Vec<NodeStatus>,
     }
 
-    let nodes = connect_session(global).await?.call(call::Nodes).await?;
+    let nodes = connect_session(global).await?.nodes().await?;
     let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
 
     if output.json {

@@ -104,6 +104,9 @@ pub struct InstallArgs {
     /// Add the ufw or firewalld rules that this node needs [default: print them]
     #[arg(long)]
     pub open_firewall: bool,
+    /// Enable Docker's live-restore, which keeps containers running while Docker restarts [default: prompt for it]
+    #[arg(long)]
+    pub live_restore: bool,
     /// Under sudo, do not start a new service and do not save a context for the invoking user
     #[arg(long)]
     pub no_context: bool,

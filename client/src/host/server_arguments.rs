@@ -41,6 +41,10 @@ pub struct ServerArgs {
     /// Address that other nodes use to connect to this node [default: the --listen address]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
+    /// Host name or IP address at which clients reach this node, for URLs and DNS hints [default: a public address of
+    /// this machine, otherwise the address that other nodes see]
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    pub public_address: Option<String>,
     /// File with the key that decrypts the cluster's secrets. It is created on the first start and must be outside the
     /// data directory
     #[arg(long, value_name = "FILE")]
@@ -71,6 +75,18 @@ enum ModuleMemoryError {
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is not a network; expected a CIDR range or an address, such as 10.0.0.0/8 or 10.0.0.5")]
 pub struct InvalidNetwork(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a host; expected a name or an IP address without a port, such as node1.example.com")]
+struct InvalidHost(String);
+
+fn parse_host(text: &str) -> Result<String, InvalidHost> {
+    let is_name = text.split('.').all(|label| {
+        !label.is_empty()
+            && label.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character))
+    });
+    if is_name || text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { Err(InvalidHost(text.to_owned())) }
+}
 
 /// Parses a memory limit that is large enough to run a module.
 fn parse_module_memory(text: &str) -> Result<Memory, ModuleMemoryError> {

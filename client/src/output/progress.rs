@@ -178,7 +178,9 @@ impl TrackedRollout {
                 && let Some(exit) = &replica.last_exit
                 && before.and_then(|before| before.last_exit.as_ref()).is_none_or(|known| !is_same_exit(known, exit))
             {
-                let outcome = if exit.out_of_memory {
+                let outcome = if exit.ended_by_reboot {
+                    "was stopped by a reboot of its node".to_owned()
+                } else if exit.out_of_memory {
                     "ran out of memory and was killed".to_owned()
                 } else {
                     format!("exited with code {}", exit.code)

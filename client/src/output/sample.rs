@@ -154,6 +154,7 @@ pub fn node() -> NodeStatus {
         id: NodeId(1),
         name: "n1".to_owned(),
         address: "127.0.0.1:6880".to_owned(),
+        public_address: String::new(),
         role: NodeRole::Server,
         witness: false,
         availability: Availability::Serve,
@@ -196,6 +197,7 @@ pub fn worker() -> ServiceStatus {
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
         end_reason: orca_model::report::replica::ExitReason::ProcessExited,
+        ended_by_reboot: false,
     });
     crashing.current_error = Some(ReplicaError { at: seconds_ago(12), cause: Cause::Exited, retry_at: None });
 

@@ -4,7 +4,6 @@
 //! is a server that votes in Raft but runs no services.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use Align::{Left, Right};
@@ -29,6 +28,7 @@ use orca_wire::message::client::RevisionInfo;
 
 use super::text::{Align, Text, TextStyle, fits_width, table, table_with_max_width};
 use super::{Screen, backup, format_bytes, history, scheduling};
+use crate::public_address;
 use crate::time;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
@@ -302,12 +302,13 @@ pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'stat
 
 /// The URLs at which a browser reaches the service's routes.
 pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
-    service.routes.iter().map(|route| route_url_at(route, service.https_routes.contains(route), nodes, None)).collect()
+    service.routes.iter().map(|route| route_url(route, service.https_routes.contains(route), nodes)).collect()
 }
 
-/// `node_host` is the host for a route that matches all hosts. The default is the address of a node.
-pub fn route_url_at(route: &str, is_https: bool, nodes: &[NodeStatus], node_host: Option<&str>) -> String {
-    let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.http_addresses.first()?)));
+/// A route that matches all hosts gets the public address of a node.
+pub fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
+    let node = public_address::select_node(nodes);
+    let proxy = node.and_then(|node| Some((node, *node.facts.as_ref()?.http_addresses.first()?)));
     let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first()).filter(|_| is_https);
 
     let (scheme, port) = match https {
@@ -318,8 +319,8 @@ pub fn route_url_at(route: &str, is_https: bool, nodes: &[NodeStatus], node_host
 
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
     let host = match (host, proxy) {
-        ("", Some((node, proxy))) if node_host.is_none() || !proxy.ip().is_unspecified() => proxy_host(node, proxy),
-        ("", _) => node_host.unwrap_or("*").to_owned(),
+        ("", Some((node, proxy))) => public_address::url_host(node, Some(proxy.ip())),
+        ("", None) => "*".to_owned(),
         (name, _) => name.to_owned(),
     };
     let path = match path.strip_suffix("/*") {
@@ -331,18 +332,9 @@ pub fn route_url_at(route: &str, is_https: bool, nodes: &[NodeStatus], node_host
     format!("{scheme}://{host}{port}{path}")
 }
 
-fn proxy_host(node: &NodeStatus, proxy: SocketAddr) -> String {
-    let listen_ip = proxy.ip();
-    let advertised = node.address.rsplit_once(':').map_or(node.address.as_str(), |(host, _)| host);
-    match (listen_ip.is_unspecified(), advertised.trim_matches(['[', ']']).parse::<IpAddr>()) {
-        (true, Ok(ip)) if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
-        (true, _) => advertised.to_owned(),
-        (false, _) if listen_ip.is_loopback() => "localhost".to_owned(),
-        (false, _) => match listen_ip {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        },
-    }
+fn address_text(node: &NodeStatus) -> Text {
+    let public = public_address::distinct_address(node).map(|address| format!(" (public {address})"));
+    Text::styled(TextStyle::Dim, format!("{}{}", node.address, public.unwrap_or_default()))
 }
 
 /// The total and free resources of each node.
@@ -351,7 +343,7 @@ pub fn render_node_resources(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text>
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition_text(screen, node),
-            Text::styled(TextStyle::Dim, node.address.clone()),
+            address_text(node),
             Text::plain(count(node.replicas, "replica")),
         ];
         if let Some(facts) = &node.facts {
@@ -380,7 +372,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
             Text::plain(node.name.clone()),
             condition_text(screen, node),
             role_text(node),
-            Text::styled(TextStyle::Dim, node.address.clone()),
+            address_text(node),
             Text::plain(count(node.replicas, "replica")),
             Text::styled(TextStyle::Dim, last_contact),
         ];
@@ -703,6 +695,7 @@ fn in_flight_text(replica: &ReplicaStatus) -> String {
 
 pub fn restarts_text(replica: &ReplicaStatus) -> Text {
     let exit = replica.last_exit.as_ref().map(|exit| match (exit.out_of_memory, exit.code) {
+        _ if exit.ended_by_reboot => ", last: reboot".to_owned(),
         (true, _) => ", last: out of memory".to_owned(),
         (false, code) => format!(", last exit {code}"),
     });

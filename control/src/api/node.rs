@@ -85,13 +85,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         NodeRole::Server => {
             probe_address(&address).await.map_err(|reason| {
                 let message = format!("other servers cannot reach this machine at {address} over UDP: {reason}");
-                let hint = match witness {
-                    true => "open that port, or specify the correct address with --advertise HOST:PORT",
-                    false => {
-                        "open that port, specify the correct address with --advertise HOST:PORT, or join with --agent"
-                    }
-                };
-                invalid_request(message, Some(hint))
+                invalid_request(message, Some(&unreachable_server_hint(&address, source.ip().to_canonical(), witness)))
             })?;
             Some(core.vault.seal_root_to(&sealing_key).map_err(|error| invalid_request(error_chain(&error), None))?)
         }
@@ -138,6 +132,21 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         cluster,
         servers: server_addresses(&state),
     })))
+}
+
+/// The next steps for a server that does not respond at `address`, and whose request came from `source`.
+fn unreachable_server_hint(address: &str, source: IpAddr, is_witness: bool) -> String {
+    let translated =
+        address.parse::<SocketAddr>().ok().filter(|address| address.ip() != source && !source.is_loopback());
+    let advice = match translated {
+        Some(address) => {
+            let public_address = SocketAddr::new(source, address.port());
+            format!("it connects from {source}: behind NAT, open the port and add --advertise {public_address}")
+        }
+        None => "open that port, or specify the correct address with --advertise HOST:PORT".to_owned(),
+    };
+
+    if is_witness { advice } else { format!("{advice}, or join with --agent") }
 }
 
 fn role_with_article(role: NodeRole) -> &'static str {

@@ -16,10 +16,6 @@ pub async fn show(core: &Core, caller: &Caller, project: Label) -> ApiResult {
     let mut deployed = deployed(&state, &project);
     if auth::authorize(caller, Action::EXPORT_SERVICES, Object::Project(state.owner(&project))).is_err() {
         deployed.redact();
-        // The command that dumps a database may contain its password.
-        for service in deployed.services.values_mut() {
-            service.backup = None;
-        }
     }
     Ok(Response::DeployedProject(Box::new(deployed)))
 }

@@ -2,9 +2,10 @@
 //!
 //! The statuses are derived from the cluster state by a task of their own, so no deploy waits for a Git host, and a
 //! new leader completes the statuses of its predecessor. [`tracker`] decides what to report, [`api`] describes the
-//! requests, and [`sender`] sends them.
+//! requests, [`host`] decides who may receive a token, and [`sender`] sends the requests.
 
 mod api;
+mod host;
 mod sender;
 mod tracker;
 
@@ -53,7 +54,13 @@ struct ReporterSettings {
 }
 
 /// Selects the token with which a webhook reports statuses, or turns them off.
-pub async fn configure(core: &Core, caller: &Caller, name_or_id: &str, reporting: StatusReporting) -> ApiResult {
+pub async fn configure(
+    core: &Core,
+    caller: &Caller,
+    name_or_id: &str,
+    reporting: StatusReporting,
+    named_host: Option<&str>,
+) -> ApiResult {
     core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.project.as_ref().into())?;
     version::require(core, STATUS_REPORTING).await?;
 
@@ -62,6 +69,7 @@ pub async fn configure(core: &Core, caller: &Caller, name_or_id: &str, reporting
     if let Some(name) = reporting.credential() {
         check_credential(core, caller, &state, name)?;
         check_encryption(&state, &webhook.repo)?;
+        host::check_token_host(&state, &webhook, named_host)?;
     }
 
     let id = Some(id).filter(|id| *id != gitops_webhook_id());
@@ -128,7 +136,12 @@ fn update_reporters(
 }
 
 fn reporter_settings(state: &State, webhook: &Webhook) -> Option<ReporterSettings> {
-    let secret = state.credential(webhook.status_credential()?);
+    let name = webhook.status_credential()?;
+    if webhook.status_reporting.is_automatic() && !host::allows_automatic_reports(state, webhook) {
+        return None;
+    }
+
+    let secret = state.credential(name);
     Some(ReporterSettings {
         repo: webhook.repo.clone(),
         context: api::status_context(webhook),

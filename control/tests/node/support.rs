@@ -320,6 +320,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
             pulling: None,
             registry_error: None,
             ready_after_ms: Some(1),
+            start_period_ms: None,
             is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         };

@@ -94,7 +94,7 @@ impl StateChange<'_> {
             Command::PutServices(put) => self.put_project(put),
             Command::Scale { service, replicas } => self.scale(&service, replicas),
             Command::Stop { service } => self.request_stopped(&service, true),
-            Command::Start { service } => self.request_stopped(&service, false),
+            Command::Start { service } => self.start_service(&service),
             Command::SetMaintenance { service, enabled } => self.set_maintenance(&service, enabled),
             Command::Restart { service, pull } => self.restart(&service, pull),
             Command::Remove { service, volumes } => {

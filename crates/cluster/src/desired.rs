@@ -47,6 +47,8 @@ pub(crate) fn desired_replica(
         readiness: newest.spec.readiness.as_ref().map(|probe| adapt_probe(probe, &newest.spec)),
         startup_request: startup_request(&newest.spec),
         probe_timeouts: ProbeTimeoutPolicy::Fail,
+        depends_on: newest.spec.depends_on.clone(),
+        shutdown_step: None,
         runs,
         deploy: newest.spec.deploy.clone(),
     }

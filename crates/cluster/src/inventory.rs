@@ -6,16 +6,18 @@
 //! depend on the state of the other nodes, so [`View`](crate::view::View) decides them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::autoscale::Evaluation;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
-use orca_model::report::peers::LinkStatus;
-use orca_model::report::replica::{NodeReport, ReplicaReport};
+use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::traffic::Traffic;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::version::ClusterVersion;
+
+use crate::reachability::{PeerReachability, Reachability};
 
 /// The interval at which an idle node sends a report or a heartbeat.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,6 +52,8 @@ pub struct Inventory {
     /// The start of the leader's term.
     term_started: Timestamp,
     nodes: BTreeMap<NodeId, ReceivedReport>,
+    /// The addresses of the pinned replicas on the nodes that have not reported in this term, as their peers list them.
+    inherited_addresses: BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>>,
     /// The last contact with each node. On a new leader, it may predate the term.
     contacts: BTreeMap<NodeId, Timestamp>,
     restarts: BTreeMap<NodeId, Restart>,
@@ -84,6 +88,7 @@ pub struct VersionSupport {
 struct ReceivedReport {
     at: Timestamp,
     node_report: Arc<NodeReport>,
+    reachability: Arc<Reachability>,
     /// The milliseconds by which the node's monotonic clock is ahead of the leader's.
     offset_millis: i64,
     /// The last reports of this node's exited proxies, oldest first.
@@ -95,6 +100,7 @@ impl Inventory {
         Inventory {
             term_started,
             nodes: BTreeMap::new(),
+            inherited_addresses: BTreeMap::new(),
             contacts: BTreeMap::new(),
             restarts: BTreeMap::new(),
             supported_versions: BTreeMap::new(),
@@ -129,6 +135,16 @@ impl Inventory {
         self.restarts.contains_key(&node)
     }
 
+    /// Whether the node's last report was sent while its machine was shutting down.
+    pub fn is_shutting_down(&self, node: NodeId) -> bool {
+        self.node_report(node).is_some_and(|node_report| node_report.facts.is_shutting_down)
+    }
+
+    /// Whether a node has taken this replica out of service because its machine is shutting down.
+    pub fn is_withdrawn(&self, node: NodeId, replica: ReplicaId) -> bool {
+        self.is_shutting_down(node) && self.replica(node, replica).is_some_and(|report| report.phase == Phase::Stopping)
+    }
+
     /// Forgets the node's supported version, because a new session may come from a different binary.
     pub fn note_session(&mut self, node: NodeId) {
         self.supported_versions.remove(&node);
@@ -147,6 +163,11 @@ impl Inventory {
     /// Whether a server is a voter, or `None` if unknown.
     pub fn is_voter(&self, node: NodeId) -> Option<bool> {
         self.voters.as_ref().map(|voters| voters.contains(&node))
+    }
+
+    /// The number of voting servers, or 0 if it is unknown.
+    pub fn voter_count(&self) -> usize {
+        self.voters.as_ref().map_or(0, BTreeSet::len)
     }
 
     /// Converts a report to the leader's monotonic time. A node that started with a wrong clock can be hours off, and an
@@ -178,6 +199,9 @@ impl Inventory {
             self.supported_versions.insert(node, VersionSupport { version, since: now });
         }
 
+        self.inherit_addresses(node, &node_report);
+
+        let reachability = Arc::new(Reachability::from_facts(&node_report.facts));
         let node_report = Arc::new(node_report);
         let mut exited_proxies = Vec::new();
         if let Some(before) = self.nodes.remove(&node) {
@@ -188,8 +212,23 @@ impl Inventory {
             }
         }
 
-        self.nodes.insert(node, ReceivedReport { at: now, node_report, offset_millis, exited_proxies });
+        self.nodes.insert(node, ReceivedReport { at: now, node_report, reachability, offset_millis, exited_proxies });
         self.record_contact(node, now);
+    }
+
+    /// An address is kept until its own node reports, because peers stop listing it while their tunnel is interrupted.
+    fn inherit_addresses(&mut self, node: NodeId, node_report: &NodeReport) {
+        for (peer, addresses) in &node_report.facts.network.pinned_addresses {
+            if !self.nodes.contains_key(peer) {
+                self.inherited_addresses.entry(*peer).or_default().extend(addresses);
+            }
+        }
+        self.inherited_addresses.remove(&node);
+    }
+
+    /// The address at which peers have listed a pinned replica, if its node has not reported in this term.
+    pub fn inherited_address(&self, node: NodeId, replica: ReplicaId) -> Option<SocketAddr> {
+        self.inherited_addresses.get(&node)?.get(&replica).copied()
     }
 
     /// The arrival time of the node's last report.
@@ -224,9 +263,9 @@ impl Inventory {
         self.node_report(node)?.replicas.get(&replica).map(|report| &**report)
     }
 
-    /// The result of one node's probes of another, according to its last report.
-    pub fn link(&self, from: NodeId, to: NodeId) -> Option<&LinkStatus> {
-        self.node_report(from)?.facts.peers.iter().find(|link| link.node == to).map(|link| &link.status)
+    /// How one node reaches another, according to its last report.
+    pub fn reachability(&self, from: NodeId, to: NodeId) -> PeerReachability {
+        self.nodes.get(&from).map(|report| report.reachability.peer(to)).unwrap_or_default()
     }
 
     /// Records the draining replicas whose removal every reachable proxy has acknowledged. A replica that was already

@@ -9,6 +9,7 @@
 
 mod announcement;
 mod desired_state;
+mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
+use crate::plan::spread::Spreader;
 use crate::plan::{cron, job, plan, preview, rollout, version};
 use crate::view::View;
 
@@ -80,6 +82,7 @@ pub struct Leader {
     last_decision: Timestamp,
     waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
     outages: Outages,
+    spreader: Spreader,
     autoscaler: Autoscaler,
     announced: BTreeMap<ReplicaId, Announced>,
     /// The announcements of the proposal in flight, and the announced state before it.
@@ -126,6 +129,7 @@ impl Leader {
             last_decision: Timestamp::default(),
             waiting: BTreeMap::new(),
             outages: Outages::default(),
+            spreader: Spreader::default(),
             autoscaler: Autoscaler::default(),
             announced: BTreeMap::new(),
             announcing: None,
@@ -262,6 +266,7 @@ impl Leader {
             preview::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
+            self.spreader.deadline(now),
             self.autoscaler.deadline(now),
         ]
         .into_iter()
@@ -280,6 +285,11 @@ impl Leader {
     /// The wait reasons of each service that has not converged, as of the last decision.
     pub fn waiting(&self) -> &BTreeMap<ServiceName, Vec<WaitReason>> {
         &self.waiting
+    }
+
+    /// Whether a service waits only for the delay before it is spread. Used by the simulator.
+    pub fn is_spread_scheduled(&self, now: Timestamp) -> bool {
+        self.spreader.deadline(now).is_some()
     }
 
     /// The desired states last sent, for invariant checks.
@@ -332,9 +342,13 @@ impl Leader {
         }
 
         let mut outages = std::mem::take(&mut self.outages);
-        // Outage steps come first, because the plan may delete a service that they refer to.
+        // Outage and spread steps come first, because the plan may delete a service that they refer to.
         let mut steps = outages.next(self.view(&self.recent, now));
         self.outages = outages;
+
+        let mut spreader = std::mem::take(&mut self.spreader);
+        steps.extend(spreader.next(self.view(&self.recent, now), &planned.steps));
+        self.spreader = spreader;
         steps.extend(planned.steps);
 
         let before = self.announced.clone();
@@ -433,10 +447,13 @@ mod tests {
     use orca_model::command::{CommandResult, Entry, NewNode};
     use orca_model::event::Actor;
     use orca_model::id::Revision;
+    use orca_model::report::host_network::{Repair, RepairSubject};
     use orca_model::report::replica::{Exit, ExitReason, Phase, ReplicaReport, ReplicaUsage};
+    use orca_model::report::symptoms::Symptoms;
     use orca_model::report::traffic::{Counters, ServiceTraffic, Traffic};
     use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SealingPublicKey};
     use orca_model::state::{Placement, Run, ScheduleRecord};
+    use orca_model::version::ClusterVersion;
 
     use super::announcement::EVENTS_SEARCHED;
     use super::*;
@@ -520,6 +537,7 @@ mod tests {
             after_ms: 1_000,
             last_lines: vec![],
             end_reason: ExitReason::default(),
+            ended_by_reboot: false,
         };
 
         let report = ReplicaReport {
@@ -557,6 +575,25 @@ mod tests {
             LeaderAction::Propose(_) | LeaderAction::SendDesiredState(..) => false,
         });
         assert!(!announces, "every exit has been announced");
+    }
+
+    #[test]
+    fn a_repair_is_announced_once_also_across_a_change_of_leader() {
+        let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        fixture.state.version = ClusterVersion::V3;
+        let mut symptoms = Symptoms::default();
+        symptoms.host_network.repairs.push(Repair { subject: RepairSubject::FirewallRules, at: fixture.now });
+        let report = NodeReport { symptoms: Some(Arc::new(symptoms)), ..empty_report(fixture.now) };
+
+        for expected_count in [1, 0] {
+            let mut leader = fixture.leader();
+            leader.handle_report(NODE, report.clone(), fixture.now);
+            let announcements = leader.announcements(fixture.now);
+
+            assert_eq!(announcements.len(), expected_count);
+            assert!(announcements.iter().all(|new| new.text.starts_with("node one restored its firewall rules")));
+            fixture.apply(Command::Announce(announcements));
+        }
     }
 
     fn empty_report(at: Timestamp) -> NodeReport {

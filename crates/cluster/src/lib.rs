@@ -29,6 +29,8 @@ pub mod preview;
 pub mod inventory;
 pub mod merge_conflicts;
 pub mod metrics;
+pub mod nat;
+pub mod reachability;
 pub mod view;
 
 pub mod attempts;

@@ -20,6 +20,7 @@ pub mod rollout;
 pub mod route;
 pub mod schedule;
 pub mod seed;
+pub mod spread;
 pub mod version;
 mod versions;
 pub mod volume;

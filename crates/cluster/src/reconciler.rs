@@ -15,9 +15,11 @@ pub mod backoff;
 mod dispatch;
 mod event;
 pub mod health;
+mod history;
 mod replica;
 mod run;
 mod scan;
+mod shutdown;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -39,9 +41,12 @@ use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
 
 pub use self::action::{Action, ActionId, ActionResult, Keys, Secrets, Task};
 pub use self::event::{Condition, DiscoveredReplica, Exited, RuntimeEvent};
+pub use self::history::ReplicaHistory;
 use self::replica::{PendingOperation, Replica, Stage};
 use self::run::Runs;
 use self::scan::Scans;
+use self::shutdown::Shutdown;
+pub use self::shutdown::checkpoint_for_next_boot;
 use crate::inventory::REPORT_INTERVAL;
 
 /// How long a restarted node delays its first report while it rediscovers replicas. Reporting running replicas as
@@ -99,6 +104,8 @@ pub struct Reconciler {
     clock: WallClock,
     /// The proxy counters of the predecessor: the previous Orca process, which handed over to this one.
     predecessor_counters: Option<HandoverCounters>,
+    /// Present once the machine is shutting down.
+    shutdown: Option<Shutdown>,
     /// A reportable change has occurred.
     changed: bool,
 }
@@ -130,6 +137,7 @@ impl Reconciler {
             scans: Scans::default(),
             clock: WallClock::default(),
             predecessor_counters: None,
+            shutdown: None,
             changed: false,
         };
 
@@ -294,6 +302,7 @@ impl Reconciler {
 
         self.replicas
             .values()
+            .filter(|replica| !self.is_suspended(replica))
             .filter_map(Replica::deadline)
             .chain(self.runs.deadline())
             .chain(discovery)
@@ -345,7 +354,7 @@ impl Reconciler {
         let is_draining = self.replicas.values().any(|replica| {
             replica.phase() == Phase::Ready && replica.is_routable() && !self.serving.contains(&replica.id)
         });
-        if is_draining { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
+        if is_draining || self.is_shutting_down() { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
     }
 
     pub fn desired(&self) -> &DesiredState {
@@ -518,7 +527,9 @@ impl Reconciler {
         self.changed |= match result {
             ActionResult::Probed(result) => replica.handle_probe_result(action, Some(&result), now),
             ActionResult::ProbeNotRun => replica.handle_probe_result(action, None, now),
-            ActionResult::Listening(sockets) => replica.handle_listening(action, sockets),
+            ActionResult::Inspected { sockets, start_period } => {
+                replica.handle_inspection(action, sockets, start_period)
+            }
             result => {
                 replica.handle_result(action, result, now);
                 true
@@ -540,6 +551,11 @@ impl Reconciler {
         self.apply_tables(now);
         let ids: Vec<ReplicaId> = self.replicas.keys().copied().collect();
         for id in ids {
+            if self.replicas.get(&id).is_some_and(|replica| self.is_suspended(replica)) {
+                self.advance_shutdown(id, now);
+                continue;
+            }
+
             self.changed |= self.replicas.get_mut(&id).is_some_and(|replica| replica.mark_ready_after_uptime(now));
             while let Some(operation) = self.replicas.get(&id).and_then(|replica| replica.next_operation(now)) {
                 if !self.dispatch(id, operation, now) {

@@ -1,17 +1,18 @@
 //! A combined view of the replicated state and the latest reports: acknowledged routing tables, requests in flight, and
 //! traffic over an interval. Plans, diagnoses and statuses are all computed from it.
 
+mod routing;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
-use orca_model::report::peers::LinkStatus;
 use orca_model::report::port_traffic::PortTraffic;
-use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
+use orca_model::report::replica::NodeReport;
 use orca_model::report::traffic::{Counters, InFlight, ProxyCount, Traffic, TrafficBaseline, TrafficDelta};
 use orca_model::spec::ExposedPort;
-use orca_model::state::{Availability, Node, NodeRole, Placement, PlacementState, State, Window};
+use orca_model::state::{Availability, Node, NodeRole, State, Window};
 use orca_model::time::Timestamp;
 
 use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory, LATE_AFTER};
@@ -54,42 +55,6 @@ impl View<'_> {
     /// Whether a node has been unreachable for so long that its replicas should be rescheduled.
     pub fn is_lost(&self, node: NodeId) -> bool {
         self.now >= self.inventory.declared_dead_at(node) && !self.is_leader_isolated()
-    }
-
-    /// Whether a node that still reports reaches this one over the mesh. For a suspect node, this means that it is
-    /// running and only its link to the leader has failed.
-    pub fn is_reached_by_peer(&self, node: NodeId) -> bool {
-        self.state.nodes.keys().any(|peer| {
-            self.inventory.link(*peer, node) == Some(&LinkStatus::Reachable)
-                && !self.inventory.is_unreachable(*peer, self.now)
-        })
-    }
-
-    /// Whether the replicas of a node are left out of the tables of one peer, although others may keep them. A failed
-    /// probe alone changes no tables: the proxy avoids a node that does not respond, and can tell why a request failed.
-    pub fn is_hidden_from(&self, node: NodeId, peer: NodeId) -> bool {
-        self.is_suspect(node) && matches!(self.inventory.link(peer, node), Some(LinkStatus::Unreachable { .. }))
-    }
-
-    /// The report of a replica that may receive requests: it is placed to serve, was last reported ready, and its node
-    /// is not suspect or is reached by a peer.
-    pub fn serving_report(&self, replica: ReplicaId, placement: &Placement) -> Option<&ReplicaReport> {
-        let report = self.inventory.replica(placement.node, replica)?;
-        let is_ready = placement.state == PlacementState::Serve && report.phase == Phase::Ready;
-        (is_ready && (!self.is_suspect(placement.node) || self.is_reached_by_peer(placement.node))).then_some(report)
-    }
-
-    /// Whether a replica on a dead node still serves that node's peers, and its service has too few ready replicas
-    /// elsewhere.
-    pub fn serves_until_replaced(&self, replica: ReplicaId, placement: &Placement) -> bool {
-        if !self.is_reached_by_peer(placement.node) || self.serving_report(replica, placement).is_none() {
-            return false;
-        }
-        let ready = self.state.placements_of(&placement.service).filter(|(id, other)| {
-            !self.inventory.is_unreachable(other.node, self.now) && self.serving_report(*id, other).is_some()
-        });
-        let desired = self.state.services.get(&placement.service).map_or(0, |deployed| deployed.desired_replicas());
-        ready.count() < desired as usize
     }
 
     /// Whether every node has reported, is unreachable, or has timed out. Until then, a healthy replica is
@@ -345,7 +310,6 @@ fn proxy_count(traffic: &Traffic, counted: Counters) -> ProxyCount {
 #[cfg(test)]
 mod tests {
     use orca_model::id::Label;
-    use orca_model::report::replica::NodeReport;
     use orca_model::report::traffic::ServiceTraffic;
 
     use super::*;

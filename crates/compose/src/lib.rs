@@ -36,6 +36,7 @@ mod service;
 mod units;
 mod variables;
 mod volumes;
+mod volumes_from;
 mod write;
 mod yaml;
 

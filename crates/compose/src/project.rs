@@ -25,7 +25,7 @@ use crate::variables::Variables;
 use crate::volumes::{BindMounts, Mounts, Source};
 use crate::write::Item;
 use crate::yaml::{Entry, Node, Text};
-use crate::{Files, ImportResult, Note, Request, SeedSource, label, selection};
+use crate::{Files, ImportResult, Note, Request, SeedSource, label, selection, volumes_from};
 
 pub fn import(request: &Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     let budget = new_budget();
@@ -139,8 +139,14 @@ fn convert(
 
     mounts.read_declarations(&mut top_level, &|name| variables.get(name), report);
     read_networks(&mut top_level, report);
-    let services = select_services(&mut top_level, profiles, report);
+    let selected = select_services(&mut top_level, profiles, report);
     top_level.finish(report);
+
+    let inheriting = volumes_from::expand(&selected, root, &request.deployed, &variables.budget, report)?;
+    let services: Vec<&Entry> = selected
+        .into_iter()
+        .map(|service| inheriting.iter().find(|expanded| expanded.key == service.key).unwrap_or(service))
+        .collect();
 
     let names: Vec<&str> = services.iter().map(|entry| entry.key.as_str()).collect();
     let mut reader = EnvironmentReader { request, variables, files, loaded_files, env_files: BTreeMap::new() };
@@ -181,6 +187,9 @@ fn convert(
     };
 
     converter.record.ports = converter.publisher.record.clone();
+    for service in &inheriting {
+        converter.service_record(&label(&service.key)).runtime.inherits_volumes = true;
+    }
 
     let mut text = format!("project = {}\n", Item::text(&project));
     let mut service_count = 0;

@@ -384,8 +384,13 @@ const SERVICE: &[Key] = &[
     absent("uts", DOCKER_DEFAULT_REMARK),
     renamed("volumes", "[[service.volume]]", "or `[[service.file]]`; see [bind mounts](#bind-mounts)")
         .with_hint(VOLUME_HINT),
-    absent("volumes_from", "volumes are not inherited; mount the same named volumes in both services")
-        .harmful("any value"),
+    differs(
+        "volumes_from",
+        "[[service.volume]]",
+        "a new service gets the named volumes and bind mounts that the other lists under `volumes`",
+    )
+    .with_hint("mount the same named volumes in both services")
+    .harmful("`container:NAME`, and a service with anonymous volumes, `volumes_from` or no `volumes`"),
     same("working_dir"),
 ];
 
@@ -587,7 +592,10 @@ const NETWORK: &[Key] = &[
     unnecessary("driver", SHARED_NETWORK_REMARK).harmful("`macvlan` and `ipvlan`"),
     unnecessary("driver_opts", SHARED_NETWORK_REMARK),
     unnecessary("enable_ipv4", SHARED_NETWORK_REMARK),
-    unnecessary("enable_ipv6", SHARED_NETWORK_REMARK),
+    unnecessary(
+        "enable_ipv6",
+        "containers reach IPv6 destinations if their node does; services call each other over IPv4",
+    ),
     absent("external", OTHER_PROJECT_REMARK).harmful("any network but a reverse proxy's"),
     renamed("internal", "internet", "a service whose networks are all internal gets `internet = false`"),
     absent("ipam", ADDRESSES_REMARK),

@@ -3,8 +3,12 @@
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 
+/// The next step for a service whose command completes.
+pub const RESTART_HINT: &str = "set `restart` to \"on-failure\" or \"no\"";
+
 /// The keys of service.toml that have an equivalent in Compose. The first match applies.
-const EQUIVALENTS: [(&str, &str); 8] = [
+const EQUIVALENTS: [(&str, &str); 9] = [
+    (RESTART_HINT, "give the service `restart: \"no\"` in the Compose file"),
     ("`memory` in [service.resources]", "`mem_limit`"),
     ("`cpu` in [service.resources]", "`cpus`"),
     ("`gpu` in [service.resources]", "`gpus`"),
@@ -46,6 +50,7 @@ mod tests {
             ("set it in [service.env], and deploy again", "set it in `environment`, and deploy again"),
             ("set `host` in `[service.readiness]`", "set `host` in `x-orca.readiness`"),
             ("correct [service.placement] or [service.backup]", "correct `x-orca.placement` or `x-orca.backup`"),
+            (RESTART_HINT, "give the service `restart: \"no\"` in the Compose file"),
             ("orca logs shop/web", "orca logs shop/web"),
         ] {
             assert_eq!(with_compose_keys(hint), expected);

@@ -290,9 +290,19 @@ pub(crate) fn node(
     let exports =
         node_report.facts.log_exports.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
 
-    let basic = findings.into_iter().map(NodeFinding::new);
+    let live_restore = node_report.facts.lacks_live_restore.then(|| missing_live_restore(&record.name));
+    let basic = findings.into_iter().chain(live_restore).map(NodeFinding::new);
     let network = dns.chain(connections).chain(ports).chain(exports).map(NodeFinding::new);
     basic.chain(checkpoint_errors).chain(write_errors).chain(network).collect()
+}
+
+fn missing_live_restore(node: &str) -> Finding {
+    let message = "Docker's `live-restore` is disabled, so a restart or an upgrade of Docker restarts every container";
+    let fix = format!(
+        "on {node}: `sudo orca install-service --live-restore`; if Orca does not run as a service, set \
+         `\"live-restore\": true` in /etc/docker/daemon.json and run `sudo systemctl reload docker`"
+    );
+    Finding::note(format!("node {node} live-restore"), message, fix)
 }
 
 /// The status of a node's export to a log collector.

@@ -9,6 +9,7 @@ mod clocks;
 mod connections;
 mod denied;
 mod dns;
+mod firewall;
 mod hosts;
 mod links;
 mod nodes;
@@ -20,6 +21,7 @@ pub mod replication;
 mod requests;
 mod resources;
 mod services;
+mod spread;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -38,6 +40,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     record_in_scope(&mut health, inputs, Some(nodes::check(inputs)));
     record_in_scope(&mut health, inputs, links::check(inputs));
     record_in_scope(&mut health, inputs, Some(dns::check(inputs)));
+    record_in_scope(&mut health, inputs, firewall::check(inputs));
     if matches!(inputs.scope, Scope::Cluster) {
         record_in_scope(&mut health, inputs, Some(replication::check(inputs)));
         record_in_scope(&mut health, inputs, Some(hosts::check(inputs)));
@@ -58,6 +61,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
     record_in_scope(&mut health, inputs, backups::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));
+    record_in_scope(&mut health, inputs, spread::check(inputs));
 
     health.findings.sort_by_key(|finding| finding.severity);
     health

@@ -11,9 +11,10 @@ pub mod volume_list;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_cluster::nat;
 use orca_cluster::view::View;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
-use orca_model::report::network::NetworkReport;
+use orca_model::report::network::{NetworkReport, PeerPathKind};
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::WaitReason;
@@ -76,6 +77,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         id,
         name: node.name.clone(),
         address: node.address.clone(),
+        public_address: nat::public_address(view, id).to_owned(),
         role: node.role,
         witness: node.witness,
         availability: node.availability,
@@ -91,13 +93,25 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         pinned_services: view.state.services_pinned_to(id).cloned().collect(),
         cluster_version: view.state.version,
         facts,
-        paths: paths(view, network),
+        paths: paths(view, id, network),
         assigned_gpus,
     }
 }
 
 /// A report may still name a peer that has been removed.
-fn paths(view: View<'_>, report: NetworkReport) -> NodePaths {
+fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
+    for link in view.inventory.node_report(node).into_iter().flat_map(|node_report| &node_report.facts.peers) {
+        if let Some(relay) = link.relay
+            && let Some(path) = report.peers.get_mut(&link.node).filter(|path| path.kind == PeerPathKind::Mesh)
+        {
+            path.reason = Some(format!(
+                "NAT prevents a direct connection, so {} relays the traffic; for a direct one, forward UDP ports 6881 to \
+                 6885 to one of the nodes",
+                view.state.node_name(relay)
+            ));
+        }
+    }
+
     let peers = report.peers.into_iter().filter_map(|(id, path)| Some((view.state.nodes.get(&id)?.name.clone(), path)));
     NodePaths { peers: peers.collect(), ports: report.ports }
 }
@@ -117,6 +131,7 @@ pub fn service(
     let ready = replicas.iter().filter(|replica| !replica.leaving && replica.phase == Phase::Ready).count();
     let ready = u32::try_from(ready).unwrap_or(u32::MAX);
 
+    let ready_timeout = ready_timeout(view, name, deployed);
     let rollout = deployed.rollout.as_ref().map(|rollout| RolloutStatus {
         to: rollout.to,
         from: rollout.from,
@@ -126,7 +141,7 @@ pub fn service(
             Direction::Forward => None,
             Direction::Back { reason } => Some(reason.cause.clone()),
         },
-        ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
+        ready_timeout_secs: ready_timeout.as_secs(),
     });
 
     // The replicas of a restored cluster start without a rollout, which would wait for the proxies.
@@ -135,7 +150,7 @@ pub fn service(
 
     ServiceStatus {
         name: name.clone(),
-        state: service_state(deployed, &replicas, ready, waiting, has_unreachable_node),
+        state: service_state(deployed, &replicas, ready, waiting, has_unreachable_node, ready_timeout),
         source: match &spec.source {
             Source::Image(image) => image.clone(),
             Source::Module(module) => module.path.clone(),
@@ -164,6 +179,13 @@ pub fn service(
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
+}
+
+/// The time that a starting replica of the service has to become ready, including the start period of its image.
+pub fn ready_timeout(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Duration {
+    let reports =
+        view.state.placements_of(name).filter_map(|(id, placement)| view.inventory.replica(placement.node, id));
+    deployed.spec().deploy.ready_timeout + reports.map(ReplicaReport::start_period).max().unwrap_or_default()
 }
 
 fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
@@ -237,6 +259,7 @@ fn service_state(
     ready: u32,
     waiting: &[WaitReason],
     has_unreachable_node: bool,
+    ready_timeout: Duration,
 ) -> ServiceState {
     let desired = deployed.desired_replicas();
     if deployed.removal.is_some() {
@@ -265,7 +288,6 @@ fn service_state(
     let serving = replicas.iter().filter(|replica| !replica.leaving);
     let is_crash_looping =
         serving.clone().any(|replica| replica.failures >= CRASH_LOOP_AFTER && replica.phase != Phase::Ready);
-    let ready_timeout = deployed.target_record().spec.deploy.ready_timeout;
     let has_errors = serving.clone().any(|replica| {
         replica.current_error.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
     });

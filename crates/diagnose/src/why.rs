@@ -246,6 +246,8 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
         // The last report of an unreachable node may be stale.
         if view.inventory.is_unreachable(placement.node, view.now) {
             diagnoses.push((9, diagnose_unreachable_node(view, placement.node, id)));
+        } else if view.inventory.is_withdrawn(placement.node, id) {
+            diagnoses.push((0, diagnose_withdrawn_replica(view, placement.node, id)));
         } else if let Some(report) = view.inventory.replica(placement.node, id) {
             diagnoses.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
         } else if view.inventory.last_report_at(placement.node).is_some() {
@@ -260,6 +262,13 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
 
     diagnoses.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
     diagnoses.into_iter().next().map(|(_, diagnosis)| diagnosis)
+}
+
+/// An operator has requested the shutdown, so this is no finding.
+fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+    let cause = format!("{id} is out of service because {} is shutting down", view.state.node_name(node));
+    let diagnosis = Diagnosis::new(Code::Stopped, cause, "wait until the node returns: it starts again automatically");
+    Diagnosis { replica: Some(id), ..diagnosis }
 }
 
 /// A replica that is stuck shutting down. No replacement can start while it holds a volume, and nothing is removed.

@@ -107,6 +107,12 @@ pub struct DesiredReplica {
     pub startup_request: Option<HttpRequest>,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub probe_timeouts: ProbeTimeoutPolicy,
+    /// The services of its project that stop after it when the machine shuts down.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub depends_on: BTreeSet<Label>,
+    /// Present while the node reports that its machine is shutting down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_step: Option<ShutdownStep>,
     /// The scheduled runs that this replica must execute once: due times by cron expression.
     #[serde(default)]
     pub runs: BTreeMap<String, Timestamp>,
@@ -125,6 +131,19 @@ pub enum ProbeTimeoutPolicy {
     Extend,
     /// No other replica can take the traffic, and the service is responding to requests.
     Ignore,
+}
+
+/// How far a node whose machine is shutting down may go with a replica. The leader chooses it, because only the leader
+/// knows the other replicas and the requests of every proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShutdownStep {
+    /// It keeps serving, because its service is getting a replica on another node.
+    AwaitSuccessor,
+    /// It may leave the routing tables, but may still have requests.
+    Drain,
+    /// No proxy routes to it, and its requests have finished.
+    Stop,
 }
 
 /// The action that a node must take for a replica.

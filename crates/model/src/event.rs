@@ -174,6 +174,8 @@ pub enum EventKind {
     VolumeRemoved,
     /// Two machines use the identity of one node.
     NodeCloned,
+    /// A node restored a route, a device, an eBPF program or firewall rules that another program had changed.
+    HostRepaired,
     /// `orca recover` made one server the only voter.
     ClusterRecovered,
     /// A finding of the diagnosis engine has persisted.
@@ -344,6 +346,7 @@ impl fmt::Display for EventKind {
             EventKind::VolumeMoveFailed => "volume-move-failed",
             EventKind::VolumeRemoved => "volume-removed",
             EventKind::NodeCloned => "node-cloned",
+            EventKind::HostRepaired => "host-repaired",
             EventKind::ClusterRecovered => "cluster-recovered",
             EventKind::ProblemFound => "problem-found",
             EventKind::ProblemCleared => "problem-cleared",

@@ -122,6 +122,7 @@ impl DeployedProject {
             service.build = None;
             service.release = None;
             service.registry = None;
+            service.backup = None;
             service.edge.basic_auth.clear();
             service.edge.headers = Default::default();
             service.container.entrypoint = None;

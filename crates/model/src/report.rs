@@ -1,6 +1,7 @@
 //! The observations that nodes report to the leader, and the reasons for which a service waits.
 
 pub mod excerpt;
+pub mod host_network;
 pub mod log_export;
 pub mod login;
 pub mod module_memory;

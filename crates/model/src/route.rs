@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate::{Challenge, KeyName};
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use crate::network::nat::NatPeer;
 use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::resource::Memory;
@@ -39,6 +40,9 @@ pub struct Tables {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "neighbours")]
     pub mesh_peers: BTreeMap<NodeId, SocketAddr>,
+    /// The peers that NAT separates from this node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nat_peers: BTreeMap<NodeId, NatPeer>,
     /// The range of the services' virtual addresses. Absent in tables of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
@@ -59,6 +63,9 @@ pub struct Tables {
     /// Absent if all of its fields have their default values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Arc<Ingress>>,
+    /// The nodes that the leader has declared dead. They do not stop the replicas that leave the tables.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub dead_nodes: BTreeSet<NodeId>,
 }
 
 /// The inputs of the HTTP proxy that are not part of a service's specification.
@@ -68,6 +75,12 @@ pub struct Ingress {
     pub settings: ProxySettings,
     /// The node is drained, so its health path fails. Set only if there is a health path.
     pub is_draining: bool,
+    /// The cluster has at least three voters. Set only if there is a health path.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_three_voters: bool,
+    /// The node is cut off from the replicas of its routes, so its health path fails. The node itself sets this.
+    #[serde(skip)]
+    pub is_isolated: bool,
     /// The services whose external requests get the maintenance page.
     pub maintenance: BTreeSet<ServiceName>,
 }
@@ -83,6 +96,7 @@ impl Tables {
             services,
             certificates,
             mesh_peers,
+            nat_peers,
             service_cidr,
             xdp,
             exposed,
@@ -90,12 +104,14 @@ impl Tables {
             aliases,
             http_connections_per_second,
             ingress,
+            dead_nodes,
         } = other;
 
         self.routes == *routes
             && self.services == *services
             && self.certificates == *certificates
             && self.mesh_peers == *mesh_peers
+            && self.nat_peers == *nat_peers
             && self.service_cidr == *service_cidr
             && self.xdp == *xdp
             && self.exposed == *exposed
@@ -103,6 +119,7 @@ impl Tables {
             && self.aliases == *aliases
             && self.http_connections_per_second == *http_connections_per_second
             && self.ingress == *ingress
+            && self.dead_nodes == *dead_nodes
     }
 
     /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
@@ -234,6 +251,9 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "follows_deadlines")]
     pub honors_grpc_deadlines: bool,
+    /// The service's data is on one node, so no other node can replace its replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
 }
 
 impl Upstream {

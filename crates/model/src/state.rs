@@ -29,6 +29,7 @@ mod schedule;
 mod secrets;
 mod seeds;
 mod services;
+pub mod spread;
 pub mod verification;
 pub mod volume_move;
 mod volumes;
@@ -97,6 +98,9 @@ pub struct State {
     /// The moves of the last rebalance, in the order in which they run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
+    /// The services that were placed while a node was unavailable. From cluster version 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub spread_records: BTreeMap<ServiceName, spread::SpreadRecord>,
     /// The service that currently serves each route. `orca_cluster::plan::route` decides when a route changes hands.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: CowMap<RouteKey, ServiceName>,

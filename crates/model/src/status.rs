@@ -60,6 +60,10 @@ pub struct NodeStatus {
     pub id: NodeId,
     pub name: String,
     pub address: String,
+    /// The host name or IP address at which clients reach the node. It is the host of `address`, unless the node has
+    /// reported another.
+    #[serde(default)]
+    pub public_address: String,
     #[serde(default)]
     pub role: NodeRole,
     /// A server that votes and runs no workloads.

@@ -128,7 +128,8 @@ impl Client {
         self.skip_current_server();
     }
 
-    fn current_connection(&self) -> Option<Connection> {
+    /// The connection in use, if it is open.
+    pub fn current_connection(&self) -> Option<Connection> {
         self.current
             .lock()
             .as_ref()

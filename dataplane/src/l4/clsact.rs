@@ -60,6 +60,14 @@ impl Filter {
         netlink::execute(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
+    pub fn exists(self) -> bool {
+        netlink::get(RouteNetlinkMessage::GetTrafficFilter(self.message(INGRESS))).is_ok()
+    }
+
+    pub fn exists_on_egress(self) -> bool {
+        netlink::get(RouteNetlinkMessage::GetTrafficFilter(self.message(EGRESS))).is_ok()
+    }
+
     /// Succeeds also if the filter, its qdisc or its device no longer exists.
     pub fn remove(self) -> io::Result<()> {
         match netlink::execute(RouteNetlinkMessage::DelTrafficFilter(self.message(INGRESS)), 0) {

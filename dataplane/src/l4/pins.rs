@@ -26,6 +26,7 @@ use rustix::mount::{MountFlags, mount};
 
 use super::clsact::Filter;
 use super::unavailable::{Unavailable, permission_error};
+use crate::netlink;
 
 /// The standard mount point of the BPF file system.
 const BPF_MOUNT_POINT: &str = "/sys/fs/bpf";
@@ -33,6 +34,7 @@ const BPF_MOUNT_POINT: &str = "/sys/fs/bpf";
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
 /// Commands of bpf(2).
 const BPF_OBJ_GET: libc::c_long = 7;
+const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
 const BPF_LINK_DETACH: libc::c_long = 34;
 
 /// The kernel interface by which a tc program is attached.
@@ -65,6 +67,14 @@ pub struct Pins {
     namespace: u64,
     /// The directories of other layouts and namespaces, which are removed once the new maps are filled.
     stale_directories: Vec<PathBuf>,
+}
+
+/// The part of `union bpf_attr` for `BPF_OBJ_GET_INFO_BY_FD`.
+#[repr(C)]
+struct InfoRequest {
+    descriptor: i32,
+    length: u32,
+    address: u64,
 }
 
 impl Pins {
@@ -141,6 +151,11 @@ impl Pins {
                 .extend(parts.filter(|(name, _)| *name == program).and_then(|(_, device)| device.parse::<u32>().ok()));
         }
         Ok(devices)
+    }
+
+    /// Whether another process has detached one of the programs from its device.
+    pub fn has_detached_program(&self) -> io::Result<bool> {
+        Ok(list_links_first(&self.directory)?.iter().any(|path| is_detached(path)))
     }
 
     /// Where the link of a program to a device is pinned.
@@ -294,19 +309,48 @@ fn recorded_filter(path: &Path) -> Option<Filter> {
 /// Detaches a pinned link now. Removing the pin also does, but later, and until then the device accepts no other XDP program.
 /// For that reason a failure here is harmless.
 fn detach_link(path: &Path) {
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return };
-    // The start of `union bpf_attr` for each command: a path, a descriptor and flags; then a descriptor alone.
+    let Some(link) = open_link(path) else { return };
+    // The start of `union bpf_attr`.
+    let detach = [link.as_raw_fd()];
+    // SAFETY: the kernel reads no more than the given size.
+    unsafe { libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, detach.as_ptr(), size_of_val(&detach)) };
+}
+
+/// Whether the tcx or XDP link of a pin is known to have no device.
+fn is_link_detached(path: &Path) -> bool {
+    let Some(link) = open_link(path) else { return false };
+    // The start of `struct bpf_link_info`: three IDs, padding, and the index of the device.
+    let mut info = [0_u32; 6];
+    let mut request = InfoRequest {
+        descriptor: link.as_raw_fd(),
+        length: size_of_val(&info) as u32,
+        address: info.as_mut_ptr() as u64,
+    };
+
+    // SAFETY: the kernel writes no more than the given sizes, and both values outlive the call.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_GET_INFO_BY_FD, &raw mut request, size_of::<InfoRequest>()) };
+    result == 0 && info[4] == 0
+}
+
+fn open_link(path: &Path) -> Option<OwnedFd> {
+    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
+    // The start of `union bpf_attr`: a path, a descriptor and flags.
     let get = [path.as_ptr() as u64, 0];
-    // SAFETY: the kernel reads no more than the given sizes, and the path outlives the call. A result that is not negative is a
+    // SAFETY: the kernel reads no more than the given size, and the path outlives the call. A result that is not negative is a
     // new descriptor that nothing else owns.
     unsafe {
         let link = libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, get.as_ptr(), size_of_val(&get));
-        if link >= 0 {
-            let link = OwnedFd::from_raw_fd(link as i32);
-            let detach = [link.as_raw_fd()];
-            libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, detach.as_ptr(), size_of_val(&detach));
-        }
+        (link >= 0).then(|| OwnedFd::from_raw_fd(link as i32))
     }
+}
+
+/// Whether the program of a pin is no longer attached to its device, although the device exists.
+fn is_detached(path: &Path) -> bool {
+    let Some(device) = device_of(path) else { return false };
+    let is_detached = recorded_filter(path).map_or_else(|| is_link_detached(path), |filter| !filter.exists());
+
+    is_detached && netlink::has_device(device)
 }
 
 /// Returns false if the kernel has no tcx. Its version does not show that, because distributions backport it.

@@ -4,6 +4,7 @@
 //! owns it. A device is adopted only if its alias is the expected one.
 
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, parse_u32};
@@ -14,7 +15,7 @@ use netlink_packet_route::link::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Config, DEVICE, Kind, Unavailable, device_error, wireguard};
-use crate::netlink;
+use crate::netlink::{self, parse_c_string};
 
 /// The text that precedes the owner's pin directory in the alias.
 const OWNER_MARKER: &str = " pins=";
@@ -31,6 +32,8 @@ pub struct Link {
     pub peer: Option<u32>,
     pub peer_namespace: Option<u32>,
     pub is_veth: bool,
+    pub is_up: bool,
+    pub mtu: u32,
     alias: String,
 }
 
@@ -71,13 +74,14 @@ impl Link {
 
     fn parse(payload: &[u8]) -> Option<Link> {
         let header = LinkHeader::parse(payload).ok()?;
-        let mut link = Link { index: header.index, ..Link::default() };
+        let mut link = Link { index: header.index, is_up: header.flags.contains(LinkFlags::Up), ..Link::default() };
         for attribute in netlink::attributes(payload, header.buffer_len()) {
             let value = attribute.value();
             match attribute.kind() {
                 libc::IFLA_IFNAME => link.name = parse_c_string(value),
                 libc::IFLA_IFALIAS => link.alias = parse_c_string(value),
                 libc::IFLA_ADDRESS => link.mac_address = value.to_vec(),
+                libc::IFLA_MTU => link.mtu = parse_u32(value).unwrap_or_default(),
                 libc::IFLA_MASTER => link.bridge = parse_u32(value).ok(),
                 libc::IFLA_LINK => link.peer = parse_u32(value).ok(),
                 libc::IFLA_LINK_NETNSID => link.peer_namespace = parse_u32(value).ok(),
@@ -90,10 +94,6 @@ impl Link {
         }
         Some(link)
     }
-}
-
-fn parse_c_string(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
 /// Returns the index of a device with this configuration. A new device is down.
@@ -127,6 +127,23 @@ pub fn start(index: u32, config: &Config) -> Result<(), Unavailable> {
     })
 }
 
+/// Undoes changes to the device's state, MTU and address, and returns whether there were any.
+pub fn restore(link: &Link, config: &Config) -> io::Result<bool> {
+    if !link.is_up || link.mtu != config.mtu {
+        return configure(link.index, config).map(|()| true);
+    }
+
+    netlink::create_if_missing(address_message(link.index, config))
+}
+
+/// Whether another socket has the port. A device has its port only while it is up.
+pub fn is_port_in_use(port: u16) -> bool {
+    let addresses = [SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)), SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))];
+    addresses
+        .into_iter()
+        .any(|address| UdpSocket::bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse))
+}
+
 fn create(config: &Config) -> io::Result<()> {
     let info = match config.kind {
         Kind::Wireguard => vec![LinkInfo::Kind(InfoKind::Wireguard)],
@@ -149,12 +166,16 @@ fn configure(index: u32, config: &Config) -> io::Result<()> {
     link.header.change_mask = link.header.flags;
     netlink::execute(RouteNetlinkMessage::SetLink(link), 0)?;
 
+    netlink::execute(address_message(index, config), NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+fn address_message(index: u32, config: &Config) -> RouteNetlinkMessage {
     let mut address = AddressMessage::default();
     address.header.family = AddressFamily::Inet;
     address.header.prefix_len = 32;
     address.header.index = index;
     address.attributes.push(AddressAttribute::Local(config.node_address().into()));
-    netlink::execute(RouteNetlinkMessage::NewAddress(address), NLM_F_CREATE | NLM_F_REPLACE)
+    RouteNetlinkMessage::NewAddress(address)
 }
 
 fn message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {

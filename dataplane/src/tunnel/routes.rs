@@ -9,16 +9,16 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REPLACE, parse_u32};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::Config;
 use crate::netlink;
 
-/// Identifies the tunnel's routes. It is not assigned in iproute2's `rt_protos`.
+/// Identifies the routes to the device. It is not assigned in iproute2's `rt_protos`.
 const ROUTE_PROTOCOL: u8 = 85;
-/// The metric of the unreachable route. It is high, so that the route replaces no other route for the same block.
+/// Identifies the unreachable routes. It is high, so that they replace no other route for the same block.
 const UNREACHABLE_METRIC: u32 = 6_885_000;
 
 /// Reserves this node's block, and releases the blocks of an earlier range.
@@ -27,11 +27,33 @@ pub fn reserve_own_block(config: &Config) -> io::Result<()> {
     retain(RouteType::Unreachable, |network| config.is_block(network))
 }
 
-/// Makes a block unreachable, unless another route applies.
 fn reserve(block: Ipv4Net) -> io::Result<()> {
+    netlink::execute(unreachable_route(block), NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+/// Adds the missing routes of this node's block and of these peers' blocks, and returns whether there were any.
+pub fn restore(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<bool> {
+    let mut was_missing = netlink::create_if_missing(unreachable_route(config.block))?;
+    for block in blocks {
+        was_missing |= netlink::create_if_missing(unreachable_route(*block))?;
+        was_missing |= netlink::create_if_missing(device_route(device, config, *block))?;
+    }
+
+    Ok(was_missing)
+}
+
+/// Makes a block unreachable, unless another route applies.
+fn unreachable_route(block: Ipv4Net) -> RouteNetlinkMessage {
     let mut route = message(block, RouteType::Unreachable);
-    route.attributes.push(RouteAttribute::Priority(UNREACHABLE_METRIC));
-    netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
+    route.header.protocol = netlink::PERSISTENT_PROTOCOL;
+    RouteNetlinkMessage::NewRoute(route)
+}
+
+fn device_route(device: u32, config: &Config, block: Ipv4Net) -> RouteNetlinkMessage {
+    let mut route = message(block, RouteType::Unicast);
+    route.header.scope = RouteScope::Link;
+    route.attributes.extend([RouteAttribute::Oif(device), RouteAttribute::PrefSource(config.node_address().into())]);
+    RouteNetlinkMessage::NewRoute(route)
 }
 
 /// Removes the unreachable routes. The others are removed with the device.
@@ -43,12 +65,7 @@ pub fn release() -> io::Result<()> {
 pub fn set_blocks(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<()> {
     for block in blocks {
         reserve(*block)?;
-        let mut route = message(*block, RouteType::Unicast);
-        route.header.scope = RouteScope::Link;
-        route
-            .attributes
-            .extend([RouteAttribute::Oif(device), RouteAttribute::PrefSource(config.node_address().into())]);
-        netlink::execute(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)?;
+        netlink::execute(device_route(device, config, *block), NLM_F_CREATE | NLM_F_REPLACE)?;
     }
     retain(RouteType::Unicast, |network| blocks.contains(&network))
 }
@@ -70,7 +87,11 @@ fn retain(kind: RouteType, keep: impl Fn(Ipv4Net) -> bool) -> io::Result<()> {
 /// Returns `None` for a route of another type or owner.
 fn destination(payload: &[u8], kind: RouteType) -> Option<Ipv4Net> {
     let header = RouteHeader::parse(payload).ok()?;
-    if u8::from(header.protocol) != ROUTE_PROTOCOL || header.table != libc::RT_TABLE_MAIN || header.kind != kind {
+    let metric = netlink::attributes(payload, header.buffer_len())
+        .find(|attribute| attribute.kind() == libc::RTA_PRIORITY)
+        .and_then(|attribute| parse_u32(attribute.value()).ok());
+    let is_own = u8::from(header.protocol) == ROUTE_PROTOCOL || metric == Some(UNREACHABLE_METRIC);
+    if !is_own || header.table != libc::RT_TABLE_MAIN || header.kind != kind {
         return None;
     }
     let address =
@@ -84,8 +105,13 @@ fn message(network: Ipv4Net, kind: RouteType) -> RouteMessage {
     route.header.address_family = AddressFamily::Inet;
     route.header.destination_prefix_length = network.prefix_len();
     route.header.table = libc::RT_TABLE_MAIN;
-    route.header.protocol = ROUTE_PROTOCOL.into();
     route.header.kind = kind;
     route.attributes.push(RouteAttribute::Destination(network.network().into()));
+    if kind == RouteType::Unreachable {
+        // Without a protocol, a deletion also matches the routes of earlier releases.
+        route.attributes.push(RouteAttribute::Priority(UNREACHABLE_METRIC));
+    } else {
+        route.header.protocol = ROUTE_PROTOCOL.into();
+    }
     route
 }

@@ -2,6 +2,9 @@
 //!
 //! The flags that replace all peers or all allowed addresses are not used, because they end sessions and drop packets. Only
 //! peers that no longer exist or have another address block are removed.
+//!
+//! The kernel sets a peer's endpoint to the source of its last authenticated packet. For a peer behind a router, that is
+//! the only port at which it is reachable, so an endpoint is written only if its IP address is wrong.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,10 +23,21 @@ use crate::netlink;
 
 /// The size of `struct genlmsghdr`.
 const HEADER_LENGTH: usize = 4;
+/// Routers forget an idle UDP flow after 20 to 30 s. The probes keep it alive only while Orca runs.
+const KEEPALIVE_SECS: u16 = 15;
 
-/// Whether the kernel lacks WireGuard. The request loads the module if it is installed.
-pub fn is_missing() -> bool {
-    family_id().is_err_and(|error| error.raw_os_error() == Some(libc::ENOENT))
+/// A peer as the kernel has it.
+struct CurrentPeer {
+    key: [u8; 32],
+    endpoint: Option<SocketAddr>,
+    /// The first address of each allowed network.
+    allowed_networks: Vec<IpAddr>,
+}
+
+impl CurrentPeer {
+    fn is_for(&self, peer: &Peer) -> bool {
+        peer.key == Some(self.key) && self.allowed_networks == [IpAddr::from(peer.block.network())]
+    }
 }
 
 /// Sets the key and the port. The kernel ignores values that are already in effect.
@@ -34,33 +48,41 @@ pub fn configure(device: u32, config: &Config) -> io::Result<()> {
 }
 
 pub fn set_peers(device: u32, port: u16, peers: &[&Peer]) -> io::Result<()> {
-    let mut changes = Vec::new();
-    for (key, allowed) in current_peers(device)? {
-        if !peers.iter().any(|peer| peer.key == Some(key) && allowed == [IpAddr::from(peer.block.network())]) {
-            let remove = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
-            changes.push(WireguardPeer(vec![WireguardPeerAttribute::PublicKey(key), remove]));
-        }
-    }
-
-    for Peer { block, underlay, key } in peers {
-        let Some(key) = key else { continue };
-        let allowed = WireguardAllowedIp(vec![
-            WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv4),
-            WireguardAllowedIpAttr::IpAddr(block.network().into()),
-            WireguardAllowedIpAttr::Cidr(block.prefix_len()),
-        ]);
-        changes.push(WireguardPeer(vec![
-            WireguardPeerAttribute::PublicKey(*key),
-            WireguardPeerAttribute::Endpoint(SocketAddr::new(underlay.to_canonical(), port)),
-            WireguardPeerAttribute::AllowedIps(vec![allowed]),
-        ]));
-    }
-
+    let changes = peer_changes(&current_peers(device)?, port, peers);
     request(device, WireguardCmd::SetDevice, vec![WireguardAttribute::Peers(changes)]).map(drop)
 }
 
-/// The key of each peer, and the first address of each of its allowed networks.
-fn current_peers(device: u32) -> io::Result<Vec<([u8; 32], Vec<IpAddr>)>> {
+fn peer_changes(current_peers: &[CurrentPeer], port: u16, peers: &[&Peer]) -> Vec<WireguardPeer> {
+    let mut changes = Vec::new();
+    for current in current_peers.iter().filter(|current| !peers.iter().any(|peer| current.is_for(peer))) {
+        let remove = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
+        changes.push(WireguardPeer(vec![WireguardPeerAttribute::PublicKey(current.key), remove]));
+    }
+
+    for peer in peers {
+        let Some(key) = peer.key else { continue };
+        let allowed = WireguardAllowedIp(vec![
+            WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv4),
+            WireguardAllowedIpAttr::IpAddr(peer.block.network().into()),
+            WireguardAllowedIpAttr::Cidr(peer.block.prefix_len()),
+        ]);
+        let mut attributes = vec![
+            WireguardPeerAttribute::PublicKey(key),
+            WireguardPeerAttribute::PersistentKeepalive(KEEPALIVE_SECS),
+            WireguardPeerAttribute::AllowedIps(vec![allowed]),
+        ];
+
+        let underlay = peer.underlay.to_canonical();
+        let endpoint = current_peers.iter().find(|current| current.is_for(peer)).and_then(|current| current.endpoint);
+        if endpoint.is_none_or(|endpoint| endpoint.ip().to_canonical() != underlay) {
+            attributes.push(WireguardPeerAttribute::Endpoint(SocketAddr::new(underlay, port)));
+        }
+        changes.push(WireguardPeer(attributes));
+    }
+    changes
+}
+
+fn current_peers(device: u32) -> io::Result<Vec<CurrentPeer>> {
     let mut peers = Vec::new();
     for payload in request(device, WireguardCmd::GetDevice, Vec::new())? {
         for attribute in netlink::attributes(&payload, HEADER_LENGTH) {
@@ -72,12 +94,14 @@ fn current_peers(device: u32) -> io::Result<Vec<([u8; 32], Vec<IpAddr>)>> {
     Ok(peers)
 }
 
-fn summarize(peer: WireguardPeer) -> Option<([u8; 32], Vec<IpAddr>)> {
+fn summarize(peer: WireguardPeer) -> Option<CurrentPeer> {
     let mut key = None;
+    let mut endpoint = None;
     let mut addresses = Vec::new();
     for attribute in peer.0 {
         match attribute {
             WireguardPeerAttribute::PublicKey(value) => key = Some(value),
+            WireguardPeerAttribute::Endpoint(address) => endpoint = Some(address),
             WireguardPeerAttribute::AllowedIps(networks) => {
                 addresses.extend(networks.into_iter().flat_map(|network| network.0).filter_map(|part| match part {
                     WireguardAllowedIpAttr::IpAddr(address) => Some(address),
@@ -87,7 +111,7 @@ fn summarize(peer: WireguardPeer) -> Option<([u8; 32], Vec<IpAddr>)> {
             _ => {}
         }
     }
-    Some((key?, addresses))
+    Some(CurrentPeer { key: key?, endpoint, allowed_networks: addresses })
 }
 
 fn request(device: u32, cmd: WireguardCmd, mut attributes: Vec<WireguardAttribute>) -> io::Result<Vec<Vec<u8>>> {
@@ -110,4 +134,42 @@ fn family_id() -> io::Result<u16> {
         _ => None,
     });
     id.ok_or_else(|| io::Error::other("the kernel reported no ID for WireGuard's netlink family"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: [u8; 32] = [2; 32];
+
+    /// The attributes that are written for a peer at 192.0.2.2 that the kernel has at this endpoint and network.
+    fn changes(endpoint: Option<&str>, network: &str) -> Vec<WireguardPeerAttribute> {
+        let peer = Peer { block: "10.225.0.0/16".parse().unwrap(), underlay: [192, 0, 2, 2].into(), key: Some(KEY) };
+        let mut attributes = vec![
+            WireguardPeerAttribute::PublicKey(KEY),
+            WireguardPeerAttribute::AllowedIps(vec![WireguardAllowedIp(vec![WireguardAllowedIpAttr::IpAddr(
+                network.parse().unwrap(),
+            )])]),
+        ];
+        attributes.extend(endpoint.map(|endpoint| WireguardPeerAttribute::Endpoint(endpoint.parse().unwrap())));
+
+        let current = summarize(WireguardPeer(attributes)).unwrap();
+        peer_changes(&[current], 6885, &[&peer]).into_iter().flat_map(|change| change.0).collect()
+    }
+
+    #[test]
+    fn a_peer_keeps_the_port_of_its_router_until_its_address_changes() {
+        let configured = WireguardPeerAttribute::Endpoint("192.0.2.2:6885".parse().unwrap());
+        let kept = changes(Some("192.0.2.2:40123"), "10.225.0.0");
+        assert!(!kept.iter().any(|attribute| matches!(attribute, WireguardPeerAttribute::Endpoint(_))), "{kept:?}");
+        assert!(kept.contains(&WireguardPeerAttribute::PersistentKeepalive(15)));
+
+        assert!(changes(Some("192.0.2.9:40123"), "10.225.0.0").contains(&configured));
+        assert!(changes(None, "10.225.0.0").contains(&configured));
+
+        // A peer with another block is removed, and loses its endpoint.
+        let replaced = changes(Some("192.0.2.2:40123"), "10.226.0.0");
+        assert!(replaced.contains(&WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe)));
+        assert!(replaced.contains(&configured));
+    }
 }

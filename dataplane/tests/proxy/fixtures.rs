@@ -42,6 +42,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

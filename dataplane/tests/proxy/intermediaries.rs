@@ -99,11 +99,11 @@ async fn a_proxy_that_the_cluster_trusts_reports_the_client_and_gets_hsts() {
 }
 
 #[tokio::test]
-async fn the_health_path_fails_while_the_node_drains_and_requests_are_still_served() {
+async fn the_health_path_fails_while_the_node_drains_or_is_isolated_and_requests_are_still_served() {
     let tables = with_edge(spawn_named_server("web").await, Edge::default());
-    for (is_draining, status) in [(false, 200), (true, 503)] {
+    for (is_draining, is_isolated, status) in [(false, false, 200), (true, false, 503), (false, true, 503)] {
         let settings = ProxySettings { health_path: Some("/up".to_owned()), ..ProxySettings::default() };
-        let ingress = Some(Arc::new(Ingress { settings, is_draining, ..Ingress::default() }));
+        let ingress = Some(Arc::new(Ingress { settings, is_draining, is_isolated, ..Ingress::default() }));
         let dataplane = proxy_with(Tables { ingress, ..tables.clone() }).await;
         assert_eq!(send_request(&dataplane, "GET /up", "").await.status, status);
         assert_eq!(send_request(&dataplane, "GET /up/x", "").await.text(), "web");

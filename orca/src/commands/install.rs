@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use orca_agent::checkpoint::Checkpoint;
 use orca_client::commands::exit_success;
+use orca_client::commands::node::add::live_restore;
 use orca_client::context::{ClientEnvironment, ClusterTarget};
 use orca_client::exit::Failure;
 use orca_client::host::{InstallArgs, ServerArgs};
@@ -126,6 +127,10 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     };
     let firewall_opened = if args.open_firewall { open_firewall(&requirements, output)? } else { Vec::new() };
     let firewall_missing = warn_of_missing_rules(&requirements, output);
+
+    if !is_witness {
+        live_restore::offer_on_this_machine(args.live_restore, output);
+    }
 
     let mut cluster = None;
     if let Some((leader, token)) = leader_to_join.zip(token) {

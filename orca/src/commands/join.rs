@@ -59,7 +59,7 @@ pub struct Enrollment {
     pub data_dir: PathBuf,
     /// The machine was already a node of this cluster.
     pub was_member: bool,
-    /// The reason why the addresses of an existing node were not updated.
+    /// Why the node may be unable to connect to the servers.
     pub warning: Option<String>,
 }
 
@@ -205,14 +205,34 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| general_failure(&error))?;
     save_node(&data_dir, &layout, listen, &joined, &identity)?;
+    let warning = Box::pin(check_server_addresses(&leader, &joined, identity)).await;
     Ok(Enrollment {
         name: Some(name),
         role: joined.role,
         cluster: joined.cluster,
         data_dir,
         was_member: false,
-        warning: None,
+        warning,
     })
+}
+
+/// Returns a warning if no server responds at its advertised address, which the node uses from now on.
+async fn check_server_addresses(leader: &str, joined: &JoinResponse, identity: Identity) -> Option<String> {
+    let others = joined.servers.iter().filter(|(node, _)| **node != joined.node);
+    let advertised: Vec<&str> = others.map(|(_, address)| address.as_str()).collect();
+    let addresses: Vec<SocketAddr> = advertised.iter().map(|address| address.parse().ok()).collect::<Option<_>>()?;
+    if advertised.contains(&leader) {
+        return None;
+    }
+
+    let endpoint = Endpoint::client(Access::Certificate(identity)).ok()?;
+    rejoin::contact(endpoint, addresses).await.err()?;
+    Some(format!(
+        "this machine reaches the cluster at {leader}, but no server at its advertised address ({}), so the node cannot \
+         connect. If the servers are behind NAT, run `orca install-service --advertise PUBLIC_ADDRESS:6880` on each and \
+         restart it; then repeat this command",
+        advertised.join(", ")
+    ))
 }
 
 /// The identity and role in the data directory, if it belongs to a node. A node of another cluster is refused.

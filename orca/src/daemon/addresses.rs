@@ -7,14 +7,32 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use orca_agent::{Mesh, MeshConfig};
 use orca_client::exit::Failure;
 use orca_client::host::{ServerArgs, host_name};
+use orca_model::network::nat::host_of;
+use orca_model::spec::outbound::is_public;
 
 /// The known host names and addresses of this server.
 pub fn server_names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
-    let advertised = args.advertise.as_deref().and_then(|address| address.rsplit_once(':')).map(|(host, _)| host);
+    let advertised = args.advertise.as_deref().map(|address| host_of(address).to_owned());
     let listen_ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(default_source_address);
     let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    let names = advertised.map(|host| host.trim_matches(['[', ']']).to_owned());
-    names.into_iter().chain(listen_ip.map(|ip| ip.to_string())).chain([host_name()]).chain(loopback).collect()
+    let names = advertised.into_iter().chain(args.public_address.clone());
+    names.chain(listen_ip.map(|ip| ip.to_string())).chain([host_name()]).chain(loopback).collect()
+}
+
+/// The address at which clients reach this node, as far as its flags and routes tell. No other host is contacted.
+pub fn public_address(args: &ServerArgs, listen: SocketAddr) -> Option<String> {
+    let source = default_source_address().filter(|_| !listen.ip().is_loopback());
+    args.public_address.clone().or_else(|| detect_public_address(args.advertise.as_deref(), source))
+}
+
+/// A public `advertised` address is preferred to the source address of the default route, and that to a host name, which
+/// may resolve only in a private network.
+fn detect_public_address(advertised: Option<&str>, source: Option<IpAddr>) -> Option<String> {
+    let host = advertised.map(host_of);
+    let advertised_ip = host.and_then(|host| host.parse::<IpAddr>().ok());
+    let public_ip = advertised_ip.into_iter().chain(source).find(|ip| is_public(*ip));
+
+    public_ip.map(|ip| ip.to_string()).or_else(|| host.filter(|_| advertised_ip.is_none()).map(str::to_owned))
 }
 
 /// The mesh endpoint through which other nodes reach local replicas. Its port follows the control plane's.
@@ -91,4 +109,23 @@ pub fn reachable_ip(ip: IpAddr) -> IpAddr {
 pub fn advertised_address(listen: SocketAddr) -> String {
     let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(default_source_address);
     SocketAddr::new(ip.unwrap_or(listen.ip()), listen.port()).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_address_is_never_detected_as_the_public_one() {
+        for (advertised, source, expected) in [
+            (None, "10.0.0.5", None),
+            (None, "203.0.114.5", Some("203.0.114.5")),
+            (Some("10.0.0.5:6880"), "203.0.114.5", Some("203.0.114.5")),
+            (Some("10.0.0.5:6880"), "10.0.0.5", None),
+            (Some("203.0.114.7:6880"), "203.0.114.5", Some("203.0.114.7")),
+            (Some("one.example.com:6880"), "10.0.0.5", Some("one.example.com")),
+        ] {
+            assert_eq!(detect_public_address(advertised, source.parse().ok()).as_deref(), expected, "{advertised:?}");
+        }
+    }
 }

@@ -29,7 +29,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::addresses::{api_address, check_mesh_port, mesh_config};
+use super::addresses::{api_address, check_mesh_port, mesh_config, public_address};
 use super::control_plane::{ControlPlaneHandle, agent_identity, control_config, wait_for_port};
 use super::data_dir::{default_data_dir, lock};
 use super::limits::{check_open_file_limit, connections_max, disable_core_dumps, raise_open_file_limit};
@@ -149,6 +149,7 @@ impl Server {
             is_witness,
             directory: agent_directory,
             labels: args.labels.iter().cloned().collect(),
+            public_address: public_address(args, listen),
             desired,
             predecessor_counters: None,
             sockets,

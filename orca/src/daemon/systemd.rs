@@ -18,7 +18,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::warn;
 
 /// The variable with the service manager's socket address.
-const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// The variable with the watchdog timeout in microseconds, after which systemd kills this process.
 pub const WATCHDOG_VARIABLE: &str = "WATCHDOG_USEC";
 /// The number of the first descriptor that systemd passes.
@@ -70,6 +70,16 @@ pub fn notify_ready() {
 
 pub fn notify_stopping() {
     notify("STOPPING=1");
+}
+
+/// Whether systemd runs this process as a service.
+pub fn is_service() -> bool {
+    std::env::var_os(SOCKET_VARIABLE).is_some()
+}
+
+/// Keeps systemd from killing this process for at least this long from now, whatever the unit's timeout is.
+pub fn extend_timeout(duration: Duration) {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", duration.as_micros()));
 }
 
 /// The line that `systemctl status` shows.

@@ -265,13 +265,21 @@ fn stdout_if_successful(command: &Command, output: &Output) -> Result<String> {
 }
 
 /// Waits until the condition returns a value; `description` completes "not within 60s: …".
-fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+fn wait_for<T>(description: &str, condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    wait_for_up_to(WAIT_TIMEOUT, description, condition)
+}
+
+fn wait_for_up_to<T>(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let started = Instant::now();
     loop {
         if let Some(value) = condition()? {
             return Ok(value);
         }
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {description}");
+        ensure!(started.elapsed() < timeout, "not within {timeout:?}: {description}");
         thread::sleep(Duration::from_millis(20));
     }
 }

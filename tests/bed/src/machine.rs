@@ -6,13 +6,16 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Testbed, namespace, run, run_with_input, stdout_if_successful, wait_for};
+use super::{Testbed, namespace, run, run_with_input, stdout_if_successful, wait_for, wait_for_up_to};
 
 /// The script that prepares a machine and becomes its init process.
 const SCRIPT: &str = include_str!("machine.sh");
+/// The steps of `orca node add`, which configure Docker as it does on a real machine.
+const INSTALLER_SCRIPT: &str = include_str!("../../../client/src/commands/node/add/host.sh");
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 /// Enters the control groups of a machine, then the machine.
 const ENTER_SCRIPT: &str = "group=$1; shift
@@ -22,6 +25,8 @@ done
 exec nsenter \"$@\"";
 /// Units that only a real machine has a use for.
 const MASKED_UNITS: [&str; 3] = ["getty.target", "systemd-logind.service", "systemd-udevd.service"];
+/// Orca may wait two minutes for successors and requests before it stops its replicas.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(240);
 /// The installation path of the binary under test.
 const ORCA: &str = "/usr/local/bin/orca";
 
@@ -138,14 +143,14 @@ impl<'a> Machine<'a> {
             std::os::unix::fs::symlink("/lib/systemd/system/docker.service", wants_directory.join("docker.service"))?;
         }
 
-        fs::create_dir_all(root.join("etc/docker"))?;
+        configure_docker(&root.join("etc/docker/daemon.json"))?;
+
         let name = self.name();
         for (file, text) in [
             ("etc/machine-id", String::new()),
             ("etc/fstab", String::new()),
             ("etc/hostname", format!("{name}\n")),
             ("etc/hosts", format!("127.0.0.1 localhost\n::1 localhost\n{} {name}\n", self.address())),
-            ("etc/docker/daemon.json", "{ \"live-restore\": true }\n".to_owned()),
         ] {
             fs::write(root.join(file), text).with_context(|| format!("cannot write the machine's /{file}"))?;
         }
@@ -194,6 +199,25 @@ impl<'a> Machine<'a> {
             Init::Systemd => self.wait_for_engine(),
             Init::Idle => self.start_engine(),
         }
+    }
+
+    /// Shuts the machine down in an orderly way and boots it again. It needs systemd.
+    pub fn reboot(&self) -> Result<()> {
+        self.shut_down()?;
+        self.boot()
+    }
+
+    /// Lets systemd stop the machine's services, and waits until the machine is off.
+    pub fn shut_down(&self) -> Result<()> {
+        ensure!(self.has_systemd()?, "{} has no systemd", self.name());
+        let init = self.init_pid().with_context(|| format!("{} is off", self.name()))?;
+
+        // systemd starts `poweroff.target` at this signal. `systemctl` could be killed before it reports its success.
+        run("kill", &["-s", "RTMIN+4", &init.to_string()])?;
+        wait_for_up_to(SHUTDOWN_TIMEOUT, &format!("the shutdown of {}", self.name()), || {
+            Ok((!self.is_on()).then_some(()))
+        })?;
+        self.kill(MachinePart::Machine)
     }
 
     /// Creates the network namespace and its link to the switch.
@@ -471,6 +495,16 @@ impl MachinePart {
             MachinePart::Engine => matches!(process.name.as_str(), "dockerd" | "containerd"),
         }
     }
+}
+
+/// Replaces the host's settings with those that `orca node add` gives to a new engine.
+fn configure_docker(file: &Path) -> Result<()> {
+    if file.exists() {
+        fs::remove_file(file)?;
+    }
+
+    let script = format!("{INSTALLER_SCRIPT}\nadd_live_restore_setting \"$1\"");
+    run("sh", &["-c", &script, "sh", path_as_str(file)?]).map(drop)
 }
 
 /// Whether the init process has finished its preparation. Until then, a command in the machine would see the host's files

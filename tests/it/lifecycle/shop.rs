@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Instant;
 
 use orca_test_bed::Init;
 use rand::rngs::StdRng;
@@ -12,9 +13,9 @@ use super::git::Repository;
 use super::project::{Project, Role, Service};
 use super::traffic::Traffic;
 use super::versions::{self, VISITOR_PORT};
-use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, wait_for, wait_until};
 
-const NODES: [u8; 3] = [1, 2, 3];
+pub const NODES: [u8; 3] = [1, 2, 3];
 const IMAGES: [&str; 5] = [
     "orca-test/nginx-php:1",
     "orca-test/gunicorn:1",
@@ -122,6 +123,29 @@ impl Shop {
     pub fn push(&mut self, requested: &Project, outcome: Outcome) {
         let output = self.repository().push(&self.machines, requested);
         self.check_result(output, requested, outcome);
+    }
+
+    /// Lets requests enter only at these machines from now on.
+    pub fn send_requests_to(&mut self, machines: &[u8]) {
+        self.traffic.nodes = machines.iter().map(|machine| self.machines.machine(*machine).address()).collect();
+
+        let violations = self.traffic.check_requests(&[]);
+        if !violations.is_empty() {
+            self.fail(&self.machines.orca(machines[0], &["status"]), &violations);
+        }
+    }
+
+    /// Waits until all replicas respond after a change of a host, and runs all checks. Until then, requests that need
+    /// an `unavailable` service may fail.
+    pub fn check_after_host_change(&mut self, unavailable: &[Role]) {
+        let deadline = Instant::now() + 2 * WAIT_TIMEOUT;
+        wait_for("all replicas to respond", 5 * WAIT_TIMEOUT, || {
+            let violations = versions::check(&self.serving, &addresses(&self.machines));
+            (violations.is_empty() || Instant::now() > deadline).then_some(())
+        });
+
+        let nodes = self.machines.orca(1, &["nodes"]);
+        self.check(&nodes, Outcome::COMPLETE, unavailable);
     }
 
     pub fn repository(&self) -> &Repository {

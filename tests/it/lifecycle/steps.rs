@@ -7,6 +7,7 @@
 use rand::Rng as _;
 use rand::seq::IteratorRandom as _;
 
+use super::maintenance;
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
 use super::project::{Defect, Project};
 use super::shop::{Outcome, Shop};
@@ -34,6 +35,10 @@ pub const STEPS: &[Step] = &[
     Step { name: "broken-push", roles: &[Api, Chat], run: push_boot_failure },
     Step { name: "clone", roles: STATELESS, run: deploy_from_clone },
     Step { name: "rollback-project", roles: &[Php, Api, Chat], run: roll_back_project },
+    Step { name: "reboot", roles: STORES, run: maintenance::reboot },
+    Step { name: "restart-docker", roles: STORES, run: maintenance::restart_docker },
+    Step { name: "restart-networkd", roles: STORES, run: maintenance::restart_networkd },
+    Step { name: "restart-nftables", roles: STORES, run: maintenance::restart_nftables },
 ];
 
 #[derive(Clone, Copy)]

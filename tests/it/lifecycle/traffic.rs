@@ -46,7 +46,8 @@ struct Table {
 
 /// Traffic is divided into periods, so that a slow request is attributed to the command during which it was sent.
 pub struct Traffic {
-    nodes: [Ipv4Addr; 3],
+    /// The nodes at which the requests of the next period enter.
+    pub nodes: Vec<Ipv4Addr>,
     first_id: u64,
     clients: Vec<(Stream, Clients)>,
     /// The IDs of all finished periods.
@@ -55,10 +56,10 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn start(nodes: [Ipv4Addr; 3]) -> Traffic {
-        let clients = STREAMS.map(|stream| (stream, stream.start(nodes, 0))).into();
+        let clients = STREAMS.map(|stream| (stream, stream.start(&nodes, 0))).into();
         let acknowledged = STREAMS.map(|stream| (stream, BTreeSet::new())).into();
 
-        Traffic { nodes, first_id: 0, clients, acknowledged }
+        Traffic { nodes: nodes.into(), first_id: 0, clients, acknowledged }
     }
 
     /// Starts the next period. Returns the failures of the last one, except for streams that need an unavailable service.
@@ -68,7 +69,7 @@ impl Traffic {
 
         let mut violations = Vec::new();
         for (stream, clients) in &mut self.clients {
-            let results = std::mem::replace(clients, stream.start(self.nodes, self.first_id)).finish();
+            let results = std::mem::replace(clients, stream.start(&self.nodes, self.first_id)).finish();
             let ids = results.acknowledged.iter().map(|number| previous_first_id + number);
             self.acknowledged.entry(*stream).or_default().extend(ids);
 
@@ -92,9 +93,9 @@ impl Traffic {
 
     /// Starts stopped clients again, with other nodes. The acknowledged rows are kept.
     pub fn resume(&mut self, nodes: [Ipv4Addr; 3]) {
-        self.nodes = nodes;
+        self.nodes = nodes.into();
         self.first_id += IDS_PER_PERIOD;
-        self.clients = STREAMS.map(|stream| (stream, stream.start(nodes, self.first_id))).into();
+        self.clients = STREAMS.map(|stream| (stream, stream.start(&nodes, self.first_id))).into();
     }
 
     /// Returns a violation for each readable table that lacks acknowledged rows.
@@ -133,10 +134,10 @@ impl Traffic {
 }
 
 impl Stream {
-    fn start(self, nodes: [Ipv4Addr; 3], first_id: u64) -> Clients {
+    fn start(self, nodes: &[Ipv4Addr], first_id: u64) -> Clients {
         let request: Arc<Request> =
             Arc::new(move |node, number| http(node, 80, self.host, &format!("{}/{}", self.request, first_id + number)));
 
-        Clients::start_with_interval(&nodes, &request, INTERVAL)
+        Clients::start_with_interval(nodes, &request, INTERVAL)
     }
 }

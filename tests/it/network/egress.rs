@@ -34,6 +34,8 @@ fn a_container_without_internet_access_reaches_only_its_project() {
     cluster.shell(1, "systemctl start orca");
     assert_confined(&cluster);
 
+    assert_survives_a_firewall_reload(&cluster);
+
     cluster.shell(1, "systemctl restart docker");
     assert_confined(&cluster);
 
@@ -66,6 +68,23 @@ fn the_restriction_also_holds_in_a_subnet_that_docker_chose() {
     cluster.orca(1, &["restart", "it/closed"]).assert_success();
     cluster.orca(1, &["restart", "it/open"]).assert_success();
     assert_confined(&cluster);
+}
+
+/// The reload deletes the rules and the chains of Docker too.
+fn assert_survives_a_firewall_reload(cluster: &Cluster) {
+    cluster.shell(1, "nft flush ruleset; ip route flush table local type local root 10.212.0.0/16");
+    assert_confined(cluster);
+
+    let project = format!("project = \"new\"\n{}", service(cluster, "late", 1));
+    cluster.write(1, "/root/new/service.toml", project);
+    cluster.orca(1, &["deploy", "-y", "-f", "/root/new/service.toml"]).assert_success();
+    let address = cluster.container_address(1, &cluster.container(1, "new/late"));
+    assert!(!fetches(cluster, 1, "open", &address.to_string()), "another project is reachable");
+
+    wait_until("the events of the repairs", WAIT_TIMEOUT, || {
+        let events = cluster.orca(1, &["events"]).stdout;
+        events.contains("restored its firewall rules") && events.contains("restored the route")
+    });
 }
 
 /// A service that first tries to reach the outside. Only `open` has internet access.

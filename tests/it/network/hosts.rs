@@ -16,8 +16,12 @@ const DOCKER_PROGRAMS: [&str; 4] =
 /// From version 28, Docker drops packets for a container that do not arrive on its bridge.
 #[test]
 fn the_tunnel_works_with_docker_28() {
+    scenario::run(&create_machines_with_docker_28(2));
+}
+
+pub(super) fn create_machines_with_docker_28(count: u8) -> Cluster {
     let packages = std::env::var(DOCKER_ROOT_VARIABLE).expect("`cargo xtask long network` sets the variable");
-    let machines = Cluster::create_machines(2, Init::Systemd);
+    let machines = Cluster::create_machines(count, Init::Systemd);
     thread::scope(|scope| {
         for machine in machines.testbed().machines() {
             let packages = Path::new(&packages);
@@ -35,7 +39,7 @@ fn the_tunnel_works_with_docker_28() {
             });
         }
     });
-    scenario::run(&machines);
+    machines
 }
 
 #[test]

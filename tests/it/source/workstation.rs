@@ -45,7 +45,7 @@ printf 'Defaults logfile=/root/sudo.log\nanna ALL=(ALL) NOPASSWD: ALL\n' > /etc/
 ufw allow 22/tcp
 ufw --force enable
 systemctl stop docker.socket docker.service
-rm -f /etc/init.d/docker /etc/systemd/system/multi-user.target.wants/docker.service
+rm -f /etc/docker/daemon.json /etc/init.d/docker /etc/systemd/system/multi-user.target.wants/docker.service
 mv /usr/bin/docker /lib/systemd/system/docker.service /root
 systemctl daemon-reload
 ln -s /bin/true /usr/local/bin/dpkg

@@ -183,14 +183,16 @@ impl CommandOutputs {
         }
     }
 
+    /// Replicas that share a node are no fault, and after repeated faults they are spread only after minutes.
     fn findings(&self) -> Vec<Value> {
-        items(&self.status, "/health/findings")
+        items(&self.status, "/health/findings").into_iter().filter(|finding| finding["code"] != "not-spread").collect()
     }
 
     /// The verdicts of the commands that describe the whole cluster.
     fn verdicts(&self) -> [Verdict<'_>; 3] {
         let checks = items(&self.status, "/health/checks");
-        let has_passed = !checks.is_empty() && checks.iter().all(|check| check["outcome"] == "passed");
+        let has_passed =
+            !checks.is_empty() && checks.iter().all(|check| check["outcome"] == "passed" || check["name"] == "spread");
         let status = self.findings().iter().map(|finding| text(&finding["cause"])).collect();
         let ask = items(&self.ask, "/answer/causes").iter().map(|cause| text(&cause["text"])).collect();
 
@@ -217,7 +219,7 @@ impl CommandOutputs {
         let cause = line["diagnosis"]["cause"].as_str().filter(|_| !is_past_event);
         // Without a quorum, the cause is a failed check.
         let failed = line["checks"].as_array().into_iter().flatten().filter(|check| check["outcome"] == "failed");
-        let failed = failed.map(|check| text(&check["detail"]));
+        let failed = failed.filter(|check| check["name"] != "spread").map(|check| text(&check["detail"]));
         let causes = cause.map(str::to_owned).into_iter().chain(failed).collect();
         (text(&line["service"]), Verdict::new("why", &self.why, causes, line["state"] == "running"))
     }

@@ -34,6 +34,7 @@ internal = true
 domain = "db.test"
 tls = "off"
 env = { VERSION = "db", EXTRA_PORT = "9000" }
+volume = [{ name = "data", path = "/data" }]
 placement.node = "n2"
 
 [[service]]
@@ -105,6 +106,8 @@ pub fn run(machines: &Cluster) {
     log_step(start_time, "a blocked port");
     scenario.check_replaced_replica();
     log_step(start_time, "a replaced replica");
+    scenario.check_hanging_orca();
+    log_step(start_time, "a hanging Orca");
     scenario.check_lost_node();
     log_step(start_time, "a lost node");
 }
@@ -268,6 +271,19 @@ impl<'a> Scenario<'a> {
         self.machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).assert_success();
         let expected = format!("next {}", self.web.address);
         wait_until("a response from the new replica", WAIT_TIMEOUT, || socket.request("") == expected);
+    }
+
+    /// The database accepts new connections after its node has been declared dead. Orca stays paused.
+    fn check_hanging_orca(&self) {
+        self.machines.machine(self.db.node).pause(MachinePart::Orca).unwrap();
+        wait_until("the node to be declared dead", WAIT_TIMEOUT, || {
+            let listed = self.machines.orca(1, &["nodes", "--json"]).assert_success().json();
+            listed["nodes"].as_array().unwrap().iter().any(|node| node["condition"] == "dead")
+        });
+
+        let new = [("tcp:db:8080".to_owned(), format!("db {}", self.web.address))];
+        assert_eq!(self.mismatches(&self.web, &new), "");
+        self.wait_for_proxy(Path::Tunnel);
     }
 
     /// A request to a node that has lost power fails, instead of waiting until TCP gives up.

@@ -60,4 +60,14 @@ fn a_push_deploys_a_compose_project_with_its_secrets_and_directories() {
 
     let clone = origin.directory.join("work");
     node.orca(&["plan", "--exit-code", "-f", clone.to_str().unwrap()]).assert_success();
+
+    // The build fails, so the secret was stored before it and not by the deploy.
+    origin.push("npm-token", b"a token");
+    origin.push("Dockerfile", b"INVALID\n");
+    let built = compose_file(node.project()).replace("image: orca-test/app:1", "build: {secrets: [npm_token]}");
+    let built = format!("{built}secrets: {{npm_token: {{file: npm-token}}}}\n");
+    let result = run_push(&node, &url, &origin.push("compose.yaml", built.as_bytes()));
+    assert_eq!(result["ending"], "failed", "{result}");
+    let secrets = node.orca(&["secrets", "list", "--project", node.project()]).assert_success();
+    assert!(secrets.stdout.contains("NPM_TOKEN"), "{result}\n{secrets}");
 }

@@ -74,6 +74,8 @@ fn a_result_becomes_a_commit_status_and_only_a_token_that_was_named_for_it_cause
     assert_eq!(list_warnings(&node), "");
 
     store_token(&node, "STATUS_TOKEN", "expired");
+    let refused = node.orca(&["webhooks", "statuses", "infra", "--credential", "STATUS_TOKEN", "--host", "git.test"]);
+    assert!(refused.code != 0 && refused.stderr.contains("must be 127.0.0.1"), "{refused}");
     node.orca(&["webhooks", "statuses", "infra", "--credential", "STATUS_TOKEN"]).assert_success();
     wait_until("the warning", WAIT_TIMEOUT, || list_warnings(&node).contains("403 Forbidden"));
 

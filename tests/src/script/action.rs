@@ -59,6 +59,11 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
             let after = Duration::from_secs(seconds.parse().expect("a number of seconds"));
             world.restart_agent(node(world, name), after, binary, verb == "reload-agent");
         }
+        // An orderly shutdown, after which the machine is off for the given number of seconds: `reboot n2 20`.
+        "reboot" => {
+            let (name, seconds) = arguments.split_once(' ').expect("reboot n2 20");
+            world.reboot(node(world, name), Duration::from_secs(seconds.parse().expect("a number of seconds")));
+        }
         "cut-off" => {
             world.cut_off(node(world, arguments));
         }

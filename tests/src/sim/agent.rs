@@ -3,8 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::reconciler::{Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task};
+use orca_cluster::reachability::pinned_addresses;
+use orca_cluster::reconciler::{
+    Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task, checkpoint_for_next_boot,
+};
 use orca_model::id::{NodeId, ReplicaId};
+use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
@@ -23,6 +27,7 @@ impl World {
         let now = node.local_time(now);
         node.incarnation += 1;
         node.started = now;
+        node.shutdown = None;
 
         let checkpoint = node.checkpoint.clone();
         // The node gets the checkpoint's tables once the engine has reported the containers' current addresses.
@@ -73,7 +78,10 @@ impl World {
         let Some(reconciler) = &mut node.reconciler else { return };
         let before = reconciler.desired().number;
         if drive(reconciler, now) {
-            node.checkpoint = Some(reconciler.desired().clone());
+            node.checkpoint = Some(match &node.shutdown {
+                Some(shutdown) => checkpoint_for_next_boot(reconciler.desired(), &shutdown.tables_before),
+                None => reconciler.desired().clone(),
+            });
         }
 
         reconciler.assert_invariants();
@@ -145,6 +153,7 @@ impl World {
         let Some(reconciler) = &node.reconciler else { return };
         let interval = reconciler.report_interval().as_millis() as u64;
         self.send_report(id);
+        self.advance_shutdown(id);
 
         // A scan of the node's volumes may be due.
         self.run_reconciler(id);
@@ -180,10 +189,16 @@ impl World {
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },
             },
             labels: node.labels.clone(),
+            is_shutting_down: reconciler.is_shutting_down(),
             gpus: node.gpus.clone(),
             cluster_version_max: node.cluster_version_max,
             mesh_address: (!node.peers.is_empty()).then(|| links::mesh_address(id)),
             peers: node.peers.clone(),
+            network: NetworkReport {
+                peers: node.paths.clone(),
+                pinned_addresses: pinned_addresses(&reconciler.desired().tables),
+                ..NetworkReport::default()
+            },
             ..HostFacts::default()
         };
 

@@ -22,6 +22,10 @@ impl World {
                 self.schedule(delay, SimEvent::Elect);
             }
             1 if self.faults.agents => self.kill_agent(id),
+            2 if self.faults.hosts && self.rng.random_bool(0.3) => {
+                let downtime = Duration::from_millis(self.rng.random_range(1_000..60_000));
+                self.reboot(id, downtime);
+            }
             2 if self.faults.hosts => {
                 self.record(format!("{id} loses power"));
                 let now = self.now;

@@ -20,7 +20,7 @@
 //! | 18 to 20 a service never starts without its data, never has two writers, and data is never deleted unannounced | [`data_safety`] |
 //! | 21 to 25 promotions, replica counts, rollbacks and the order of dependants are as users chose | [`user_intent`] |
 //! | 26 a replica gets requests in the form that its revision expects | [`path_rewrite_consistency`] |
-//! | 27 a cut link to the leader takes no service away from the peers that reach the node | [`peer_reachability`] |
+//! | 27 a cut link to the leader takes no service away from the peers that reach the node, and a hanging Orca no pinned one | [`peer_reachability`] |
 //! | 28 the address blocks of nodes and the subnet indexes of projects are unique, and a routed address is in its replica's subnet | [`address_consistency`] |
 //! | 29 two running containers never have the same GPU | [`exclusive_gpu`] |
 //! | 30 a revision that crashes within `min_healthy_secs` never settles | [`min_healthy_time`] |

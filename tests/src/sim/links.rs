@@ -2,7 +2,7 @@
 //! nodes.
 //!
 //! `web` is deployed again while the link is cut, and in half of the seeds the node then becomes unreachable for all its
-//! peers. Only this workload simulates the reachability probes between nodes: in the others, a node that is cut off is
+//! peers. Only this workload and `hang` simulate the probes between nodes: in the others, a node that is cut off is
 //! unreachable for every peer.
 
 use std::net::SocketAddr;
@@ -20,9 +20,9 @@ const TICK: Duration = Duration::from_millis(20);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time from a new probe result until every proxy uses the resulting tables. It is longer than the time to
 /// declare a node dead.
-const PROPAGATION_TIME: Duration = Duration::from_secs(7);
+pub(super) const PROPAGATION_TIME: Duration = Duration::from_secs(7);
 const MESH_PORT: u16 = 6881;
-const DB: &str = "[[service]]\nname = \"db\"\nimage = \"ok:1\"\nport = 80\n\
+pub(super) const DB: &str = "[[service]]\nname = \"db\"\nimage = \"ok:1\"\nport = 80\n\
                   [[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
 /// Panics with the event trace if an invariant is violated.
@@ -96,11 +96,11 @@ pub(super) fn mesh_address(node: NodeId) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, node.0 as u8], MESH_PORT))
 }
 
-fn web_toml(tag: u32, replicas: u32) -> String {
+pub(super) fn web_toml(tag: u32, replicas: u32) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"ok:{tag}\"\nport = 80\nreplicas = {replicas}\nroutes = [\"/*\"]\n")
 }
 
-fn deploy(world: &mut World, text: &str) {
+pub(super) fn deploy(world: &mut World, text: &str) {
     world.command(workload::deploy_command(workload::project(text), false, true));
 }
 
@@ -110,7 +110,7 @@ fn has_settled(world: &World, service: &ServiceName) -> bool {
 }
 
 /// Sets the probe results that the nodes send with their next reports.
-fn report_probes(world: &mut World, reaches: impl Fn(NodeId, NodeId) -> bool) {
+pub(super) fn report_probes(world: &mut World, reaches: impl Fn(NodeId, NodeId) -> bool) {
     let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
     let since = world.now;
     for node in world.nodes.values_mut() {
@@ -125,10 +125,10 @@ fn peer_link(peer: NodeId, is_reachable: bool, since: Timestamp) -> PeerLink {
         true => LinkStatus::Reachable,
         false => LinkStatus::Unreachable { since, failure: LinkFailure::Timeout },
     };
-    PeerLink { node: peer, address: mesh_address(peer), local_port: MESH_PORT, status }
+    PeerLink { node: peer, address: mesh_address(peer), relay: None, local_port: MESH_PORT, status }
 }
 
-fn advance(world: &mut World, duration: Duration, check: impl Fn(&World)) {
+pub(super) fn advance(world: &mut World, duration: Duration, check: impl Fn(&World)) {
     let until = world.now + duration;
     while world.now < until {
         world.advance(TICK);
@@ -136,7 +136,7 @@ fn advance(world: &mut World, duration: Duration, check: impl Fn(&World)) {
     }
 }
 
-fn settle(world: &mut World) {
+pub(super) fn settle(world: &mut World) {
     if !world.settle(WAIT_TIMEOUT) {
         world.fail(&format!("the cluster does not settle:\n{}", world.describe()));
     }

@@ -5,7 +5,8 @@
 //! The image name selects a container's behaviour: `ok`, `errs` (fails requests), `slow` (ready after five seconds),
 //! `fades` (ready for only 30 seconds), `crash`, `deaf` (never ready), `missing` (cannot be pulled), and `unstable`,
 //! which exits three seconds after it is ready. Its volumes are in [`storage`](super::storage). The tag selects the
-//! pull behaviour: `1-large` is slow, and `1-stalls` never completes.
+//! pull behaviour: `1-large` is slow, and `1-stalls` never completes. `migrates` is ready after 200 seconds, within the
+//! start period of its image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -256,7 +257,12 @@ impl Runtime {
                     is_valid_path && self.containers.get(replica).is_some_and(|container| container.is_ready(now));
                 (rng.random_range(1..5), ActionResult::Probed(if passes { Ok(()) } else { Err(ProbeFailure::Refused) }))
             }
-            Task::Inspect { .. } => (5, ActionResult::Listening(Some(Vec::new()))),
+            Task::Inspect { replica } => {
+                let container =
+                    self.containers.get(replica).filter(|container| container.image.starts_with("migrates"));
+                let start_period = container.map(|_| Duration::from_secs(300));
+                (5, ActionResult::Inspected { sockets: Some(Vec::new()), start_period })
+            }
             Task::Stop { replica, .. } => {
                 if let Some(container) = self.containers.get_mut(replica) {
                     container.exit(143);
@@ -481,6 +487,7 @@ impl Container {
         match self.image.split(':').next().unwrap_or_default() {
             "deaf" | "crash" => false,
             "fades" => uptime >= Duration::from_millis(100) && uptime < Duration::from_secs(30),
+            "migrates" => uptime >= Duration::from_secs(200),
             "slow" => uptime >= Duration::from_secs(5),
             _ => uptime >= Duration::from_millis(100),
         }

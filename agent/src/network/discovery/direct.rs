@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use orca_cluster::reachability::withdrawal::Withdrawals;
 use orca_dataplane::Services;
 use orca_dataplane::l4::direct::{Direct as ConnectHooks, Service};
 use orca_model::id::Label;
@@ -36,10 +37,12 @@ use self::drain::{COUNT_INTERVAL, Drains};
 use self::legacy::LegacyAddresses;
 use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
+use crate::clock::monotonic_now;
 use crate::docker::{Docker, RunningContainer};
 use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 use crate::network::namespace::Namespace;
-use crate::network::tunnel::{AttachedContainers, TunnelHandle};
+use crate::network::paths::PeerPaths;
+use crate::network::tunnel::AttachedContainers;
 
 /// Even under load, Docker responds in a fraction of this. No new tables are applied during the wait.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +50,7 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTACH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The delay before an address that matched no Orca container is looked up again.
 const UNKNOWN_CALLER_TTL: Duration = Duration::from_secs(10);
-/// The interval between checks of whether eBPF is enabled.
+/// The interval between checks of whether eBPF is enabled, and of the withdrawn replicas.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle that applies routing tables to the eBPF program.
@@ -94,7 +97,7 @@ impl DirectConnections {
         switch: EbpfSwitch,
         docker: Docker,
         services: Services,
-        tunnel: TunnelHandle,
+        paths: PeerPaths,
         handed_over: CancellationToken,
         tasks: &mut JoinSet<()>,
     ) -> DirectConnections {
@@ -110,8 +113,8 @@ impl DirectConnections {
             switch,
             docker,
             services,
-            attached: tunnel.subscribe_to_attached(),
-            tunnel,
+            attached: paths.tunnel.subscribe_to_attached(),
+            paths,
             status: Arc::clone(&status),
             connect_hooks: None,
             is_unavailable: false,
@@ -119,6 +122,7 @@ impl DirectConnections {
             tables: Arc::default(),
             networks: Networks::new(),
             drains: Drains::default(),
+            withdrawals: Withdrawals::default(),
             destinations,
         };
 
@@ -176,7 +180,7 @@ struct DirectTask {
     was_ebpf_disabled: bool,
     docker: Docker,
     services: Services,
-    tunnel: TunnelHandle,
+    paths: PeerPaths,
     attached: watch::Receiver<AttachedContainers>,
     status: Arc<RwLock<DirectStatus>>,
     connect_hooks: Option<ConnectHooks>,
@@ -188,6 +192,7 @@ struct DirectTask {
     networks: Networks,
     drains: Drains,
     legacy: LegacyAddresses,
+    withdrawals: Withdrawals,
     destinations: watch::Sender<Destinations>,
 }
 
@@ -197,7 +202,10 @@ impl DirectTask {
         let mut count_at = Instant::now();
         loop {
             tokio::select! {
-                _ = switch_checks.tick() => self.check_switch().await,
+                _ = switch_checks.tick() => {
+                    self.check_switch().await;
+                    self.reset_withdrawn_connections();
+                }
                 Ok(()) = self.attached.changed(), if self.has_tables => self.apply().await,
                 request = requests.recv() => match request {
                     Some(request) => self.handle(request).await,
@@ -214,9 +222,10 @@ impl DirectTask {
     async fn handle(&mut self, request: DirectRequest) {
         let done = match request {
             DirectRequest::Apply(tables, done) => {
+                self.withdrawals.handle_tables(Arc::clone(&tables), monotonic_now());
                 self.tables = tables;
                 let is_first = !std::mem::replace(&mut self.has_tables, true);
-                if is_first && (ConnectHooks::is_pinned(&self.pins) || self.tunnel.is_open()) {
+                if is_first && (ConnectHooks::is_pinned(&self.pins) || self.paths.tunnel.is_open()) {
                     self.resume().await;
                 }
                 let has_legacy_changed = self.legacy.update(&self.tables).await;
@@ -274,7 +283,7 @@ impl DirectTask {
     /// Updates the kernel from the tables and from the containers that are attached to the tunnel.
     async fn apply(&mut self) {
         let tables = Arc::clone(&self.tables);
-        let overlay = tables.overlay.as_deref().filter(|_| self.tunnel.is_open());
+        let overlay = tables.overlay.as_deref().filter(|_| self.paths.tunnel.is_open());
         let attached = self.attached.borrow_and_update().clone();
 
         let mut candidates = Vec::new();
@@ -327,9 +336,8 @@ impl DirectTask {
         });
 
         let networks = self.networks.keys().copied().chain(self.tables.overlay.iter().map(|overlay| overlay.range));
-        // Without a tunnel, the blocks may be the addresses of other hosts.
-        let is_open = self.tunnel.is_open();
-        let lost_node_ranges = stale::lost_blocks(&self.tables, |node| !is_open || self.tunnel.reaches(node));
+        let lost_peers = self.paths.reachability().lost_peers(&self.tables);
+        let lost_node_ranges = lost_peers.iter().map(|peer| peer.block).collect();
 
         self.destinations.send_replace(Destinations {
             callers: callers.collect(),
@@ -337,6 +345,18 @@ impl DirectTask {
             replicas,
             lost_node_ranges,
         });
+    }
+
+    fn reset_withdrawn_connections(&mut self) {
+        let addresses = self.withdrawals.poll_resets(&self.paths.reachability(), monotonic_now());
+        if addresses.is_empty() {
+            return;
+        }
+
+        let mut callers = self.destinations.borrow().callers.clone();
+        callers.extend(self.attached.borrow().values().map(|container| container.namespace));
+        // New tables must not wait for it.
+        spawn_blocking(move || stale::reset_outgoing(&callers, &addresses));
     }
 
     /// Loads the programs, if the kernel supports them.
@@ -405,7 +425,7 @@ impl DirectTask {
             let pid = container.pid;
             // A query can arrive before the container's start has been reported to the tunnel. If this times out, the
             // container is admitted again when it has been attached.
-            let _ = timeout(ATTACH_TIMEOUT, self.tunnel.attach(container)).await;
+            let _ = timeout(ATTACH_TIMEOUT, self.paths.tunnel.attach(container)).await;
             let is_attached = self.attached.borrow().get(&address).is_some_and(|known| known.namespace.pid == pid);
             self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
         }

@@ -12,9 +12,10 @@ use ipnet::Ipv4Net;
 use orca_dataplane::netlink;
 
 use crate::host::routes;
+use crate::host::state::SERVICE_ROUTE_SOURCE;
 
 pub(super) fn make_local(range: Ipv4Net) -> io::Result<()> {
-    netlink::replace_local_route(range, Ipv4Addr::LOCALHOST)
+    netlink::replace_local_route(range, SERVICE_ROUTE_SOURCE)
 }
 
 /// An address of a network interface that is in the range. An interface with a /32 address has no route that would show it.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use ipnet::Ipv4Net;
+use orca_dataplane::tproxy;
 use orca_model::network;
 use socket2::SockRef;
 use tokio::net::TcpListener;
@@ -21,7 +22,7 @@ use crate::network::socket::{self, Datagrams, PortSharing};
 
 /// IANA has not assigned this port, so no host process is expected to use it.
 const PORT: u16 = 4;
-/// How long the rules may be missing after a firewall has flushed them.
+/// How long the rules may be ineffective after `br_netfilter` has become active.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why nftables does not serve the virtual addresses.
@@ -48,17 +49,15 @@ pub async fn open(range: Ipv4Net, state: &DiscoveryState) -> Result<(TcpListener
     Ok(sockets)
 }
 
-/// Installs the rules again when they have been deleted, or when `br_netfilter` has become active.
+/// Installs the rules again when `br_netfilter` has become active. The [host state](crate::host::state) restores deleted ones.
 pub async fn maintain(range: Ipv4Net, state: Arc<DiscoveryState>) {
     let mut was_filtering = false;
 
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
 
-        let table = state.switch.tproxy_table();
-        let checked = spawn_blocking(move || (table.exists(), is_filtering_bridges())).await;
-        let Ok((exists, is_filtering)) = checked else { return };
-        if exists && is_filtering == was_filtering {
+        let Ok(is_filtering) = spawn_blocking(is_filtering_bridges).await else { return };
+        if is_filtering == was_filtering {
             continue;
         }
 
@@ -72,8 +71,9 @@ pub async fn maintain(range: Ipv4Net, state: Arc<DiscoveryState>) {
 /// Removes the rules, which would take precedence over the `sk_lookup` program while their sockets are open.
 pub async fn remove(state: &DiscoveryState) {
     let table = state.switch.tproxy_table();
+    let host_state = state.docker.host_state();
 
-    if let Ok(Err(error)) = spawn_blocking(move || table.remove()).await {
+    if let Ok(Err(error)) = spawn_blocking(move || host_state.remove(&table)).await {
         warn!(%error, "cannot remove the nftables rules for service addresses");
     }
 }
@@ -98,8 +98,10 @@ fn open_sockets(range: Ipv4Net, state: &DiscoveryState) -> io::Result<(TcpListen
 async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {
     let table = state.switch.tproxy_table();
     let first = network::address(range, network::FIRST_SERVICE_OFFSET).ok_or(io::ErrorKind::InvalidInput)?;
+    let ruleset = tproxy::ruleset(table, &(first..=range.broadcast()), listener_address(range));
+    let host_state = state.docker.host_state();
 
-    spawn_blocking(move || table.install(&(first..=range.broadcast()), listener_address(range))).await?
+    spawn_blocking(move || host_state.install(ruleset)).await?
 }
 
 /// `br_netfilter` registers its hooks when the module is loaded and a bridge exists.

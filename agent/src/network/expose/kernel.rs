@@ -20,6 +20,7 @@ use orca_dataplane::l4::{self, EbpfBalancer, ExposedPortConfig, Protocol};
 use orca_dataplane::{InFlightGuard, Services};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::network::xdp::DeviceHook;
+use orca_model::report::host_network::RepairSubject;
 use orca_model::report::network::{PortPath, PortPathKind};
 use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
@@ -201,8 +202,14 @@ impl KernelForwarder {
             return self.failure.is_some() && routes::default_route_devices() != self.devices;
         };
 
+        let host_state = self.docker.host_state();
         let maintained = spawn_blocking(move || {
-            let has_changed = programs.maintain();
+            let has_lost_program = programs.check_attachments();
+            if has_lost_program {
+                host_state.record_repair(RepairSubject::PortPrograms);
+            }
+
+            let has_changed = programs.maintain().map(|has_changed| has_changed || has_lost_program);
             (programs, has_changed)
         });
 

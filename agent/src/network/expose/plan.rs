@@ -50,6 +50,8 @@ impl Forwarding {
         let weights = node_weights(backends);
         let nodes: Vec<l4::Node> = weights
             .iter()
+            // A router forwards only the ports that its owner has configured.
+            .filter(|(id, _)| !tables.nat_peers.contains_key(id))
             .filter_map(|(id, weight)| {
                 let address =
                     tables.mesh_peers.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
@@ -68,6 +70,9 @@ impl Forwarding {
 
         match restriction.filter(|_| !weights.is_empty()) {
             Some(reason) => Forwarding::without_weights(&reason),
+            None if weights.keys().any(|id| tables.nat_peers.contains_key(id)) => {
+                Forwarding::without_weights("NAT separates this node from another node with a replica")
+            }
             None if nodes.len() < weights.len() => {
                 Forwarding::without_weights("another node with a replica has not opened the port")
             }
@@ -130,6 +135,7 @@ mod tests {
     use std::sync::Arc;
 
     use orca_model::id::ServiceName;
+    use orca_model::network::nat::NatPeer;
     use orca_model::spec::{Exposure, Transport};
 
     use super::*;
@@ -189,6 +195,18 @@ mod tests {
         );
         // A canary of 50 % can have equal weights.
         assert_eq!(plan_for(&[(1, 500), (2, 500)]), Forwarding::Weighted { nodes: vec![node(2, 500)] });
+    }
+
+    #[test]
+    fn the_kernel_relays_no_client_across_nat() {
+        let peer = NatPeer { public_address: ([192, 0, 2, 2], 6882).into(), relays: Vec::new() };
+        let mut steady = tables(&[(2, 1), (3, 1)]);
+        steady.nat_peers.insert(NodeId(2), peer.clone());
+        assert_eq!(plan(&steady, EPHEMERAL_PORTS), Forwarding::LocalFirst { nodes: vec![node(3, 1)] });
+
+        let mut canary = canary_tables();
+        canary.nat_peers.insert(NodeId(2), peer);
+        assert!(plan(&canary, EPHEMERAL_PORTS).reason().unwrap().contains("NAT separates"));
     }
 
     fn canary_tables() -> Tables {

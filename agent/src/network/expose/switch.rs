@@ -6,8 +6,9 @@ use std::{fs, io};
 
 use orca_dataplane::l4::EbpfBalancer;
 use orca_dataplane::l4::direct::Direct;
-use orca_dataplane::tproxy::TproxyTable;
+use orca_dataplane::nftables::Table;
 use orca_dataplane::tunnel::Tunnel;
+use orca_dataplane::{bridges, tproxy};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -41,8 +42,13 @@ impl EbpfSwitch {
     }
 
     /// The nftables table that serves virtual addresses without eBPF.
-    pub fn tproxy_table(&self) -> TproxyTable {
-        TproxyTable::new(format!("orca-{}", self.directory_hash()))
+    pub fn tproxy_table(&self) -> Table {
+        tproxy::table(&self.directory_hash())
+    }
+
+    /// The nftables table for the node's project networks. It does not depend on eBPF.
+    pub fn bridge_table(&self) -> Table {
+        bridges::table(&self.directory_hash())
     }
 
     fn directory_hash(&self) -> String {

@@ -9,6 +9,7 @@ use orca_model::desired::{DesiredPhase, DesiredState};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::report::network::{PeerPath, PeerPathKind};
+use orca_model::report::peers::{LinkStatus, PeerLink};
 use orca_model::spec::Transport;
 
 use super::path::PathState;
@@ -27,6 +28,8 @@ pub struct DesiredTunnel {
     pub overlay: Option<Arc<Overlay>>,
     /// The host address of each other node.
     pub addresses: BTreeMap<NodeId, IpAddr>,
+    /// The peers that NAT separates from this node.
+    pub nat_peers: BTreeMap<NodeId, NatAddresses>,
     /// The port of each local replica that other projects may call. Starting replicas are included, because another node
     /// may receive its tables first. Draining replicas are included, because they still have connections.
     pub internal_ports: BTreeMap<ReplicaId, u16>,
@@ -34,6 +37,14 @@ pub struct DesiredTunnel {
     pub has_routed_replicas: bool,
     /// The service that exposes the tunnel's port. It takes precedence, because the mesh can replace the tunnel.
     pub port_owner: Option<ServiceName>,
+}
+
+/// The host addresses of a peer that NAT separates from this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NatAddresses {
+    /// The address at which the mesh reaches the peer without a relay.
+    verified: Option<IpAddr>,
+    public: IpAddr,
 }
 
 /// The other nodes, divided by whether the tunnel could reach them.
@@ -45,7 +56,7 @@ pub struct PeerPlan {
 }
 
 impl DesiredTunnel {
-    pub fn from_state(desired: &DesiredState) -> DesiredTunnel {
+    pub fn from_state(desired: &DesiredState, links: &[PeerLink]) -> DesiredTunnel {
         let tables = &desired.tables;
         let addresses = tables.mesh_peers.iter().map(|(node, mesh)| (*node, mesh.ip().to_canonical())).collect();
         let Some(overlay) = &tables.overlay else { return DesiredTunnel { addresses, ..DesiredTunnel::default() } };
@@ -65,7 +76,28 @@ matches!(backend.location.address(), Some(SocketAddr::V4(address)) if overlay.bl
         let port_owner = port_owner.map(|(_, exposed)| exposed.service.clone());
 
         let overlay = Some(Arc::clone(overlay));
-        DesiredTunnel { overlay, addresses, internal_ports: internal_ports.collect(), has_routed_replicas, port_owner }
+        let nat_peers = tables.nat_peers.iter().map(|(node, peer)| {
+            (*node, NatAddresses { verified: verified_address(links, *node), public: peer.public_address.ip() })
+        });
+        DesiredTunnel {
+            overlay,
+            addresses,
+            nat_peers: nat_peers.collect(),
+            internal_ports: internal_ports.collect(),
+            has_routed_replicas,
+            port_owner,
+        }
+    }
+
+    fn underlay(&self, node: NodeId, known_peers: &KnownPeers) -> Option<IpAddr> {
+        let last_used = known_peers.get(&node).map(|peer| peer.underlay);
+        // VXLAN is not encrypted, so it must not leave the network of the advertised addresses.
+        let is_encrypted = self.overlay.as_ref().is_some_and(|overlay| overlay.kind == TunnelKind::Wireguard);
+
+        match self.nat_peers.get(&node).filter(|_| is_encrypted) {
+            Some(addresses) => addresses.verified.or(last_used).or(Some(addresses.public)),
+            None => self.addresses.get(&node).copied().or(last_used),
+        }
     }
 
     /// `is_local` tests whether an address belongs to this machine.
@@ -75,8 +107,7 @@ matches!(backend.location.address(), Some(SocketAddr::V4(address)) if overlay.bl
         let mut plan = PeerPlan { eligible: BTreeMap::new(), excluded };
 
         for (node, peer) in self.overlay.iter().flat_map(|overlay| &overlay.peers) {
-            let underlay = self.addresses.get(node).or_else(|| known_peers.get(node).map(|peer| &peer.underlay));
-            let Some(&underlay) = underlay else { continue };
+            let Some(underlay) = self.underlay(*node, known_peers) else { continue };
             match peer.key {
                 _ if is_local(underlay) => plan.excluded.insert(*node, SAME_MACHINE),
                 None => plan.excluded.insert(*node, NO_PEER_KEY),
@@ -88,6 +119,23 @@ matches!(backend.location.address(), Some(SocketAddr::V4(address)) if overlay.bl
         }
 
         plan
+    }
+}
+
+fn verified_address(links: &[PeerLink], node: NodeId) -> Option<IpAddr> {
+    let link = links.iter().find(|link| link.node == node)?;
+    (link.relay.is_none() && link.status == LinkStatus::Reachable).then(|| link.address.ip().to_canonical())
+}
+
+/// The path to a peer that NAT separates from this node, and that does not respond through the tunnel.
+pub fn blocked_nat_path(overlay: &Overlay) -> PeerPath {
+    match overlay.kind {
+        TunnelKind::Wireguard => mesh_path(format!(
+            "NAT separates the nodes, and neither reaches the other's WireGuard tunnel; allow or forward UDP port {} to \
+             one of them",
+            overlay.port
+        )),
+        TunnelKind::Vxlan => mesh_path("NAT separates the nodes, and only a WireGuard tunnel crosses it"),
     }
 }
 
@@ -117,6 +165,7 @@ pub fn probed_path(overlay: &Overlay, mtu: u32, underlay: IpAddr, state: PathSta
 #[cfg(test)]
 mod tests {
     use ipnet::Ipv4Net;
+    use orca_model::network::nat::NatPeer;
     use orca_model::network::overlay::{CONTAINER_CIDR, TunnelPeer, WireguardKey};
     use orca_model::route::{Exposed, Tables};
     use orca_model::spec::{ExposedPort, Exposure};
@@ -166,6 +215,32 @@ mod tests {
         assert_eq!((plan.eligible.len(), plan.excluded[&NodeId(2)]), (0, NO_OWN_BLOCK));
     }
 
+    /// Node 2 advertises address 2 and connects from address 20. The mesh probes address 21.
+    fn underlay_behind_nat(kind: TunnelKind, status: LinkStatus, relay: Option<NodeId>, last: Option<u8>) -> IpAddr {
+        let node = NodeId(2);
+        let tables = Tables {
+            overlay: Some(Arc::new(Overlay { kind, ..overlay() })),
+            mesh_peers: [(node, (address(2), 6881).into())].into(),
+            nat_peers: [(node, NatPeer { public_address: (address(20), 6881).into(), relays: Vec::new() })].into(),
+            ..Tables::default()
+        };
+        let link = PeerLink { node, address: (address(21), 40_123).into(), relay, local_port: 6881, status };
+        let known_peers = last.map(|last| (node, KnownPeer { underlay: address(last), is_reachable: true }));
+
+        let desired = DesiredTunnel::from_state(&DesiredState { tables, ..DesiredState::default() }, &[link]);
+        desired.peers(&known_peers.into_iter().collect(), |_| false).eligible[&node].underlay
+    }
+
+    #[test]
+    fn wireguard_follows_the_mesh_across_nat_and_vxlan_does_not() {
+        let wireguard = TunnelKind::Wireguard;
+        assert_eq!(underlay_behind_nat(wireguard, LinkStatus::Unknown, None, None), address(20));
+        assert_eq!(underlay_behind_nat(wireguard, LinkStatus::Unknown, None, Some(22)), address(22));
+        assert_eq!(underlay_behind_nat(wireguard, LinkStatus::Reachable, None, Some(22)), address(21));
+        assert_eq!(underlay_behind_nat(wireguard, LinkStatus::Reachable, Some(NodeId(4)), None), address(20));
+        assert_eq!(underlay_behind_nat(TunnelKind::Vxlan, LinkStatus::Reachable, None, None), address(2));
+    }
+
     #[test]
     fn an_exposed_port_takes_precedence_over_the_tunnel_port() {
         let service: ServiceName = "media/torrent".parse().unwrap();
@@ -175,7 +250,7 @@ mod tests {
             let exposure = Exposure { to: port.number, from, proxy_protocol: false, limits };
             let exposed = [(port, Exposed::new(service.clone(), exposure))].into();
             let tables = Tables { overlay: Some(Arc::new(overlay())), exposed, ..Tables::default() };
-            DesiredTunnel::from_state(&DesiredState { tables, ..DesiredState::default() }).port_owner
+            DesiredTunnel::from_state(&DesiredState { tables, ..DesiredState::default() }, &[]).port_owner
         };
         assert_eq!(owner(Transport::Udp, 6885), Some(service.clone()));
         assert_eq!((owner(Transport::Tcp, 6885), owner(Transport::Udp, 6886)), (None, None));

@@ -13,6 +13,7 @@ use std::{fs, io};
 use orca_dataplane::tunnel::{Config, Kind, Peer, Tunnel, public_key};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::network::overlay::{Overlay, TunnelKind, WireguardKey, node_address};
+use orca_model::report::host_network::RepairSubject;
 use orca_model::report::network::{PeerPath, ROUTES_MAX};
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
@@ -26,7 +27,7 @@ use tracing::{debug, info, warn};
 
 use super::closed::ClosedReason;
 use super::containers::Attachments;
-use super::failures::Failures;
+use super::failures::{Failures, RetryDelay};
 use super::path::{PathMonitor, PathState};
 use super::plan::{self, DesiredTunnel, PeerPlan};
 use super::probe::{self, Prober};
@@ -34,6 +35,7 @@ use super::store::{self, KnownPeer, KnownPeers, PrivateKey};
 use super::{Channels, Routing, publish};
 use crate::clock::{monotonic_now, sleep_until_deadline};
 use crate::docker::{Docker, RunningContainer, StartedContainer};
+use crate::host::changes::{HostChanges, next_change};
 use crate::host::{mtu, routes};
 use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 
@@ -41,8 +43,8 @@ use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane off` and the device are checked, while there are peers.
 const CHECK_INTERVAL_MILLIS: u64 = 1000;
-/// The delay before a tunnel that failed is opened again with the same configuration.
-const OPEN_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How often the tunnel is repaired without a notification. The kernel announces no detached eBPF link.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(3);
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// After a restart, Docker inspects every container.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,8 +68,10 @@ pub struct TunnelTask {
     tunnel: Result<OpenTunnel, ClosedReason>,
     /// The configuration that failed, and the time of the next attempt.
     failed: Option<(Config, Timestamp)>,
+    retry_delay: RetryDelay,
     adoption_failures: Failures,
     reconcile_at: Timestamp,
+    repair_at: Timestamp,
 }
 
 struct OpenTunnel {
@@ -105,8 +109,10 @@ impl TunnelTask {
             peers: PeerPlan::default(),
             tunnel: Err(ClosedReason::NotOpenedYet),
             failed: None,
+            retry_delay: RetryDelay::default(),
             adoption_failures: Failures::default(),
             reconcile_at: monotonic_now(),
+            repair_at: monotonic_now(),
         };
 
         if !task.was_ebpf_disabled && task.is_in_kernel() {
@@ -134,6 +140,7 @@ impl TunnelTask {
         let channels = Arc::clone(&self.channels);
         let mut desired = channels.desired.subscribe();
         desired.mark_changed();
+        let host_changes = HostChanges::subscribe().ok();
 
         loop {
             let deadline = self.next_timeout(monotonic_now());
@@ -149,6 +156,7 @@ impl TunnelTask {
                 running = scan_result(&mut self.tunnel) => self.handle_scan(running).await,
                 () = channels.scan_requested.notified() => self.handle_scan_request(),
                 () = sleep_until_deadline(Some(deadline)) => self.handle_timeout().await,
+                () = next_change(host_changes.as_ref()), if self.tunnel.is_ok() => self.repair().await,
             }
             self.publish_paths();
         }
@@ -167,7 +175,8 @@ impl TunnelTask {
 
     async fn handle_timeout(&mut self) {
         // `orca dataplane off` on the node itself removes the device without notifying this process.
-        let is_removed = self.tunnel.as_ref().is_ok_and(|open| open.prober.device() != open.device);
+        let is_removed =
+            self.tunnel.as_ref().is_ok_and(|open| open.prober.device() != open.device || !self.pins.exists());
         if is_removed {
             self.close(ClosedReason::Disabled).await;
         }
@@ -177,6 +186,12 @@ impl TunnelTask {
             || self.switch.is_ebpf_disabled() != self.was_ebpf_disabled
         {
             self.reconcile().await;
+        }
+
+        if is_removed && self.tunnel.is_ok() {
+            self.docker.host_state().record_repair(RepairSubject::Tunnel);
+        } else if monotonic_now() >= self.repair_at {
+            self.repair().await;
         }
 
         let now = monotonic_now();
@@ -191,6 +206,22 @@ impl TunnelTask {
             let Some(peer) = self.peers.eligible.get(node).map(|peer| node_address(peer.block)) else { continue };
             responses.iter().filter(|(from, _)| *from == peer).for_each(|(_, size)| path.handle_response(*size));
             path.poll_probes(now).iter().for_each(|size| open.prober.send(peer, *size));
+        }
+    }
+
+    /// Restores the routes, the programs and the settings of the device.
+    async fn repair(&mut self) {
+        self.repair_at = monotonic_now() + REPAIR_INTERVAL;
+        let Ok(open) = &self.tunnel else { return };
+        if self.switch.is_ebpf_disabled() {
+            return;
+        }
+
+        match run_blocking(&open.attachments, |attachments| attachments.tunnel.repair()).await {
+            Ok(true) => self.docker.host_state().record_repair(RepairSubject::Tunnel),
+            Ok(false) => {}
+            // The probes show whether the tunnel still works.
+            Err(error) => debug!(%error, "cannot repair the tunnel"),
         }
     }
 
@@ -352,7 +383,8 @@ impl TunnelTask {
 
     async fn open(&mut self, config: Config, overlay: Arc<Overlay>) {
         // The previous process may have stopped before it had attached the containers.
-        let is_serving = self.is_in_kernel() && self.known_peers.borrow().values().any(|peer| peer.is_reachable);
+        let is_adoption = self.is_in_kernel();
+        let is_serving = is_adoption && self.known_peers.borrow().values().any(|peer| peer.is_reachable);
         self.tunnel = Err(ClosedReason::NotOpenedYet);
 
         let pins = self.pins.clone();
@@ -368,7 +400,7 @@ impl TunnelTask {
         let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(ClosedReason::Panicked(panicked))) {
             Ok(opened) => opened,
             // The previous process's tunnel still carries connections.
-            Err(reason) if self.is_in_kernel() && !self.adoption_failures.record_and_check_expired(monotonic_now()) => {
+            Err(reason) if is_adoption && !self.adoption_failures.record_and_check_expired(monotonic_now()) => {
                 self.tunnel = Err(reason);
                 self.reconcile_at = monotonic_now() + SCAN_RETRY_DELAY;
                 return;
@@ -377,6 +409,7 @@ impl TunnelTask {
         };
 
         self.adoption_failures = Failures::default();
+        self.retry_delay = RetryDelay::default();
         info!(kind = %config.kind, port = config.port, mtu = config.mtu, "opened the tunnel between nodes");
         self.failed = None;
         self.tunnel = Ok(OpenTunnel {
@@ -436,7 +469,7 @@ impl TunnelTask {
     }
 
     async fn fail(&mut self, config: Config, reason: ClosedReason) {
-        self.failed = Some((config, monotonic_now() + OPEN_RETRY_DELAY));
+        self.failed = Some((config, monotonic_now() + self.retry_delay.next_delay(&reason)));
         self.close(reason).await;
     }
 
@@ -491,6 +524,10 @@ impl TunnelTask {
             Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh_path(reason.as_str()),
             Ok(open) => {
                 let state = open.paths.get(node).map_or(PathState::Undecided, PathMonitor::state);
+                let crosses_nat = self.desired.as_ref().is_some_and(|desired| desired.nat_peers.contains_key(node));
+                if crosses_nat && state == PathState::Blocked {
+                    return plan::blocked_nat_path(&open.overlay);
+                }
                 plan::probed_path(&open.overlay, open.config.mtu, peer.underlay, state)
             }
         }
@@ -575,7 +612,7 @@ mod tests {
         let mesh_peers = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();
         let tables = Tables { overlay: Some(Arc::new(overlay)), mesh_peers, ..Tables::default() };
         let number = DesiredStateVersion { term: 1, count: 1 };
-        handle.configure(&DesiredState { number, tables, ..DesiredState::default() });
+        handle.configure(&DesiredState { number, tables, ..DesiredState::default() }, &[]);
 
         let mut reports = handle.channels.report.subscribe();
         let reported = reports.wait_for(|report| !report.peers.is_empty());

@@ -125,6 +125,9 @@ pub struct WebhookStatusesArgs {
     /// Secret that holds a token that may write commit statuses
     #[arg(long, value_name = "SECRET")]
     pub credential: Option<SecretName>,
+    /// Git host that issued the token; required for github.com unless Orca fetches the repository
+    #[arg(long, conflicts_with_all = ["automatic", "off"])]
+    pub host: Option<String>,
     /// Use the token that reads the repository, if the Git host accepts it, as a new webhook does
     #[arg(long)]
     pub automatic: bool,
@@ -171,7 +174,8 @@ pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Outpu
                 None => StatusReporting::Automatic,
             };
             let session = connect_session(global).await?;
-            let change = session.call(call::SetStatusReporting { webhook: args.webhook.clone(), reporting }).await?;
+            let request = call::SetStatusReporting { webhook: args.webhook.clone(), reporting, host: args.host };
+            let change = session.call(request).await?;
             report_change(output, change, &format!("Configured the commit statuses of {}", args.webhook))
         }
         WebhookCommand::Test(args) => test(&connect_session(global).await?, output, args).await,

@@ -5,11 +5,13 @@
 //! cluster unchanged. Hosts join one at a time, and each must report to the leader before the next one starts.
 
 mod acme;
+mod addresses;
 pub mod arguments;
 pub(crate) mod binary;
 pub(crate) mod cluster;
 pub(crate) mod destination;
 pub(crate) mod facts;
+pub mod live_restore;
 pub(crate) mod plan;
 pub(crate) mod ssh;
 
@@ -28,6 +30,7 @@ use self::binary::{OWN_VERSION, Payload};
 use self::cluster::{Cluster, not_joinable_failure, retry};
 use self::destination::Destination;
 use self::facts::{HostInfo, Member};
+use self::live_restore::LiveRestoreStep;
 use self::plan::{CONTROL_PORT, ClusterView, DockerStep, Host, HostPlan, Membership, REMOVE_NODE_STEP};
 use self::ssh::Ssh;
 use crate::commands::exit_success;
@@ -102,6 +105,8 @@ pub async fn run(
 
     let payloads = Box::pin(load_binaries(&hosts, cluster.as_ref().zip(view.as_ref()), &args, contains_server)).await?;
 
+    // A script that repeats the command for finished nodes needs no confirmation, so the offer must not require one.
+    args.setup.no_live_restore |= !(output.is_interactive || output.assume_yes || args.dry_run);
     let mut plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     show_plan(&hosts, &plans, view.as_ref(), args.dry_run, output);
     warn_if_unoptimized(&hosts, &plans, &payloads, output);
@@ -112,9 +117,14 @@ pub async fn run(
     if plans.iter().any(|plan| !plan.steps().is_empty()) {
         args.setup.no_docker |=
             !confirm_optional_step("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
+        let is_offer_declined = !args.setup.no_docker
+            && !confirm_optional_step(live_restore::QUESTION, offers_live_restore, &hosts, &plans, output)?;
         args.setup.no_firewall |=
             !confirm_optional_step("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
         plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
+        for plan in plans.iter_mut().filter(|plan| is_offer_declined && offers_live_restore(plan)) {
+            plan.live_restore = None;
+        }
     }
 
     let is_new = plans.iter().any(|plan| plan.membership == Membership::Bootstrap);
@@ -212,6 +222,10 @@ pub(crate) fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: 
     }
 }
 
+fn offers_live_restore(plan: &HostPlan) -> bool {
+    plan.live_restore == Some(LiveRestoreStep::ExistingEngine)
+}
+
 /// Prompts for an optional step if a host needs it, and returns false if the user declines.
 fn confirm_optional_step(
     step: &str,
@@ -305,6 +319,10 @@ impl Machine {
     /// Installs Docker, git and the binary.
     pub async fn install_programs(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         self.install_docker(output).await?;
+        if self.plan.live_restore.is_some() {
+            show_progress(output, &self.host.destination, live_restore::STEP);
+            Box::pin(live_restore::enable_on_host(&self.ssh, &self.host.destination, output)).await;
+        }
         self.install_git(output).await;
         self.copy_binary(payloads, output).await
     }
@@ -452,7 +470,7 @@ impl Machine {
         self.install_service(Some((leader, token.as_str())), output).await.map_err(|failure| {
             failure.with_fix(format!(
                 "if {leader} did not respond, allow UDP ports 6880 to 6885 between the nodes in the provider's \
-                 firewall, and check --network"
+                 firewall, and check --network; servers behind NAT need --advertise"
             ))
         })?;
         self.start(output).await

@@ -381,7 +381,7 @@ pub fn container_services(projects: &[Project]) -> Vec<ServiceName> {
 pub async fn wait_for_node_reports(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
     let deadline = Instant::now() + timeout;
     loop {
-        let nodes = session.call(call::Nodes).await?;
+        let nodes = session.nodes().await?;
         if nodes.iter().all(has_reported) || Instant::now() >= deadline {
             return Ok(nodes);
         }

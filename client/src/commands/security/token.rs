@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use orca_model::human::age;
 use orca_model::id::Label;
+use orca_model::network::nat::host_of;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{NodeRole, Role};
 use orca_model::time::Timestamp;
@@ -178,7 +179,7 @@ fn reachable_server_address(used: &[SocketAddr], known: &[String]) -> Option<Str
 }
 
 fn is_reachable_by_others(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let host = host_of(address);
     host != "localhost" && !host.parse().is_ok_and(is_local)
 }
 

@@ -107,7 +107,8 @@ pub async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Ref
             return Err(Refused { hint: diagnosis.fix, ..operation_failed(message) });
         }
 
-        if status.state == ServiceState::CrashLooping || started.elapsed() > deployed.spec().deploy.ready_timeout {
+        let ready_timeout = status::ready_timeout(overview.view(monotonic_now()), name, deployed);
+        if status.state == ServiceState::CrashLooping || started.elapsed() > ready_timeout {
             let hint = Some(format!("`orca why {name}` shows the cause"));
             return Err(Refused {
                 hint,

@@ -45,7 +45,7 @@ const UNREADABLE_PAUSES: [Duration; 4] =
     [Duration::from_secs(30), Duration::from_secs(60), Duration::from_secs(120), Duration::from_secs(300)];
 const UNREADABLE_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// The reason why the projects of a repository were not deployed, or only some of them.
+/// The reason why the projects of a repository were not deployed.
 #[derive(Debug, thiserror::Error)]
 pub enum InfraError {
     #[error("the webhook does not read a repository")]
@@ -62,8 +62,6 @@ pub enum InfraError {
     Plan { errors: Vec<String> },
     #[error("nothing was deployed: {0}")]
     ModuleUpload(Refused),
-    #[error("{}; {summary}", .errors.join("; "))]
-    Deploy { errors: Vec<String>, summary: String },
 }
 
 /// A repository with projects, and the permissions for deploying them.
@@ -375,7 +373,7 @@ impl InfraSource {
         };
         let results = Box::pin(self.wait_for_deploys(core, caller, &applied)).await;
         let report = results.report(PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; ")));
-        if errors.is_empty() { Ok(report) } else { Err(InfraError::Deploy { errors, summary: report.summary }) }
+        Ok(report.with_refusals(&errors))
     }
 
     /// Waits until the deploys have finished, or until there is a later push. No delivery announces that for a polled

@@ -131,6 +131,17 @@ impl PushReport {
         PushReport { status, summary, is_superseded: false, failed_after_apply: false }
     }
 
+    /// Fails the push if some of its deploys were refused. A poll retries such a push, unless that would repeat a failed
+    /// rollout.
+    pub fn with_refusals(self, refusals: &[String]) -> PushReport {
+        if refusals.is_empty() {
+            return self;
+        }
+
+        let summary = format!("{}; {}", refusals.join("; "), self.summary);
+        PushReport { status: PushOutcome::Failed, summary, is_superseded: false, ..self }
+    }
+
     pub fn into_result(self, commit: Option<&Commit>) -> PushResult {
         let result = push_result(commit.filter(|_| !self.is_superseded), self.status, self.summary);
         PushResult { failed_after_apply: self.failed_after_apply, ..result }
@@ -201,5 +212,29 @@ pub fn resume(record: &DeployRecord) -> AppliedDeploy {
         project: record.start.project.clone(),
         generation: record.generation,
         outcome: PutOutcome { warnings, operation: Some(record.id), ..PutOutcome::default() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::webhook::Progress;
+
+    use super::*;
+
+    #[test]
+    fn a_refused_project_is_retried_unless_the_rollout_of_another_has_failed() {
+        let commit = Commit::new(&"a".repeat(40), "", "", Timestamp(0)).unwrap();
+
+        for (failures, is_retried) in [(Vec::new(), true), (vec!["the deploy of shop failed".to_owned()], false)] {
+            let results = DeployResults { failures, ..DeployResults::default() };
+            let report = results.report(PushReport::new(PushOutcome::Done, "deployed shop/web".to_owned()));
+            let result = report.with_refusals(&["blog: refused".to_owned()]).into_result(Some(&commit));
+            assert_eq!(result.status, PushOutcome::Failed);
+            assert!(result.summary.starts_with("blog: refused; "), "{}", result.summary);
+
+            let mut progress = Progress::default();
+            progress.finish(None, result, ClusterVersion::NEWEST);
+            assert_eq!(progress.has_failed(), is_retried);
+        }
     }
 }

@@ -118,7 +118,7 @@ fn preview_params(
 
 /// The services of the project whose source is in the repository, and that have no image in the rules. A build from a
 /// directory is taken to be of this repository.
-fn built_services(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) -> Vec<Service> {
+pub fn built_services(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) -> Vec<Service> {
     let project_services =
         state.services.iter().filter(|(name, deployed)| name.project == *project && deployed.removal.is_none());
     let specs =

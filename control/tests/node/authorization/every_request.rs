@@ -142,7 +142,7 @@ fn samples() -> Vec<(Role, Request)> {
         Request::EditWebhook { .. } => (Admin, edit_webhook()),
         Request::ConfirmWebhook { .. } => (Admin, Request::ConfirmWebhook { webhook: unknown_name() }),
         Request::SetStatusReporting { .. } =>
-            (Admin, Request::SetStatusReporting { webhook: unknown_name(), reporting: StatusReporting::Off }),
+            (Admin, Request::SetStatusReporting { webhook: unknown_name(), reporting: StatusReporting::Off, host: None }),
         Request::RemoveWebhook { .. } => (Admin, Request::RemoveWebhook { webhook: unknown_name() }),
         Request::TestWebhook { .. } =>
             (Admin, Request::TestWebhook { webhook: unknown_name(), deploy: false })

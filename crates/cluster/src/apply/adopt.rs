@@ -63,6 +63,7 @@ impl StateChange<'_> {
             Step::FinishReplica { replica, failure } => self.finish_replica(replica, failure),
             Step::Stop { replica, erase } => self.stop(replica, erase),
             Step::CutConnections { replica, connections } => self.record_cut_connections(replica, connections),
+            Step::Spread { service, record, moves } => self.spread(service, record, moves),
             Step::StartMove { service, replica } => self.start_move(&service, replica),
             Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
             Step::Forget { replica } => self.forget(replica),
@@ -516,6 +517,7 @@ impl StateChange<'_> {
         self.state.services.remove(service).then_some(())?;
         self.prune_project_record(&service.project);
         self.state.routes.retain(|_, holder| holder != service);
+        self.state.spread_records.remove(service);
         self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())
     }

@@ -8,6 +8,7 @@ use orca_model::human::count;
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::state::PlacementState;
 use orca_model::state::moves::{Move, MovePhase};
+use orca_model::state::spread::SpreadRecord;
 
 use super::StateChange;
 
@@ -39,6 +40,23 @@ impl StateChange<'_> {
         self.state.moves = moves;
         self.emit(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
         Ok(Some(CommandDetail::None))
+    }
+
+    pub(super) fn spread(&mut self, service: ServiceName, record: SpreadRecord, moves: Vec<Move>) -> Option<()> {
+        self.state.services.get(&service)?;
+        if let Some(first) = moves.first() {
+            let node = self.state.node_name(first.from);
+            let text = format!("all replicas are on {node}; moving {}", count(moves.len() as u64, "replica"));
+            self.emit(EventKind::Rebalanced, Some(&service), text);
+            self.state.moves.insert(service.clone(), moves);
+        }
+
+        if record == SpreadRecord::default() {
+            self.state.spread_records.remove(&service);
+        } else {
+            self.state.spread_records.insert(service, record);
+        }
+        Some(())
     }
 
     pub(super) fn start_move(&mut self, service: &ServiceName, replica: ReplicaId) -> Option<()> {

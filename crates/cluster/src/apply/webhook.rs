@@ -214,10 +214,21 @@ impl StateChange<'_> {
             pending.since = at;
         }
 
+        // The token for commit statuses belongs to the previous host.
+        let is_other_host = edited.repo.host() != webhook.repo.host();
+        let drops_token = is_other_host && edited.status_reporting.credential().is_some();
+        if drops_token {
+            edited.status_reporting = StatusReporting::Automatic;
+        }
+
         let role = format!("{:?}", edited.role).to_lowercase();
         edited.is_confirmed &= keeps_confirmation && edited.confirmable_service().is_some();
         let note = if webhook.is_confirmed && !edited.is_confirmed { "; it is no longer confirmed" } else { "" };
-        let text = format!("webhook {} changed: {} of {}, as {role}{note}", edited.name, edited.branch, edited.repo);
+        let token_note = if drops_token { "; it no longer has a token for commit statuses" } else { "" };
+        let text = format!(
+            "webhook {} changed: {} of {}, as {role}{note}{token_note}",
+            edited.name, edited.branch, edited.repo
+        );
         *webhook = edited;
         self.emit(EventKind::SettingsChanged, None, text);
         Ok(Some(CommandDetail::None))

@@ -9,6 +9,7 @@ use orca_model::certificate::KeyName;
 use orca_model::desired::delta::DesiredStateDelta;
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::network::nat::NatPeer;
 use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
 use orca_model::network::xdp::XdpMode;
 use orca_model::route::{Certificates, Exposed, NoBackendReason, RouteKey, Tables, Upstream};
@@ -37,6 +38,7 @@ fn upstream(seconds: u64) -> Upstream {
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),
@@ -47,6 +49,10 @@ fn upstream(seconds: u64) -> Upstream {
         leaving: BTreeMap::new(),
         endpoint: Default::default(),
     }
+}
+
+fn nat_peer(port: u8) -> NatPeer {
+    NatPeer { public_address: ([192, 0, 2, 1], u16::from(port)).into(), relays: vec![NodeId(1)] }
 }
 
 fn overlay(vni: u32) -> Overlay {
@@ -97,6 +103,7 @@ fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
                 mesh_peers: (secrets.iter())
                     .map(|(id, port)| (NodeId(u64::from(*id)), ([10, 0, 0, *id], u16::from(*port)).into()))
                     .collect(),
+                nat_peers: secrets.iter().map(|(id, port)| (NodeId(u64::from(*id)), nat_peer(*port))).collect(),
                 service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),
                 overlay: (tables % 3 > 0).then(|| Arc::new(overlay((tables % 3) as u32))),
                 aliases: secrets
@@ -104,6 +111,7 @@ fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
                     .map(|(alias, service)| (service_name(*alias), service_name(*service)))
                     .collect(),
                 http_connections_per_second: (count % 3 > 0).then_some((count % 3) as u32),
+                dead_nodes: (0..count % 3).map(NodeId).collect(),
                 ingress: (count % 3 > 0).then(|| {
                     Arc::new(orca_model::route::Ingress { is_draining: count % 3 == 1, ..Default::default() })
                 }),

@@ -5,12 +5,13 @@ use std::time::Duration;
 use orca_model::command::Announcement;
 use orca_model::event;
 use orca_model::event::EventKind;
+use orca_model::human::age;
 use orca_model::id::ReplicaId;
-use orca_model::report::replica::{CRASH_LOOP_AFTER, Phase, ReplicaReport};
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Exit, Phase, ReplicaReport};
 use orca_model::state::PlacementState;
 use orca_model::time::Timestamp;
 
-use super::Leader;
+use super::{Leader, repairs};
 
 /// The number of recent events searched for those of an applied proposal. It exceeds the number that users cause in the
 /// meantime.
@@ -50,7 +51,7 @@ impl Leader {
         Announced { exit, is_crash_looping: false }
     }
 
-    /// Replica changes that have not been announced yet, up to the limit for one proposal.
+    /// Replica changes and repairs that have not been announced yet, up to the limit for one proposal.
     pub(super) fn announcements(&mut self, now: Timestamp) -> Vec<Announcement> {
         let mut announcements = Vec::new();
         let mut announced = std::mem::take(&mut self.announced);
@@ -70,6 +71,8 @@ impl Leader {
         }
 
         self.announced = announced;
+        announcements.extend(repairs::announcements(&self.state, &self.inventory));
+        announcements.truncate(ANNOUNCEMENTS_MAX);
         announcements
     }
 }
@@ -96,16 +99,7 @@ fn announce(
         let was_announced_recently = last.exit.is_some_and(|at| now.since(at) < Duration::from_secs(60));
         if !(restarts_often && was_announced_recently) {
             last.exit = Some(exit.at);
-            let cause =
-                if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
-            let crash_loop = match report.failures {
-                failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
-                _ => String::new(),
-            };
-            emit(
-                EventKind::ReplicaExited,
-                format!("{id} exited{cause} after {:.1} s{crash_loop}", exit.after_ms as f64 / 1000.0),
-            );
+            emit(EventKind::ReplicaExited, describe_exit(id, exit, report.failures));
         }
     }
 
@@ -117,4 +111,16 @@ fn announce(
     }
 
     last.is_crash_looping |= is_crash_looping;
+}
+
+fn describe_exit(id: ReplicaId, exit: &Exit, failures: u32) -> String {
+    let uptime = Duration::from_millis(exit.after_ms);
+    if exit.ended_by_reboot {
+        return format!("{id} was stopped by a reboot of its node after {}", age(uptime));
+    }
+
+    let cause = if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
+    let crash_loop =
+        if failures >= CRASH_LOOP_AFTER { format!(", crash-looping ({failures} times)") } else { String::new() };
+    format!("{id} exited{cause} after {:.1} s{crash_loop}", exit.after_ms as f64 / 1000.0)
 }

@@ -25,6 +25,7 @@ use orca_model::volume::scan::DesiredVolumes;
 use super::{Leader, LeaderAction};
 use crate::desired::{add_cluster_login, attach_timeout, desired_attempt, desired_replica};
 use crate::image;
+use crate::plan::rollout::shutdown;
 use crate::plan::{probe_timeouts, volume};
 
 /// A replica's part of its node's desired state, and the inputs it was built from.
@@ -42,6 +43,7 @@ impl Leader {
         self.refresh_replica_cache();
         let timeout_policies =
             probe_timeouts::policies(self.view(&self.recent, now), tables, |name| self.latest_traffic(name, now));
+        let shutdown_steps = shutdown::steps(self.view(&self.recent, now), tables, &self.desired_states);
 
         for node in self.state.nodes.keys() {
             if self.inventory.last_report_at(*node).is_none() {
@@ -52,6 +54,12 @@ impl Leader {
             for (id, policy) in &timeout_policies {
                 if let Some(replica) = replicas.get_mut(id) {
                     Arc::make_mut(replica).probe_timeouts = *policy;
+                }
+            }
+
+            for (id, step) in &shutdown_steps {
+                if let Some(replica) = replicas.get_mut(id) {
+                    Arc::make_mut(replica).shutdown_step = Some(*step);
                 }
             }
 

@@ -179,6 +179,8 @@ fn service_bytes(
         response_head_max: Some(Memory(u64::MAX)),
         is_canary_measured: target.spec.deploy.auto_promote.is_some(),
         honors_grpc_deadlines: target.spec.honors_grpc_deadlines(),
+        // Counting it would change which stored commands are accepted.
+        is_pinned: false,
         edge: target.spec.edge.clone(),
         revision_overrides: serving.keys().filter_map(rewrite).collect(),
         secrets: target

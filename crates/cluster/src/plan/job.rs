@@ -208,9 +208,8 @@ impl<'a> JobPass<'a> {
         }
 
         // The container may have exited just before the stop request.
-        if let Some(Exit { code, out_of_memory, last_lines, .. }) = &report.last_exit {
-            let last_lines = if *code == 0 { Vec::new() } else { last_lines.clone() };
-            return Some(AttemptResult::Exited { code: *code, out_of_memory: *out_of_memory, last_lines });
+        if let Some(exit) = &report.last_exit {
+            return Some(exit_result(exit));
         }
 
         if let Some(cancelled) = &attempt.cancelled {
@@ -268,6 +267,17 @@ impl<'a> JobPass<'a> {
         let number = attempt.number;
         self.plan.steps.push(Step::EndAttempt { service, number, result });
     }
+}
+
+/// The result of an attempt whose process has exited. Many programs exit with code 0 on their stop signal.
+fn exit_result(exit: &Exit) -> AttemptResult {
+    if exit.code == 0 && exit.ended_by_reboot {
+        let reason = "its node shut down, which may have interrupted it".to_owned();
+        return AttemptResult::Unknown { reason };
+    }
+
+    let last_lines = if exit.code == 0 { Vec::new() } else { exit.last_lines.clone() };
+    AttemptResult::Exited { code: exit.code, out_of_memory: exit.out_of_memory, last_lines }
 }
 
 /// The deadline for placing an attempt. An unscheduled job run, such as one that a service waits for, has none.
@@ -367,4 +377,28 @@ fn service_deadlines(view: View<'_>, deployed: &DeployedService) -> Vec<(Timesta
     });
 
     retry.into_iter().chain(timeouts).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::report::replica::ExitReason;
+
+    use super::*;
+
+    #[test]
+    fn exit_code_0_is_no_success_if_a_shutdown_ended_the_attempt() {
+        let exit = Exit {
+            at: Timestamp(1),
+            code: 0,
+            out_of_memory: false,
+            after_ms: 1,
+            last_lines: Vec::new(),
+            end_reason: ExitReason::WithEngine,
+            ended_by_reboot: true,
+        };
+
+        assert!(matches!(exit_result(&exit), AttemptResult::Unknown { .. }));
+        assert_eq!(exit_result(&Exit { code: 143, ..exit.clone() }).exit_code(), Some(143));
+        assert_eq!(exit_result(&Exit { ended_by_reboot: false, ..exit }).exit_code(), Some(0));
+    }
 }

@@ -18,7 +18,12 @@ pub struct ServicePlan {
 
 /// The start of a replica's readiness timeout: its placement time plus the duration of the image pull, which does not
 /// depend on the revision. The node aborts a stalled pull. A failed pull counts like any other start error.
+/// The start period of the image's health check also precedes the timeout.
 pub(super) fn ready_timeout_start(placement: &Placement, report: Option<&ReplicaReport>, now: Timestamp) -> Timestamp {
+    pull_end(placement, report, now) + report.map_or(Duration::ZERO, ReplicaReport::start_period)
+}
+
+fn pull_end(placement: &Placement, report: Option<&ReplicaReport>, now: Timestamp) -> Timestamp {
     match report {
         Some(report) if report.phase == Phase::Pulling => now,
         // A replica that was created in advance finished its pull before it was due to start, so that pull does not

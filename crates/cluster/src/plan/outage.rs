@@ -56,5 +56,5 @@ impl Outages {
 }
 
 fn has_serving_replica(view: View<'_>, service: &ServiceName) -> bool {
-    view.state.placements_of(service).any(|(id, placement)| view.serving_report(id, placement).is_some())
+    view.state.placements_of(service).any(|(id, placement)| view.is_serving(id, placement))
 }

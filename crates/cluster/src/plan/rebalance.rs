@@ -77,7 +77,11 @@ fn is_serving(placement: &Placement) -> bool {
 }
 
 /// Why no replica of this service can move.
-fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<RebalanceBlocker> {
+pub(super) fn service_blocker(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+) -> Option<RebalanceBlocker> {
     let spec = deployed.spec();
     let local_mount = spec.volumes.iter().find_map(|volume| match &volume.source {
         VolumeSource::Named(name) => Some(RebalanceBlocker::Volume(name.clone())),

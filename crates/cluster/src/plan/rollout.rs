@@ -33,6 +33,7 @@ mod receipt;
 mod removal;
 mod replica;
 mod scaling;
+pub mod shutdown;
 mod verification;
 mod volumes;
 
@@ -108,10 +109,7 @@ pub fn next<'a>(
         terminating: Vec::new(),
         attempts: Vec::new(),
         is_pinned: view.state.is_pinned(name),
-        is_exclusive: deployed.spec().is_exclusive()
-            || view.state.has_exclusive_data(name)
-            || volume::may_share_host_directory(view, name, deployed)
-            || !removed_writers.is_empty(),
+        is_exclusive: is_exclusive(view, name, deployed) || !removed_writers.is_empty(),
         removed_writers,
         explain,
         default_min_healthy,
@@ -441,6 +439,7 @@ impl<'a> RolloutPass<'a> {
         // An aborted first deploy may have left a replica that has become ready since.
         let has_leftover_replicas = !self.outdated.is_empty();
         self.outdated.extend(self.updated.extract_if(.., |replica| replica.is_node_drained));
+        self.replace_before_shutdown(desired, capacity);
         self.start_prepared();
         self.release_gpus();
 
@@ -515,6 +514,13 @@ impl<'a> RolloutPass<'a> {
     }
 }
 
+/// Whether two of the service's containers must not run at the same time.
+fn is_exclusive(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> bool {
+    deployed.spec().is_exclusive()
+        || view.state.has_exclusive_data(name)
+        || volume::may_share_host_directory(view, name, deployed)
+}
+
 /// The first reported digest. `is_cached` selects nodes that used a cached image because the registry was unreachable.
 fn reported_digest(reports: &[(bool, &ReplicaReport)], is_cached: bool) -> Option<String> {
     reports
@@ -534,7 +540,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
                 let ready = report.is_some_and(|report| report.phase == Phase::Ready);
                 if deployed.rollout.is_some() && !ready {
                     let from = ready_timeout_start(placement, report, view.now);
-                    let phase_started = report.map_or(from, |report| report.since.max(from));
+                    let phase_started = report.map_or(from, |report| from.max(report.since + report.start_period()));
                     for since in [from, phase_started] {
                         deadlines.push((since + deploy.ready_timeout, "a new replica should be ready"));
                     }

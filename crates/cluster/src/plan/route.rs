@@ -1,6 +1,6 @@
 //! Computes the complete routing tables of every node from placements and readiness. Requests go only to replicas
-//! that were last reported ready, on nodes that are not suspect. While a peer still reaches a suspect node, its
-//! replicas leave only the tables of the nodes whose probes of it fail. Canary weights are applied here.
+//! that were last reported ready, on nodes that are not suspect. While a peer still reaches a replica on a suspect node,
+//! it leaves only the tables of the nodes that do not. Canary weights are applied here.
 //!
 //! # Route ownership
 //!
@@ -31,28 +31,31 @@ mod claims;
 mod tests;
 mod unready;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::network::overlay;
 use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::spec::ExposedPort;
-use orca_model::state::{Availability, Placement, State};
+use orca_model::state::{Availability, State};
+use orca_model::version::ClusterVersion;
 
 use self::backends::upstream;
 use self::claims::Claims;
 pub use self::claims::{next, pending_handover};
+use crate::nat;
 use crate::plan::certificate::reachability;
 use crate::view::View;
+
+/// The fewest voters that keep a quorum when one of them fails.
+const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// The tables for a node without replicas. Their sequence number is set when they are sent.
 pub fn tables(view: View<'_>) -> Tables {
     let services = view.state.services.iter();
     let services =
-        services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, &[])))).collect();
+        services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, None)))).collect();
     let routes = Claims::new(view).resolve(&services);
     assemble(view, services, routes)
 }
@@ -74,24 +77,33 @@ fn assemble(
         services,
         certificates,
         mesh_peers: Default::default(),
+        nat_peers: Default::default(),
         service_cidr,
         xdp,
         exposed,
         overlay: None,
         aliases: aliases(view.state),
         http_connections_per_second: view.state.settings.connections_per_second,
-        ingress: ingress(view.state),
+        ingress: ingress(view),
+        dead_nodes: dead_nodes(view.state),
     }
 }
 
-fn ingress(state: &State) -> Option<Arc<Ingress>> {
-    let in_maintenance = state.services.iter().filter(|(_, deployed)| deployed.maintenance);
-    let ingress = Ingress {
-        settings: state.settings.proxy.as_deref().cloned().unwrap_or_default(),
-        is_draining: false,
-        maintenance: in_maintenance.map(|(name, _)| name.clone()).collect(),
-    };
+fn ingress(view: View<'_>) -> Option<Arc<Ingress>> {
+    let settings = view.state.settings.proxy.as_deref().cloned().unwrap_or_default();
+    let has_three_voters = view.state.version >= ClusterVersion::V3
+        && settings.health_path.is_some()
+        && view.inventory.voter_count() >= REDUNDANT_VOTERS_MIN;
+
+    let in_maintenance = view.state.services.iter().filter(|(_, deployed)| deployed.maintenance);
+    let maintenance = in_maintenance.map(|(name, _)| name.clone()).collect();
+    let ingress = Ingress { settings, has_three_voters, maintenance, ..Ingress::default() };
     (ingress != Ingress::default()).then(|| Arc::new(ingress))
+}
+
+fn dead_nodes(state: &State) -> BTreeSet<NodeId> {
+    let dead_nodes = state.nodes.iter().filter(|(_, node)| node.dead && state.version >= ClusterVersion::V3);
+    dead_nodes.map(|(id, _)| *id).collect()
 }
 
 /// The service that each alias names. A rollback can restore an alias that was taken in the meantime: the name of a
@@ -152,7 +164,8 @@ fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
 
     for backend in Arc::make_mut(upstream).replicas_mut() {
         if backend.location == BackendLocation::Remote(node) {
-            let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
+            let reported = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
+            let address = reported.or(backend.overlay_address);
             backend.location = address.map_or(BackendLocation::Module, BackendLocation::Local);
             backend.overlay_address = None;
         }
@@ -162,15 +175,15 @@ fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
 /// The tables for this node, except for the addresses of its local replicas.
 fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let mut node_tables = tables.clone();
-    let hidden: Vec<NodeId> =
-        view.state.nodes.keys().copied().filter(|other| view.is_hidden_from(*other, node)).collect();
+    let suspects: Vec<NodeId> =
+        view.state.nodes.keys().copied().filter(|other| *other != node && view.is_suspect(*other)).collect();
 
     for (name, shared) in &mut node_tables.services {
-        if shared.replicas().any(|backend| is_on_any_node(backend, &hidden))
+        if shared.replicas().any(|backend| is_on_any_node(backend, &suspects))
             && let Some(deployed) = view.state.services.get(name)
         {
             // Weights and the choice between revisions depend on the replicas that remain.
-            *shared = Arc::new(upstream(view, name, deployed, &hidden));
+            *shared = Arc::new(upstream(view, name, deployed, Some(node)));
         }
     }
 
@@ -178,9 +191,11 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
     node_tables.mesh_peers =
         others.filter_map(|(id, _)| Some((*id, view.inventory.node_report(*id)?.facts.mesh_address?))).collect();
+    node_tables.nat_peers = nat::nat_peers(view, node, &node_tables.mesh_peers);
     node_tables.overlay = view.state.overlay_of(node).map(Arc::new);
     if let Some(ingress) = node_tables.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
-        && view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
+        && (view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
+            || view.inventory.is_shutting_down(node))
     {
         Arc::make_mut(ingress).is_draining = true;
     }
@@ -196,13 +211,6 @@ fn is_on_any_node(backend: &Backend, nodes: &[NodeId]) -> bool {
 /// replicas, they keep probing it, so that those return to the tables even if its link to the leader stays cut.
 fn stays_in_mesh(view: View<'_>, node: NodeId) -> bool {
     view.is_reached_by_peer(node) || view.state.placements.values().any(|placement| placement.node == node)
-}
-
-/// Whether a container's address is in its node's subnet of its project, and therefore unique in the cluster.
-fn is_routed(state: &State, placement: &Placement, address: SocketAddr) -> bool {
-    let IpAddr::V4(ip) = address.ip() else { return false };
-    let subnet = state.overlay.blocks.get(&placement.node).zip(state.overlay.projects.get(&placement.service.project));
-    subnet.is_some_and(|(block, index)| overlay::subnet(*block, *index).contains(&ip))
 }
 
 fn certificates(state: &State) -> Certificates {

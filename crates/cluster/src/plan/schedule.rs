@@ -9,7 +9,7 @@
 //! With the strategy `binpack`, the node with the largest share of its resources reserved is chosen instead.
 //!
 //! A witness (a server that only votes in Raft) is not a candidate. A placed replica moves only if its node is declared
-//! dead or drained, or by `orca rebalance`.
+//! dead or drained, by `orca rebalance`, or to [spread](super::spread) its service again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -398,7 +398,8 @@ impl<'a> Capacity<'a> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_unreachable(id, now));
         let node = node.ok_or(NodeRejection::Unreachable)?;
-        let node_report = inventory.node_report(id).ok_or(NodeRejection::Unreachable)?;
+        let node_report = inventory.node_report(id).filter(|node_report| !node_report.facts.is_shutting_down);
+        let node_report = node_report.ok_or(NodeRejection::Unreachable)?;
 
         if let Some(pin) = state.effective_pin(name, spec)
             && *pin != node.name

@@ -46,7 +46,7 @@ pub enum Task {
         desired: Arc<DesiredReplica>,
         secrets: Arc<Secrets>,
     },
-    /// Lists the sockets that the replica's processes listen on. Results in [`ActionResult::Listening`].
+    /// Inspects a replica that fails its readiness probe. Results in [`ActionResult::Inspected`].
     Inspect { replica: ReplicaId },
     /// Requests a graceful stop, and kills the replica after `grace`. Results in [`ActionResult::Stopped`] once it no
     /// longer runs.
@@ -92,8 +92,12 @@ pub enum ActionResult {
     Probed(Result<(), ProbeFailure>),
     /// The probe could not be run, so the last known health stays in effect.
     ProbeNotRun,
-    /// The sockets that the replica's processes listen on, if they could be listed.
-    Listening(Option<Vec<SocketAddr>>),
+    Inspected {
+        /// The sockets that the replica's processes listen on, if they could be listed.
+        sockets: Option<Vec<SocketAddr>>,
+        /// The start period of the image's health check, if it has one.
+        start_period: Option<Duration>,
+    },
     /// A one-off container was not started, because it has already run and exited.
     Ended(Exited),
     Stopped,

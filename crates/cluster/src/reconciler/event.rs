@@ -1,6 +1,7 @@
 //! The events and replica states that a runtime reports to the reconciler.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::time::Timestamp;
@@ -53,6 +54,8 @@ pub struct Exited {
     pub out_of_memory: bool,
     /// The process was stopped from outside, as at a shutdown, so its code does not show whether it has done its work.
     pub is_interrupted: bool,
+    /// Set if the process was started before the machine's current boot: how long it ran.
+    pub uptime_before_reboot: Option<Duration>,
     /// Oldest first.
     pub last_lines: Vec<String>,
 }

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::desired::{Container, DesiredPhase, DesiredReplica, Workload};
+use orca_model::desired::{Container, DesiredPhase, DesiredReplica, ShutdownStep, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Exit, Phase, PullProgress, PullSummary, ReplicaError, ReplicaReport, ReplicaUsage};
 use orca_model::time::Timestamp;
@@ -53,6 +53,8 @@ pub struct Replica {
     pull_skip_reason: Option<String>,
     pub pulling: Option<PullProgress>,
     pub restarts: u32,
+    /// When the replica became ready under the previous Orca process. It applies to the first readiness under this one.
+    pub previous_ready_since: Option<Timestamp>,
     /// The number of consecutive exits without having been ready for [`backoff::RESET_FAILURES_AFTER`] in between.
     pub failures: u32,
     /// The number of restarts after a failure, which the restart policy may limit.
@@ -65,6 +67,10 @@ pub struct Replica {
     pub error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     ready_after_ms: Option<u64>,
+    /// When it was taken out of service because the machine is shutting down.
+    pub withdrawn_at: Option<Timestamp>,
+    /// The shutdown has stopped this one-off replica, so its exit code does not show whether it has done its work.
+    pub is_stopped_by_shutdown: bool,
     /// When the current start began.
     start_requested_at: Timestamp,
     /// An exit that arrived before the result of the start.
@@ -138,6 +144,8 @@ pub struct Running {
     /// The number of failed probes after which the sockets are inspected again, because a process may be slow to
     /// listen.
     pub inspect_after: u32,
+    /// The start period of the image's health check, once the replica has been inspected.
+    start_period: Option<Duration>,
     /// It was in the routing tables of the previous Orca process, and this process has no probe result yet.
     was_routed: bool,
     /// It did not become ready in time, and must be restarted.
@@ -174,6 +182,7 @@ impl Replica {
             pull_skip_reason: None,
             pulling: None,
             restarts: 0,
+            previous_ready_since: None,
             failures: 0,
             retry_count: 0,
             setup_failures: 0,
@@ -182,6 +191,8 @@ impl Replica {
             error: None,
             usage: ReplicaUsage::default(),
             ready_after_ms: None,
+            withdrawn_at: None,
+            is_stopped_by_shutdown: false,
             start_requested_at: now,
             early_exit: None,
             exiting_since: None,
@@ -192,6 +203,10 @@ impl Replica {
 
     pub fn desired_phase(&self) -> DesiredPhase {
         self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.phase)
+    }
+
+    pub fn shutdown_step(&self) -> Option<ShutdownStep> {
+        self.desired.as_ref()?.shutdown_step
     }
 
     pub fn is_container(&self) -> bool {
@@ -238,6 +253,7 @@ impl Replica {
             ready_since: ready.then_some(now),
             listening: None,
             inspect_after: INSPECT_AFTER,
+            start_period: None,
             was_routed: false,
             has_start_timed_out: false,
             inspecting: None,
@@ -285,6 +301,14 @@ impl Replica {
     }
 
     fn record_ready(&mut self, now: Timestamp) {
+        // The age continues only for the same process, and only if nothing has failed since it was discovered.
+        if let Some(ready_since) = self.previous_ready_since.take()
+            && self.error.is_none()
+            && matches!(&self.stage, Stage::Running(running) if running.since <= ready_since)
+        {
+            self.since = ready_since.min(now);
+        }
+
         self.start_timeouts = 0;
         self.error = None;
         self.ready_after_ms = Some(u64::try_from(now.since(self.start_requested_at).as_millis()).unwrap_or(u64::MAX));
@@ -320,6 +344,11 @@ impl Replica {
 
     pub fn phase(&self) -> Phase {
         match &self.stage {
+            Stage::Running(_) | Stage::Unreadable(_) | Stage::Stopped
+                if self.withdrawn_at.is_some() && self.desired_phase() == DesiredPhase::Run =>
+            {
+                Phase::Stopping
+            }
             Stage::Unknown | Stage::Unreadable(_) | Stage::Pending => Phase::Pending,
             Stage::Busy(_, PendingOperation::Fetching) => Phase::Pulling,
             Stage::Busy(_, PendingOperation::Creating) => Phase::Creating,
@@ -376,6 +405,7 @@ impl Replica {
             registry_error: self.pull_skip_reason.clone(),
             pulling: self.pulling.filter(|_| self.phase() == Phase::Pulling),
             ready_after_ms: self.ready_after_ms,
+            start_period_ms: self.start_period().and_then(|period| u64::try_from(period.as_millis()).ok()),
             is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.has_unconfirmed_probe()),
             runs: BTreeMap::new(),
         }

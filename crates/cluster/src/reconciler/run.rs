@@ -131,6 +131,8 @@ pub(super) mod tests {
             readiness: None,
             startup_request: None,
             probe_timeouts: Default::default(),
+            depends_on: Default::default(),
+            shutdown_step: None,
             runs: runs.iter().map(|(cron, due)| ((*cron).to_owned(), *due)).collect(),
             deploy: Deploy {
                 strategy: Strategy::Rolling,

@@ -70,7 +70,8 @@ impl Reconciler {
         self.table_addresses
             .iter()
             .filter_map(|(id, listed)| {
-                let actual = self.replicas.get(id)?.routable_address(*listed);
+                let actual =
+                    self.replicas.get(id)?.routable_address(*listed).filter(|_| !self.is_unrouted_locally(*id));
                 (actual != Some(*listed)).then_some((*id, actual))
             })
             .collect()

@@ -155,7 +155,7 @@ fn socket(address: &str) -> Option<SocketAddr> {
     Some(address.parse().unwrap())
 }
 
-fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) {
+pub(super) fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) {
     let template = DesiredReplica { port: Some(8080), ..container() };
     let template = match &template.workload {
         Workload::Container(container) => {
@@ -179,6 +179,7 @@ fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) 
         response_head_max: None,
         is_canary_measured: false,
         honors_grpc_deadlines: false,
+        is_pinned: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

@@ -97,9 +97,9 @@ fn check_restrictions(
 ) -> bool {
     let is_restricted = service.has_override(&RESTRICTION_KEYS) && service.publish.is_none();
     let is_web = matches!(port.protocol(service.well_known_port), PortProtocol::Http | PortProtocol::Https);
-    let is_main = !port.is_udp && Some(port.container) == main_port;
+    let is_routed = Some(port.container) == main_port || is_port_route_target(service.node, port.container);
 
-    let is_closed = is_restricted && (is_web || is_main);
+    let is_closed = is_restricted && (is_web || is_routed && !port.is_udp);
     if is_closed {
         let text = format!(
             "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add `publish: true`",
@@ -108,6 +108,14 @@ fn check_restrictions(
         service.note(report, NoteSeverity::Changed, port.span, text);
     }
     !is_closed
+}
+
+/// Whether an entry of `x-orca.port_routes` sends requests to this port of the container.
+fn is_port_route_target(service: &Node, number: u16) -> bool {
+    let Some(Value::List(entries)) = overrides::get(service, "port_routes").map(|node| &node.value) else {
+        return false;
+    };
+    entries.iter().filter_map(|entry| entry.get("port")?.text()).any(|text| text.expanded().parse() == Ok(number))
 }
 
 /// The node ports in `x-orca.expose`. Invalid entries are reported when the result is validated.

@@ -301,6 +301,9 @@ fn no_web_port_bypasses_an_access_rule() {
     let site = web(&format!("ports: ['5174:80', '8443:443', '7000:7000'], {RULE}"));
     assert_eq!(Cluster::default().deploy(&site, &[]), "web 80 a.test/* 7000/tcp>7000");
 
+    let routed = site.replace("domain: a.test", "domain: a.test, port_routes: [{path: /ws, port: 7000}]");
+    assert_eq!(Cluster::default().deploy(&routed, &[]), "web 80 a.test/*");
+
     let mut legacy = Cluster::with_legacy_service("port = 7000\nexpose = ['7000/tcp']");
     assert_eq!(legacy.deploy(&web(&format!("ports: ['7000:7000'], {RULE}")), &[]), "web 7000 a.test/*");
 }

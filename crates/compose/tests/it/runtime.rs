@@ -76,6 +76,30 @@ fn a_deployed_service_ignores_restart_and_pid_until_they_are_edited() {
 }
 
 #[test]
+fn a_new_service_inherits_the_declared_volumes_of_another() {
+    let text = "volumes: {code: {}, logs: {}, more: {}, own: {}}
+services:
+  a: {image: a, volumes_from: ['b:ro'], volumes: ['own:/logs']}
+  b: {image: b, volumes: ['code:/code:rw', 'logs:/logs', {type: volume, source: more, target: /more}]}";
+    let explicit = text.replace(
+        "volumes_from: ['b:ro'], volumes: ['own:/logs'",
+        "volumes: ['code:/code:ro', 'own:/logs', 'more:/more:ro'",
+    );
+
+    let first = deploy(text, &DeployedProject::default());
+    assert_eq!(first.services, deploy(&explicit, &DeployedProject::default()).services);
+    assert_eq!(deploy(text, &first).services, first.services);
+    assert!(notes(&convert(text, &first)).contains("a `VOLUME` that only the image declares"));
+
+    let anonymous = text.replace("'logs:/logs'", "/cache");
+    assert!(first_error(&anonymous).contains("cannot keep `volumes_from`"));
+    assert_eq!(deploy(&anonymous, &first).service("a").unwrap().volumes.len(), 3);
+
+    let earlier = deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'");
+    assert_eq!(deploy(text, &deploy(text, &earlier)).service("a").unwrap().volumes.len(), 1);
+}
+
+#[test]
 fn an_nfs_volume_is_mounted_from_its_server_and_not_seeded() {
     let service = new_service(&NFS_PROJECT.replace("scale: 1", "scale: 3"));
     let export = NfsExport { address: "nas:/srv/media".to_owned(), options: "soft,nfsvers=4".to_owned() };

@@ -7,6 +7,7 @@ use orca_model::report::symptoms::{ResolverCheck, Symptoms, UpstreamResult};
 use orca_model::state::State;
 
 use super::check::{Check, Inputs, warning};
+use super::firewall::{Incoming, allow_incoming};
 
 /// Failed upstream queries in a minute without any successful one.
 const UPSTREAM_FAILURES_MIN: u64 = 10;
@@ -43,10 +44,13 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 
         if let Some(reason) = reason {
             let cause = format!("containers on {name} cannot resolve names: the node's resolver does not respond");
-            let fix = format!(
-                "allow DNS from the container networks in the host firewall; `sudo orca doctor` on {name} prints the \
-                 rules for ufw and firewalld"
-            );
+            let range = state.settings.service_cidr().to_string();
+            let fix = allow_incoming(inputs, node, Incoming::To(&range)).unwrap_or_else(|| {
+                format!(
+                    "allow traffic from containers to {range} in the host firewall of {name}, for example with `iptables \
+                     -I INPUT -d {range} -j ACCEPT`"
+                )
+            });
             check.findings.push(HealthFinding {
                 services,
                 nodes: vec![name.clone()],

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_cluster::nat;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::NodeId;
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 
 use super::check::{Check, Inputs, count_connections, is_connect_failure, severity, warning};
+use super::firewall::{Incoming, allow_incoming};
 
 /// A shorter failure may be a lost probe. A node that has run for less may not have been probed again yet.
 const FAILURE_DURATION_MIN: Duration = Duration::from_secs(10);
@@ -97,12 +99,26 @@ fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(N
     let first = view.state.node_name(pair.0);
     let second = view.state.node_name(pair.1);
     let subject = format!("{first}:{second}");
+    let traffic =
+        ports.first().zip(ports.last()).map(|(first, last)| Incoming::UdpPorts { first: *first, last: *last });
+    let commands = [pair.0, pair.1].into_iter().filter_map(|node| allow_incoming(inputs, node, traffic?));
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" and ");
-    let cause = format!("{first} and {second} are running, but the mesh link between them fails on UDP port {ports}");
-    let fix = format!(
+    let mut cause =
+        format!("{first} and {second} are running, but the mesh link between them fails on UDP port {ports}");
+    let mut fix = format!(
         "allow UDP port {ports} between {first} and {second} in both directions, in the host firewalls and at the \
          provider; `sudo orca doctor` on each node checks ufw and firewalld"
     );
+    fix.extend(commands.map(|command| format!("; {command}")));
+    if let Some(node) = [pair.0, pair.1].into_iter().find(|node| nat::translated_address(view, *node).is_some()) {
+        let name = view.state.node_name(node);
+        cause =
+            format!("{name} is behind NAT, and {first} and {second} have no mesh link, directly or through a server");
+        fix = format!(
+            "allow UDP ports 6881 to 6884 on the servers from every address, because {first} and {second} must both \
+             reach one; upgrade the nodes that run an older orca"
+        );
+    }
 
     HealthFinding {
         severity: severity(has_failures),

@@ -71,5 +71,5 @@ fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> Hea
 /// Whether the service should run, but no replica serves.
 fn is_down(view: View<'_>, service: &ServiceName) -> bool {
     view.state.services.get(service).is_some_and(|deployed| deployed.desired_replicas() > 0)
-        && view.state.placements_of(service).all(|(id, placement)| view.serving_report(id, placement).is_none())
+        && view.state.placements_of(service).all(|(id, placement)| !view.is_serving(id, placement))
 }

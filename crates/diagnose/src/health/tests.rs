@@ -18,6 +18,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::{ReplicationReport, ServerReplication};
+use orca_model::report::host_network::Firewall;
 use orca_model::report::network::{PeerPath, PeerPathKind};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 use orca_model::report::replica::{Cause, Engine, Exit, ExitReason, NodeReport, Phase, ReplicaError, ReplicaReport};
@@ -85,7 +86,7 @@ impl TestCluster {
             report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
             let address = "10.0.0.9:6881".parse().unwrap();
             report.facts.peers =
-                vec![PeerLink { node: peer, address, local_port: 6881, status: LinkStatus::Reachable }];
+                vec![PeerLink { node: peer, address, relay: None, local_port: 6881, status: LinkStatus::Reachable }];
             cluster.reports.insert(node, report);
 
             cluster.replication.servers.push(ServerReplication {
@@ -315,6 +316,19 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
 }
 
 #[test]
+fn a_failing_link_of_a_node_behind_nat_is_fixed_on_the_servers() {
+    let mut cluster = TestCluster::new();
+    let agent = cluster.state.nodes.get_mut(&N2).unwrap();
+    agent.role = orca_model::state::NodeRole::Agent;
+    agent.address = "192.0.2.2".to_owned();
+    cluster.report(N2).facts.mesh_address = "192.168.1.2:6881".parse().ok();
+    cluster.block_link(N1, 20);
+    cluster.traffic(60, 60);
+
+    assert_eq!(cluster.why().cause, "n2 is behind NAT, and n1 and n2 have no mesh link, directly or through a server");
+}
+
+#[test]
 fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
     let mut cluster = TestCluster::new();
     cluster.unreported_secs = 3;
@@ -354,12 +368,63 @@ fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
 }
 
 #[test]
+fn a_clean_exit_at_a_shutdown_is_attributed_to_the_reboot() {
+    let mut cluster = TestCluster::new();
+    cluster.db().last_exit = Some(Exit {
+        at: ago(60),
+        code: 0,
+        out_of_memory: false,
+        after_ms: 7_200_000,
+        last_lines: Vec::new(),
+        end_reason: ExitReason::WithEngine,
+        ended_by_reboot: true,
+    });
+
+    let cause = cluster.why().cause;
+    assert!(cause.ends_with("it had run for 2h when n2 was rebooted or lost power"), "{cause}");
+    cluster.assert_findings(&[]);
+}
+
+#[test]
+fn replicas_that_share_a_node_are_reported_unless_their_placement_requires_it() {
+    for (placement, is_reported) in [("", true), ("placement = { node = \"n1\" }", false)] {
+        let mut cluster = TestCluster::new();
+        for replica in [ReplicaId(3), ReplicaId(4)] {
+            cluster.deploy_with(&name("wiki/web"), replica, N1, &format!("replicas = 2\n{placement}"));
+        }
+
+        let findings = cluster.health().findings;
+        assert_eq!(findings.iter().any(|finding| finding.key == "not-spread:wiki/web"), is_reported, "{findings:?}");
+    }
+}
+
+#[test]
+fn a_missing_live_restore_is_a_note_of_the_doctor_and_no_finding() {
+    let mut cluster = TestCluster::new();
+    cluster.report(N2).facts.lacks_live_restore = true;
+    cluster.assert_findings(&[]);
+
+    let mut inventory = Inventory::new(ago(600));
+    inventory.record(N2, cluster.report(N2).clone(), NOW);
+    let results = crate::doctor::nodes(&cluster.state, &inventory, NOW);
+    let note = results.iter().find(|result| result.subject == "node n2 live-restore").unwrap();
+    assert!(note.ok && note.fix.as_ref().unwrap().contains("orca install-service --live-restore"));
+}
+
+#[test]
 fn a_power_failure_is_not_blamed_on_the_application() {
     let mut cluster = TestCluster::new();
     let last_lines = Vec::new();
     let ending = ExitReason::ProcessExited;
-    cluster.db().last_exit =
-        Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, end_reason: ending });
+    cluster.db().last_exit = Some(Exit {
+        at: ago(60),
+        code: 255,
+        out_of_memory: false,
+        after_ms: 1,
+        last_lines,
+        end_reason: ending,
+        ended_by_reboot: false,
+    });
     cluster.report(N2).traffic.started = ago(58);
     assert_eq!(cluster.why().code, Code::EndedWithEngine);
     cluster.assert_findings(&[]);
@@ -427,6 +492,37 @@ fn unstable_dns_names_are_reported_if_services_of_a_project_share_a_node() {
 
     cluster.deploy(&name("shop/web"), ReplicaId(3), N2);
     cluster.assert_findings(&["names-unstable:n2"]);
+}
+
+#[test]
+fn a_finding_about_a_firewall_prints_its_command() {
+    let nftables =
+        Firewall::Nftables { family: "inet".to_owned(), table: "filter".to_owned(), chain: "x'; y".to_owned() };
+
+    for (firewall, command) in [
+        (Firewall::Iptables, "`iptables -I INPUT -d 10.212.0.0/16 -j ACCEPT`"),
+        (Firewall::Ufw, "`ufw prepend allow to 10.212.0.0/16`"),
+        (
+            Firewall::Firewalld,
+            "--permanent --add-rich-rule='rule family=ipv4 destination address=10.212.0.0/16 accept'`",
+        ),
+        (nftables.clone(), "`nft 'insert rule inet filter x???y ip daddr 10.212.0.0/16 accept'`"),
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut);
+        cluster.symptoms(N2).host_network.input_firewalls = vec![firewall];
+
+        let fix = cluster.health().findings[0].fix.clone().unwrap();
+        assert!(fix.contains(command), "{fix}");
+    }
+
+    let mut cluster = TestCluster::new();
+    cluster.symptoms(N1).host_network.is_forwarding_disabled = true;
+    cluster.symptoms(N2).host_network.outbound_blocked_by = vec![nftables];
+    cluster.assert_findings(&["outbound-blocked:n1", "outbound-blocked:n2"]);
+
+    let fixes: Vec<String> = cluster.health().findings.into_iter().filter_map(|finding| finding.fix).collect();
+    assert!(fixes[0].contains("`sysctl -w net.ipv4.ip_forward=1`") && fixes[1].contains("iifname \"br-*\" accept"));
 }
 
 #[test]

@@ -3,13 +3,15 @@
 
 use std::time::Duration;
 
+use orca_cluster::nat;
 use orca_cluster::plan::certificate::{reachability, subject};
 use orca_cluster::view::View;
 use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertificate, Problem};
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::id::Label;
+use orca_model::id::{Label, NodeId};
 use orca_model::spec::Settings;
 use orca_model::spec::edge::Tls;
+use orca_model::spec::outbound::is_public;
 use orca_model::state::DeployedService;
 use orca_model::time::Timestamp;
 
@@ -129,6 +131,15 @@ fn wrong_proxy_port(view: View<'_>) -> Option<String> {
     is_elsewhere.then(|| format!("the proxy listens on port {first}, and the authority connects to port 80"))
 }
 
+/// The name of a node, with its public address unless that is a private one, which a CA cannot reach.
+fn describe_node(view: View<'_>, node: NodeId) -> String {
+    let name = view.state.node_name(node);
+    let address = nat::public_address(view, node);
+    let is_usable = address.parse().map_or_else(|_| address.contains('.'), is_public);
+
+    if is_usable { format!("{name} ({address})") } else { name }
+}
+
 fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
     let settings = &view.state.settings;
     let directory = settings.acme_directory();
@@ -158,8 +169,11 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
                 .to_owned()
         }
         Problem::Dns => {
-            let nodes = view.state.nodes.values().filter(|node| !node.dead).map(|node| node.name.as_str());
-            let nodes: Vec<&str> = nodes.take(3).collect();
+            // The router of a node behind NAT may forward no port to it.
+            let nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead && !node.witness);
+            let mut nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
+            nodes.sort_by_key(|node| nat::translated_address(view, *node).is_some());
+            let nodes: Vec<String> = nodes.into_iter().take(3).map(|node| describe_node(view, node)).collect();
             format!("create an A or AAAA record for {host} with the public address of {}; {retry}", nodes.join(" or "))
         }
         Problem::Connection => format!(
@@ -236,6 +250,17 @@ mod tests {
             ..HostCertificate::default()
         })
         .assert_diagnosis(expect);
+    }
+
+    #[test]
+    fn a_dns_hint_has_the_address_of_a_node_only_if_it_is_public() {
+        let failures = [certificate_failure(Problem::Dns, "NXDOMAIN")].into();
+        let mut world = world(HostCertificate { failures, ..HostCertificate::default() });
+        for (address, expected) in [("one.example.com:6880", "n1 (one.example.com);"), ("10.0.0.1:6880", "n1;")] {
+            world.state.nodes.get_mut(&NodeId(1)).unwrap().address = address.to_owned();
+            let fix = world.why().unwrap().fix.unwrap();
+            assert!(fix.contains(&format!("the public address of {expected}")), "{fix}");
+        }
     }
 
     #[test]

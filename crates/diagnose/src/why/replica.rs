@@ -14,6 +14,7 @@ use orca_model::spec::size::TooLong;
 use super::login::{diagnose_denied_pull, diagnose_login_problem};
 use super::output::{DecisiveLine, find_decisive_line, reachable_services};
 use super::{Evidence, describe_probe_failure, image, probe, reboot};
+use crate::compose_hints::RESTART_HINT;
 use crate::line::sanitize;
 
 /// Lines of a replica's output that are quoted.
@@ -497,10 +498,10 @@ fn foreground_fix(spec: &Service, exit: &Exit) -> String {
     ];
     let words = spec.command.iter().chain(spec.container.entrypoint.iter().flatten()).chain(&exit.last_lines);
     let text = words.map(|word| word.to_lowercase()).collect::<Vec<_>>().join(" ");
+    // A task may mention a daemon, as `nginx -t` does.
     match DAEMONS.iter().find(|(daemon, _)| text.contains(daemon)) {
-        Some((_, step)) => format!("keep its command in the foreground: {step}"),
-        None => "keep its command in the foreground; for a task that ends, set `restart` to \"on-failure\" or \"no\""
-            .to_owned(),
+        Some((_, step)) => format!("keep its command in the foreground: {step}; for a task that ends, {RESTART_HINT}"),
+        None => format!("keep its command in the foreground; for a task that ends, {RESTART_HINT}"),
     }
 }
 

@@ -168,7 +168,7 @@ impl World {
         })
     }
 
-    fn why(&self) -> Option<Diagnosis> {
+    pub(super) fn why(&self) -> Option<Diagnosis> {
         self.with_view(|view| why(view, &name("api"), &self.waiting))
     }
 
@@ -215,6 +215,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
         after_ms: 340,
         last_lines: lines.iter().map(|line| (*line).to_owned()).collect(),
         end_reason: ExitReason::ProcessExited,
+        ended_by_reboot: false,
     }
 }
 

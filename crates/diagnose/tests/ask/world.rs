@@ -75,7 +75,15 @@ fn empty_ciphertext() -> Ciphertext {
 
 pub fn exit(code: i64, lines: &[&str]) -> Exit {
     let last_lines = lines.iter().map(|line| (*line).to_owned()).collect();
-    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, end_reason: ExitReason::ProcessExited }
+    Exit {
+        at: START,
+        code,
+        out_of_memory: false,
+        after_ms: 1_300,
+        last_lines,
+        end_reason: ExitReason::ProcessExited,
+        ended_by_reboot: false,
+    }
 }
 
 pub fn out_of_memory() -> Exit {
@@ -313,6 +321,7 @@ impl World {
             pulling: None,
             registry_error: None,
             ready_after_ms: Some(900),
+            start_period_ms: None,
             is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         };

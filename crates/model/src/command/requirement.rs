@@ -127,6 +127,9 @@ fn step(value: &Step) -> Requirement {
     match value {
         Step::StartRollout { service: _, baseline } => self::baseline(baseline),
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
+        Step::Spread { service: _, record: _, moves: _ } => {
+            Requirement::new(ClusterVersion::V3, "spreading replicas automatically")
+        }
         Step::AssignGpus { gpus: _ } => GPUS,
         Step::Autoscale { service: _, replicas: _, load: _ } => AUTOSCALE,
         Step::CutConnections { replica: _, connections: _ } => {

@@ -14,6 +14,8 @@ use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
+use crate::state::moves::Move;
+use crate::state::spread::SpreadRecord;
 use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
 use crate::time::Timestamp;
@@ -70,6 +72,12 @@ pub enum Step {
     CutConnections {
         replica: ReplicaId,
         connections: u32,
+    },
+    /// Stores the progress of spreading a service again, and the moves of a new attempt, if one starts.
+    Spread {
+        service: ServiceName,
+        record: SpreadRecord,
+        moves: Vec<Move>,
     },
     /// Places the successor of a replica that a rebalance moves.
     StartMove {
@@ -302,6 +310,7 @@ impl Step {
             | Step::AssignGpus { .. }
             | Step::Autoscale { .. }
             | Step::CutConnections { .. }
+            | Step::Spread { .. }
             | Step::EndMove { .. }
             | Step::PinImage { .. }
             | Step::StartVerification { .. }

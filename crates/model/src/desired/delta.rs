@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{DesiredReplica, DesiredState, LogDestinations};
 use crate::certificate::KeyName;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use crate::network::nat::NatPeer;
 use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::route::{Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
@@ -45,6 +46,8 @@ pub struct DesiredStateDelta {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "neighbours")]
     pub mesh_peers: Option<BTreeMap<NodeId, SocketAddr>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub nat_peers: MapDelta<NodeId, NatPeer>,
     /// Present if it has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
@@ -61,6 +64,8 @@ pub struct DesiredStateDelta {
     pub http_connections_per_second: Option<Replacement<u32>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Replacement<Arc<Ingress>>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dead_nodes: Option<BTreeSet<NodeId>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "forwarding")]
     pub log_destinations: Option<LogDestinations>,
@@ -111,6 +116,7 @@ impl DesiredStateDelta {
             services,
             certificates,
             mesh_peers,
+            nat_peers,
             service_cidr,
             xdp,
             exposed,
@@ -118,6 +124,7 @@ impl DesiredStateDelta {
             aliases,
             http_connections_per_second,
             ingress,
+            dead_nodes,
         } = tables;
 
         DesiredStateDelta {
@@ -132,6 +139,7 @@ impl DesiredStateDelta {
             keys: MapDelta::between(&before.keys, keys),
             certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
             mesh_peers: (before.tables.mesh_peers != *mesh_peers).then(|| mesh_peers.clone()),
+            nat_peers: MapDelta::between(&before.tables.nat_peers, nat_peers),
             // `service_cidr` is never removed, because a leader that supports it always sends it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
@@ -143,6 +151,7 @@ impl DesiredStateDelta {
                 http_connections_per_second,
             ),
             ingress: Replacement::between(&before.tables.ingress, ingress),
+            dead_nodes: (before.tables.dead_nodes != *dead_nodes).then(|| dead_nodes.clone()),
             log_destinations: (before.log_destinations != *log_destinations).then(|| log_destinations.clone()),
             allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
@@ -164,6 +173,7 @@ impl DesiredStateDelta {
             keys,
             certificates,
             mesh_peers,
+            nat_peers,
             service_cidr,
             xdp,
             exposed,
@@ -171,6 +181,7 @@ impl DesiredStateDelta {
             aliases,
             http_connections_per_second,
             ingress,
+            dead_nodes,
             log_destinations,
             allow_outbound,
             volumes,
@@ -189,6 +200,7 @@ impl DesiredStateDelta {
         if !routes.is_empty() {
             routes.apply_to(&mut desired.tables.routes);
         }
+        nat_peers.apply_to(&mut desired.tables.nat_peers);
         exposed.apply_to(&mut desired.tables.exposed);
         aliases.apply_to(&mut desired.tables.aliases);
         services.apply_to(&mut desired.tables.services);
@@ -215,6 +227,9 @@ impl DesiredStateDelta {
         }
         if let Some(Replacement { value }) = overlay {
             desired.tables.overlay = value;
+        }
+        if let Some(dead_nodes) = dead_nodes {
+            desired.tables.dead_nodes = dead_nodes;
         }
         if let Some(Replacement { value }) = ingress {
             desired.tables.ingress = value;

@@ -16,6 +16,7 @@ pub const CLOCK_SKEW: &str = "clock-skew";
 pub const BACKUP_FAILED: &str = "backup-failed";
 pub const BACKUP_OVERDUE: &str = "backup-overdue";
 pub const MERGE_CONFLICT: &str = "merge-conflict";
+pub const NOT_SPREAD: &str = "not-spread";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 
 const SERVICE_KEY: &str = "service:";

@@ -14,4 +14,7 @@ pub struct ServiceRuntime {
     /// Whether the files have `pid: host`, and it is not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignores_host_pid: bool,
+    /// Whether the files have `volumes_from`, and it is applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub inherits_volumes: bool,
 }

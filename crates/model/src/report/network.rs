@@ -1,11 +1,12 @@
 //! A node's tunnel key, its host routes, and the path that its traffic takes to each peer and on each exposed port.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
+use crate::id::{NodeId, ReplicaId};
 use crate::network::overlay::WireguardKey;
 use crate::spec::ExposedPort;
 
@@ -24,6 +25,9 @@ pub struct NetworkReport {
     pub routes: Vec<HostRoute>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<NodeId, PeerPath>,
+    /// The addresses at which the node's tables list the pinned replicas of each peer.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pinned_addresses: BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<ExposedPort, PortPath>,
     /// The ports that processes of the host listen on or recently did, without exposed ones; at most [`HOST_PORTS_MAX`].

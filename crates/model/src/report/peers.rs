@@ -12,8 +12,11 @@ use crate::time::Timestamp;
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct PeerLink {
     pub node: NodeId,
-    /// The peer's mesh address. Probes and requests go to this UDP port.
+    /// The mesh address of the peer, or of the relay. Probes and requests go to this UDP port.
     pub address: SocketAddr,
+    /// The server that relays the traffic, because NAT prevents a direct connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay: Option<NodeId>,
     /// The UDP port of the reporting node, to which the peer responds. A firewall may block either port.
     pub local_port: u16,
     pub status: LinkStatus,

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -114,8 +115,9 @@ pub fn share<K: Ord, V: PartialEq>(current: &mut BTreeMap<K, Arc<V>>, before: &B
 
 impl HostFacts {
     fn differs_for_planning(&self, before: &HostFacts) -> bool {
-        // Paths and routes do not affect a plan, because each node chooses its paths alone.
-        let network = NetworkReport { key: self.network.key, ..before.network.clone() };
+        // Of the network, only the key and the paths to peers affect the tables.
+        let network =
+            NetworkReport { key: self.network.key, peers: self.network.peers.clone(), ..before.network.clone() };
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
@@ -149,6 +151,7 @@ impl ReplicaReport {
             pulling: None,
             registry_error: None,
             ready_after_ms: None,
+            start_period_ms: None,
             is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         }
@@ -167,6 +170,11 @@ impl ReplicaReport {
             }) => *tries,
             _ => 0,
         }
+    }
+
+    /// The time by which the image extends the replica's ready timeout.
+    pub fn start_period(&self) -> Duration {
+        Duration::from_millis(self.start_period_ms.unwrap_or_default())
     }
 
     /// The address of a container that has a port.
@@ -188,6 +196,7 @@ impl ReplicaReport {
             current_error,
             pulled,
             ready_after_ms,
+            start_period_ms,
             is_probe_unconfirmed,
             runs,
             // Usage, pull progress and the registry's response are for display only.
@@ -202,6 +211,7 @@ impl ReplicaReport {
                 != (&before.restarts, &before.failures, &before.last_exit, &before.current_error)
             || (pulled, ready_after_ms, is_probe_unconfirmed, runs)
                 != (&before.pulled, &before.ready_after_ms, &before.is_probe_unconfirmed, &before.runs)
+            || *start_period_ms != before.start_period_ms
     }
 }
 
@@ -224,6 +234,9 @@ pub struct HostFacts {
     pub gpu_error: Option<String>,
     #[serde(rename = "containers")]
     pub container_engine: Engine,
+    /// Whether Docker's `live-restore` is known to be disabled, so that a restart of Docker restarts the containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_live_restore: bool,
     #[serde(rename = "proxy")]
     pub http_addresses: Vec<SocketAddr>,
     /// The addresses on which the proxy serves HTTPS.
@@ -234,6 +247,9 @@ pub struct HostFacts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "mesh")]
     pub mesh_address: Option<SocketAddr>,
+    /// The host name or IP address at which clients reach the node, if the node itself knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<String>,
     /// The results of its mesh probes, sorted by node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<PeerLink>,
@@ -241,6 +257,9 @@ pub struct HostFacts {
     /// The newest cluster version that the node supports.
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
     pub cluster_version_max: ClusterVersion,
+    /// Whether the machine is shutting down. The node then stops its replicas and receives no new ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shutting_down: bool,
     /// The labels that `placement.labels` matches.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -340,6 +359,9 @@ pub struct ReplicaReport {
     pub registry_error: Option<String>,
     /// The time that the replica took to become ready after its latest start.
     pub ready_after_ms: Option<u64>,
+    /// The start period of the image's health check, while it extends the ready timeout of a starting replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_period_ms: Option<u64>,
     /// A probe was changed while the replica ran, and has not passed yet. Until it passes, its failures do not affect a
     /// replica that was ready according to the old probe.
     #[serde(default)]
@@ -422,6 +444,9 @@ pub struct Exit {
     #[serde(default)]
     #[serde(rename = "ending")]
     pub end_reason: ExitReason,
+    /// Whether the process ended because its machine was rebooted or lost power. `ending` is then `with_engine`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ended_by_reboot: bool,
 }
 
 /// The initiator of an exit.
@@ -713,13 +738,17 @@ mod tests {
     use crate::report::network::{PeerPath, PeerPathKind};
 
     #[test]
-    fn a_new_key_needs_a_decision_and_a_new_path_does_not() {
+    fn a_new_key_or_path_needs_a_decision_and_a_pinned_address_does_not() {
         let before = NodeReport::default();
         let mut after = NodeReport::default();
 
-        after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
+        after.facts.network.pinned_addresses.insert(NodeId(2), BTreeMap::new());
         assert!(!after.differs_for_planning(&before));
 
+        after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
+        assert!(after.differs_for_planning(&before));
+
+        after.facts.network.peers.clear();
         after.facts.network.key = Some(WireguardKey([1; 32]));
         assert!(after.differs_for_planning(&before));
     }

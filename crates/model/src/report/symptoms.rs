@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::window::{Observation, Observations, Window};
 use crate::id::{Label, ReplicaId, ServiceName};
+use crate::report::host_network::HostNetwork;
 use crate::report::traffic::is_zero;
 use crate::time::Timestamp;
 
@@ -33,6 +34,7 @@ pub struct Symptoms {
     /// Running containers. A replica that is absent was not measured.
     pub replicas: BTreeMap<ReplicaId, ReplicaSymptoms>,
     pub certificate: Option<NodeCertificate>,
+    pub host_network: HostNetwork,
     /// The node's wall clock minus its monotonic clock, which [`NodeReport::at`](crate::report::replica::NodeReport::at) uses.
     pub wall_ahead_ms: i64,
     /// Observations that exceeded a size limit and are in no other count.

@@ -60,6 +60,11 @@ impl Repo {
         &self.host
     }
 
+    /// Whether the host is that of the short form `owner/name`, so that the user may never have named it.
+    pub fn has_default_host(&self) -> bool {
+        self.host == SHORT_HOST
+    }
+
     /// The part of the URL after the host, without a trailing slash.
     pub fn path(&self) -> &str {
         &self.path

@@ -1,5 +1,5 @@
-//! The moves of the last `orca rebalance`. They are stored, so that a new leader continues them, and they stay until the
-//! next rebalance, so that the client can read each result.
+//! The moves of the last `orca rebalance`, and those that spread a service after a node has returned. They are stored, so
+//! that a new leader continues them, and they stay until the next rebalance, so that the client can read each result.
 
 use serde::{Deserialize, Serialize};
 

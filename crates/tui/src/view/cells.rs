@@ -286,6 +286,7 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
         .as_ref()
         .filter(|diagnosis| is_unready && diagnosis.replica.is_none_or(|id| id == replica.id));
     let exit = replica.last_exit.as_ref().filter(|_| is_unready).map(|exit| match exit.out_of_memory {
+        _ if exit.ended_by_reboot => "node reboot".to_owned(),
         true => "out of memory".to_owned(),
         false => format!("last exit {}", exit.code),
     });
@@ -404,6 +405,7 @@ fn event_style(kind: EventKind) -> Style {
         | EventKind::PreviewEnds
         | EventKind::NotifyFailed
         | EventKind::BackupWarning
+        | EventKind::HostRepaired
         | EventKind::LogsLost => YELLOW,
         EventKind::NodeAlive
         | EventKind::RolloutDone

@@ -99,6 +99,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         id: NodeId(id),
         name: format!("n{id}"),
         address: format!("10.0.0.{id}:6880"),
+        public_address: format!("10.0.0.{id}"),
         role: NodeRole::Server,
         witness: false,
         availability: Availability::Serve,
@@ -179,6 +180,7 @@ pub fn shop() -> Box<Status> {
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
         end_reason: ExitReason::ProcessExited,
+        ended_by_reboot: false,
     });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);

@@ -576,7 +576,7 @@ requests! {
         routing: Routing::Leader,
         version: requirement::WEBHOOK_CONFIRMATION,
     }
-    SetStatusReporting { webhook: String, reporting: StatusReporting } => {
+    SetStatusReporting { webhook: String, reporting: StatusReporting, host: Option<String> } => {
         response: Change,
         permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
         effect: Effect::Changes,

@@ -261,6 +261,9 @@ pub enum Request {
     SetStatusReporting {
         webhook: String,
         reporting: StatusReporting,
+        /// The Git host to which the token belongs, if the user has named it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        host: Option<String>,
     },
     /// Removes a webhook, by its name or ID.
     RemoveWebhook {

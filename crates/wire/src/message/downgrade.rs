@@ -100,6 +100,9 @@ impl Downgrade for BackupStep {
 
 impl Downgrade for Event {
     fn downgrade_to_v2(&mut self) {
+        if self.kind == EventKind::HostRepaired {
+            self.kind = EventKind::SettingsChanged;
+        }
         if matches!(self.kind, EventKind::BackupDeleted | EventKind::BackupRepaired) {
             self.kind = EventKind::Executed;
         }

@@ -1,7 +1,7 @@
 //! Messages of the mesh plane, which carries connections to replicas on other nodes. Each connection is a stream: the
 //! first message names the destination, the response reports the result, and the rest is a [`Pipe`](crate::Pipe).
 
-use orca_model::id::ReplicaId;
+use orca_model::id::{NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 /// Requests a connection to a replica on the receiving node.
@@ -13,11 +13,15 @@ pub struct Connect {
     /// A port other than the replica's primary port. It is required for a replica that has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// The replica is on this other node, to which the receiver relays the stream. A relayed probe succeeds with
+    /// [`ConnectResponse::Established`], which a release without relays never sends for a probe.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay_to: Option<NodeId>,
 }
 
 impl Connect {
     /// Tests the link to a node. Replica IDs start at 1, so every release responds without connecting to a replica.
-    pub const PROBE: Connect = Connect { replica: ReplicaId(0), mode: TunnelMode::Stream, port: None };
+    pub const PROBE: Connect = Connect { replica: ReplicaId(0), mode: TunnelMode::Stream, port: None, relay_to: None };
 }
 
 /// The kind of traffic that a stream tunnels.
@@ -72,7 +76,7 @@ mod tests {
             split in any::<prop::sample::Index>(),
         ) {
             let mode = if is_stream { TunnelMode::Stream } else { TunnelMode::Datagrams };
-            let connect = Connect { replica: ReplicaId(replica), mode, port: None };
+            let connect = Connect { replica: ReplicaId(replica), mode, port: None, relay_to: None };
             let mut bytes = BytesMut::new();
             encode(&connect, &mut bytes).unwrap();
             let header_length = bytes.len();

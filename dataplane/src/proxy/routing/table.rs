@@ -315,6 +315,7 @@ impl Table {
 
         let (status, text) = match self.ingress.is_draining || is_stopping {
             true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+            false if self.ingress.is_isolated => (StatusCode::SERVICE_UNAVAILABLE, "isolated\n"),
             false => (StatusCode::OK, "ok\n"),
         };
 

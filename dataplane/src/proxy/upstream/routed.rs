@@ -4,7 +4,8 @@
 //! Such a connection does not depend on the Orca process of the other node, so it is never closed merely because that
 //! process is unreachable or the replica has left the tables. TCP alone, however, would take minutes to detect a dead
 //! machine. While the tables do not route to its replica, a connection is therefore verified: it fails as soon as the
-//! replica's kernel stops acknowledging, and its request is retried if that is safe.
+//! replica's kernel stops acknowledging, and its request is retried if that is safe. The agent resets the connections to
+//! a replica that was replaced on a dead node.
 
 use std::collections::HashSet;
 use std::io::{self, IoSlice};

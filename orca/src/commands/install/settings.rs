@@ -110,6 +110,7 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
         trusted_proxies,
         listen,
         advertise,
+        public_address,
         unseal_key,
         module_memory,
         take_over: _,
@@ -126,6 +127,7 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
     labels.iter().for_each(|(key, value)| add(LABEL, Some(format!("{key}={value}"))));
     add("--listen", listen.map(|address| address.to_string()));
     add("--advertise", advertise.clone());
+    add("--public-address", public_address.clone());
     add("--http", http.map(|address| address.to_string()));
     add("--https", https.map(|address| address.to_string()));
     trusted_proxies.iter().for_each(|network| add(TRUSTED_PROXY, Some(network.to_string())));

@@ -99,10 +99,13 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     ebpf_switch
         .clear()
         .map_err(|error| Failure::general("cannot remove the eBPF programs").with_cause(error.to_string()))?;
-    let table = ebpf_switch.tproxy_table();
-    table
-        .remove()
-        .map_err(|error| Failure::general("cannot remove the nftables table").with_cause(error.to_string()))?;
+    for table in [ebpf_switch.tproxy_table(), ebpf_switch.bridge_table()] {
+        table
+            .remove()
+            .map_err(|error| Failure::general("cannot remove the nftables table").with_cause(error.to_string()))?;
+    }
+    orca_dataplane::ipv6::remove()
+        .map_err(|error| Failure::general("cannot remove the IPv6 rules").with_cause(error.to_string()))?;
     // These fail while another node on this machine has files there.
     let _ = (fs::remove_dir(migrate::EBPF_PIN_DIR), fs::remove_dir(migrate::RUNTIME_DIR));
     remove_route(&data_dir)?;

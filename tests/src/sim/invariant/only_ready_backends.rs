@@ -37,7 +37,7 @@ pub fn check(world: &World) {
 
                 let is_ready =
                     leader.inventory().replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready);
-                if !is_ready {
+                if !is_ready && leader.inventory().inherited_address(placement.node, id).is_none() {
                     world.fail(&format!("tables of {node} send {name} to {id}, which was not reported ready"));
                 }
             }

@@ -1,4 +1,5 @@
-//! Simulator invariant: a node that only the leader cannot reach keeps serving its peers.
+//! Simulator invariant: a node that only the leader cannot reach keeps serving its peers, and a pinned replica keeps
+//! serving while the tunnel reaches it.
 
 use orca_model::id::{NodeId, ServiceName};
 
@@ -18,6 +19,16 @@ pub fn check(world: &World, peers: &[NodeId], cut_node: NodeId, services: &[&Ser
                 world
                     .fail(&format!("{peer} reaches {cut_node} and has no replica of {service}:\n{}", world.describe()));
             }
+        }
+    }
+}
+
+/// While only Orca hangs on the node of a pinned service, every other node routes to it through the tunnel.
+pub fn check_pinned(world: &World, hanging: NodeId, service: &ServiceName) {
+    for node in world.nodes.values().filter(|node| node.id != hanging) {
+        let mut backends = node.tables.services.get(service).into_iter().flat_map(|upstream| &upstream.backends);
+        if !backends.any(|backend| backend.overlay_address.is_some()) {
+            world.fail(&format!("{} has no route to {service} on {hanging}:\n{}", node.id, world.describe()));
         }
     }
 }

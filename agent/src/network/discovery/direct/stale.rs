@@ -4,8 +4,9 @@
 //! - A connected UDP socket is connected again to the address that the application requested, so that it follows the
 //!   service. Clients such as StatsD's connect once and would never see an error.
 //! - A TCP connection to a lost node is reset. It would otherwise hang for minutes, or indefinitely if it is idle.
+//! - A TCP connection to a [withdrawn](orca_cluster::reachability::withdrawal) replica on a dead node is reset.
 //!
-//! Both act on a duplicate of the application's descriptor, so they need no kernel option.
+//! All act on a duplicate of the application's descriptor, so they need no kernel option.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
@@ -13,8 +14,6 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::{fs, io};
 
 use ipnet::Ipv4Net;
-use orca_model::id::NodeId;
-use orca_model::route::{BackendLocation, Tables};
 use orca_model::spec::Transport;
 use rustix::net::connect_unspec;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -23,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
-use crate::docker::listening::parse_connected_sockets;
+use crate::docker::listening::{connections, parse_connected_sockets, parse_listening_addresses};
 use crate::network::namespace::Namespace;
 
 /// The containers to examine, and the state of their possible destinations.
@@ -35,7 +34,7 @@ pub struct Destinations {
     pub networks: Vec<Ipv4Net>,
     /// The replicas that the connect hooks select.
     pub replicas: BTreeSet<Ipv4Addr>,
-    /// The container address ranges of the nodes that are lost; see [`lost_blocks`].
+    /// The container address ranges of the nodes that are lost.
     pub lost_node_ranges: BTreeSet<Ipv4Net>,
 }
 
@@ -57,18 +56,6 @@ impl Destinations {
             }
         }
     }
-}
-
-/// The container address ranges of the nodes that fail their probes and also have no replica in the routing tables.
-/// Neither condition alone is enough: connections outlast a blocked tunnel, and a node on which only Orca is down still
-/// responds to probes.
-pub fn lost_blocks(tables: &Tables, is_reached: impl Fn(NodeId) -> bool) -> BTreeSet<Ipv4Net> {
-    let backends = || tables.services.values().flat_map(|upstream| &upstream.backends);
-    let is_lost = |node: NodeId| {
-        !is_reached(node) && !backends().any(|backend| backend.location == BackendLocation::Remote(node))
-    };
-    let peers = tables.overlay.iter().flat_map(|overlay| &overlay.peers);
-    peers.filter(|(node, _)| is_lost(**node)).map(|(_, peer)| peer.block).collect()
 }
 
 /// Repairs sockets after each change, until the sender is dropped.
@@ -94,21 +81,56 @@ fn repair_all(destinations: &Destinations) {
     for caller in destinations.callers.iter().filter(|caller| caller.is_alive()) {
         let mut stale = BTreeMap::new();
         for &(table, transport) in tables {
-            let text = fs::read_to_string(format!("/proc/{}/net/{table}", caller.pid)).unwrap_or_default();
+            let text = read_socket_table(caller.pid, table);
             let sockets =
                 parse_connected_sockets(&text).filter(|(remote, _)| destinations.is_stale(transport, remote.ip()));
             stale.extend(sockets.map(|(remote, inode)| (inode, (transport, remote))));
         }
-        if !stale.is_empty() {
-            repair_container(*caller, stale);
-        }
+        repair_sockets(caller.processes(), stale);
     }
 }
 
+/// Resets the TCP connections that containers, the proxy and the forwarder have opened to these addresses.
+pub fn reset_outgoing(callers: &BTreeSet<Namespace>, addresses: &BTreeSet<IpAddr>) {
+    for caller in callers.iter().filter(|caller| caller.is_alive()) {
+        repair_sockets(caller.processes(), find_outgoing(caller.pid, addresses));
+    }
+
+    let own_pid = std::process::id();
+    repair_sockets(std::iter::once(own_pid), find_outgoing(own_pid, addresses));
+}
+
+/// The TCP connections to these addresses in a process's network namespace, by inode. Accepted connections are omitted: a
+/// replica that has lost a name may still be a client, such as a database that replicates from its successor.
+fn find_outgoing(pid: u32, addresses: &BTreeSet<IpAddr>) -> BTreeMap<u64, (Transport, SocketAddr)> {
+    let tables = ["tcp", "tcp6"].map(|table| read_socket_table(pid, table));
+    let listeners = tables.iter().flat_map(|table| parse_listening_addresses(table));
+    let listening_ports: BTreeSet<u16> = listeners.map(|address| address.port()).collect();
+
+    let open = tables.iter().flat_map(|table| connections(table));
+    let clients: BTreeSet<SocketAddr> =
+        open.filter_map(|(local, remote)| listening_ports.contains(&local.port()).then_some(remote)).collect();
+
+    let sockets = tables.iter().flat_map(|table| parse_connected_sockets(table));
+    sockets
+        .filter(|(remote, _)| addresses.contains(&remote.ip().to_canonical()) && !clients.contains(remote))
+        .map(|(remote, inode)| (inode, (Transport::Tcp, remote)))
+        .collect()
+}
+
+/// A kernel without IPv6 lacks some of the tables.
+fn read_socket_table(pid: u32, table: &str) -> String {
+    fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default()
+}
+
 /// The keys of `stale` are the inodes of the sockets.
-fn repair_container(caller: Namespace, mut stale: BTreeMap<u64, (Transport, SocketAddr)>) {
+fn repair_sockets(processes: impl Iterator<Item = u32>, mut stale: BTreeMap<u64, (Transport, SocketAddr)>) {
+    if stale.is_empty() {
+        return;
+    }
+
     let mut resets = 0;
-    for (pid, descriptor, inode) in caller.processes().flat_map(list_sockets) {
+    for (pid, descriptor, inode) in processes.flat_map(list_sockets) {
         let Some((transport, remote)) = stale.remove(&inode) else { continue };
         let repaired = duplicate(pid, descriptor, inode).map(Socket::from).and_then(|socket| match transport {
             // The hooks report the requested address, and then select a replica for it.
@@ -123,7 +145,7 @@ fn repair_container(caller: Namespace, mut stale: BTreeMap<u64, (Transport, Sock
     }
 
     if resets > 0 {
-        info!(pid = caller.pid, count = resets, "reset a container's connections to an unreachable node");
+        info!(count = resets, "reset connections to replicas on an unreachable node");
     }
 }
 
@@ -147,38 +169,13 @@ fn duplicate(pid: u32, descriptor: RawFd, inode: u64) -> io::Result<OwnedFd> {
 mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
-    use std::sync::Arc;
 
-    use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer};
-    use orca_model::route::Endpoint;
+    use orca_model::network::overlay::CONTAINER_CIDR;
 
     use super::*;
-    use crate::testing::upstream;
 
     fn block(second: u8) -> Ipv4Net {
         Ipv4Net::new(Ipv4Addr::new(10, second, 0, 0), 16).unwrap()
-    }
-
-    fn tunnel_peer(node: u8) -> (NodeId, TunnelPeer) {
-        (NodeId(node.into()), TunnelPeer { block: block(224 + node), key: None })
-    }
-
-    #[test]
-    fn a_node_is_lost_only_if_its_probes_fail_and_it_has_no_replicas() {
-        let overlay = Overlay {
-            kind: TunnelKind::Vxlan,
-            port: 6885,
-            vni: 1,
-            range: CONTAINER_CIDR,
-            block: block(224),
-            projects: BTreeMap::new(),
-            peers: [1, 2, 3].map(tunnel_peer).into(),
-        };
-        let services =
-            [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(1))]))].into();
-        let tables = Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() };
-
-        assert_eq!(lost_blocks(&tables, |node| node == NodeId(2)), [block(227)].into());
     }
 
     #[test]
@@ -231,5 +228,23 @@ mod tests {
         assert_eq!(lost.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         peer.write_all(b"x").unwrap();
         assert_eq!(kept.read(&mut [0]).unwrap(), 1);
+    }
+
+    #[test]
+    fn only_outgoing_connections_to_a_withdrawn_replica_are_reset() {
+        // No other test uses these loopback addresses.
+        let (mut outgoing, _replica) = connected_pair("127.227.0.2");
+        let listener = TcpListener::bind("127.227.0.3:0").unwrap();
+        let client = Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        client.bind(&SocketAddr::from(([127, 227, 0, 2], 0)).into()).unwrap();
+        client.connect(&listener.local_addr().unwrap().into()).unwrap();
+        let mut accepted = listener.accept().unwrap().0;
+
+        reset_outgoing(&BTreeSet::new(), &[IpAddr::from([127, 227, 0, 2])].into());
+
+        outgoing.set_nonblocking(true).unwrap();
+        assert_eq!(outgoing.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        client.send(b"x").unwrap();
+        assert_eq!(accepted.read(&mut [0]).unwrap(), 1);
     }
 }

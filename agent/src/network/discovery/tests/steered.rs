@@ -34,15 +34,10 @@ impl Process {
             let forwarding = (dataplane.services(), Default::default());
             let direct = DirectConnections::default();
             let switch = directory.switch();
-            let discovery = Discovery::start_with_callers(
-                callers,
-                direct,
-                switch,
-                unreachable_docker(),
-                forwarding,
-                previous,
-                &mut tasks,
-            );
+            let docker = unreachable_docker();
+            tasks.spawn(crate::network::host_repair::maintain(docker.clone(), switch.bridge_table()));
+            let discovery =
+                Discovery::start_with_callers(callers, direct, switch, docker, forwarding, previous, &mut tasks);
             (discovery, tasks, dataplane)
         });
 

@@ -52,6 +52,14 @@ pub struct SetupArgs {
     /// route]
     #[arg(long, value_name = "CIDR", value_parser = parse_network)]
     pub network: Option<IpNet>,
+    /// Address at which other nodes reach a machine behind NAT. With several machines, repeat it with the name of each
+    /// [default: the machine's own address]
+    #[arg(long, value_name = "[NAME=]HOST[:PORT]")]
+    pub advertise: Vec<Destination>,
+    /// Host name or IP address at which clients reach a machine, for URLs and DNS hints. With several machines, repeat it
+    /// with the name of each [default: detected]
+    #[arg(long = "public-address", value_name = "[NAME=]HOST")]
+    pub public_addresses: Vec<Destination>,
     /// HTTP listen address of the proxy on the new nodes [default: port 80]
     #[arg(long, value_name = "ADDR:PORT")]
     pub http: Option<SocketAddr>,
@@ -62,6 +70,9 @@ pub struct SetupArgs {
     /// Do not install or start Docker, and do not install buildx
     #[arg(long)]
     pub no_docker: bool,
+    /// Do not enable Docker's live-restore, which keeps containers running while Docker restarts
+    #[arg(long)]
+    pub no_live_restore: bool,
     /// Do not add ufw or firewalld rules
     #[arg(long)]
     pub no_firewall: bool,

@@ -1,5 +1,7 @@
 //! The state of a host, parsed from the `KEY=VALUE` lines that `inspect` in `host.sh` prints.
 
+mod live_restore;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use ipnet::IpNet;
 use orca_model::id::{ClusterId, NodeId};
 use orca_model::time::Timestamp;
 
+pub use self::live_restore::LiveRestore;
 use crate::host::recovery::RecoveryMarker;
 
 /// From this version on, the Docker client needs the buildx plugin to use BuildKit.
@@ -43,6 +46,7 @@ pub struct HostInfo {
     pub can_build: bool,
     /// The major version of a running engine.
     pub engine_version: Option<u32>,
+    pub live_restore: LiveRestore,
     pub is_git_missing: bool,
     pub orca: Installation,
 }
@@ -154,6 +158,7 @@ impl HostInfo {
             },
             can_build: report.has("buildx") || client_major_version.is_some_and(|major| major < BUILDX_REQUIRED_FROM),
             engine_version: report.word("docker_engine", 0).and_then(major_version),
+            live_restore: LiveRestore::parse(text),
             is_git_missing: report.has("git_missing"),
             orca: Installation {
                 program: report.last_value("program").map(str::to_owned),

@@ -8,6 +8,7 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/b
 export ORCA_CONTEXT=/dev/null
 unset ORCA_TOKEN ORCA_ADDRESS SUDO_UID DOCKER_HOST DOCKER_CONTEXT
 umask 022
+docker_config=/etc/docker/daemon.json
 
 fail() {
     echo "$*" >&2
@@ -67,10 +68,27 @@ inspect() {
     flag docker_running timeout 20 docker --host unix:///var/run/docker.sock version
     fact docker_client docker --version
     fact docker_engine timeout 20 docker --host unix:///var/run/docker.sock version --format '{{.Server.Version}}'
+    inspect_live_restore
     flag buildx docker buildx version
     has git || echo git_missing=yes
     inspect_orca
     fact time date +%s
+}
+
+# docker_info TEMPLATE
+docker_info() {
+    timeout 20 docker --host unix:///var/run/docker.sock info --format "$1"
+}
+
+# Prints one argument of the running engine on each line.
+dockerd_arguments() {
+    tr '\0' '\n' <"/proc/$(systemctl show --property=MainPID --value docker.service)/cmdline"
+}
+
+inspect_live_restore() {
+    fact live_restore docker_info '{{.LiveRestoreEnabled}} {{.Swarm.LocalNodeState}}'
+    fact dockerd_argument dockerd_arguments
+    fact docker_config cat $docker_config
 }
 
 # data_directory COMMAND: prints the value of --data-dir in the unit's command line, without systemd's quoting.
@@ -244,6 +262,41 @@ start_docker() {
         fail "the running kernel lacks the module xt_addrtype; run 'dnf install kernel kernel-modules-extra' and reboot"
     fi
     exit 1
+}
+
+# add_live_restore_setting FILE: inserts the key and keeps the rest of the text. FILE is missing, empty or a JSON object.
+add_live_restore_setting() {
+    if grep -qs '"live-restore"' "$1"; then return; fi
+    mkdir -p "${1%/*}"
+    if grep -qs '"' "$1"; then
+        # The copy has the owner and the mode of the file, which may contain the password of a proxy.
+        cp -p "$1" "$1.new"
+        awk '!done { done = sub(/[{]/, "{\n    \"live-restore\": true,") } 1' "$1" >"$1.new"
+    else
+        printf '{\n    "live-restore": true\n}\n' >"$1.new"
+    fi
+    sync "$1.new"
+    mv -f "$1.new" "$1"
+}
+
+# A reload restarts no container. If the engine rejects the file, the change is undone, because Docker would not start.
+enable_live_restore() {
+    mkdir -p "${docker_config%/*}"
+    file=$(readlink -f $docker_config)
+    if [ -e "$file" ]; then cp -p "$file" "$file.orca-backup"; else rm -f "$file.orca-backup"; fi
+    add_live_restore_setting "$file"
+    if systemctl reload docker.service; then
+        # The engine reads the file after the signal has been delivered.
+        for _ in $(seq 40); do
+            if [ "$(docker_info '{{.LiveRestoreEnabled}}')" = true ]; then
+                rm -f "$file.orca-backup"
+                return
+            fi
+            sleep 0.25
+        done
+    fi
+    if [ -e "$file.orca-backup" ]; then mv -f "$file.orca-backup" "$file"; else rm -f "$file"; fi
+    fail "Docker did not reload $docker_config, which is unchanged; 'journalctl -u docker' shows the cause"
 }
 
 # The unit is enabled by `orca install-service`, and has another name on an agent.

@@ -1,7 +1,7 @@
 //! Decides whether hosts can become nodes, and which steps each one still needs. The plan follows from the current
 //! facts alone, so a repeated command continues an interrupted one.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -10,9 +10,11 @@ use orca_model::id::{ClusterId, NodeId};
 use orca_model::network::SERVICE_CIDR;
 use orca_model::network::overlay::CONTAINER_CIDR;
 
+use super::addresses::{self, Names};
 use super::arguments::NodeAddArgs;
 use super::destination::Destination;
 use super::facts::{DistroFamily, DockerState, HostInfo};
+use super::live_restore::{self, LiveRestoreStep};
 use crate::exit::{Exit, Failure};
 use crate::host::{DEFAULT_HTTP_PORT, default_https_address};
 
@@ -75,6 +77,7 @@ pub enum DockerStep {
 #[derive(Debug, Clone)]
 pub struct HostPlan {
     pub docker: Vec<DockerStep>,
+    pub live_restore: Option<LiveRestoreStep>,
     /// The family whose git package is installed.
     pub git: Option<DistroFamily>,
     pub copies_binary: bool,
@@ -92,6 +95,10 @@ pub struct HostPlan {
 impl Host {
     pub fn node_name(&self) -> &str {
         self.destination.name.as_deref().unwrap_or(&self.facts.host_name)
+    }
+
+    fn names(&self) -> Names<'_> {
+        [self.node_name(), &self.destination.host]
     }
 
     /// A node keeps its binary: changing it is an upgrade, which `orca update` performs safely.
@@ -126,6 +133,7 @@ impl HostPlan {
         };
         let service = self.install_command.as_ref().map(|_| "install the service");
         docker
+            .chain(self.live_restore.map(|_| live_restore::STEP.to_owned()))
             .chain(self.git.map(|_| INSTALL_GIT_STEP.to_owned()))
             .chain(self.copies_binary.then(|| format!("copy the binary to {BINARY_PATH}")))
             .chain(self.removes_node.then(|| REMOVE_NODE_STEP.to_owned()))
@@ -168,6 +176,8 @@ pub fn existing_cluster(hosts: &[Host]) -> Result<Option<ClusterId>, Failure> {
 
 /// Reports the problems of all hosts together, before anything is changed.
 pub fn check(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) -> Result<(), Failure> {
+    addresses::check(&hosts.iter().map(Host::names).collect::<Vec<_>>(), &args.setup)?;
+
     let mut failures = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
         failures.extend(check_system(host).err());
@@ -179,6 +189,8 @@ pub fn check(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) 
 
 /// The part of [`check`] that does not depend on the cluster and the node names.
 pub fn check_machines(hosts: &[Host], args: &NodeAddArgs) -> Result<(), Failure> {
+    addresses::check(&hosts.iter().map(Host::names).collect::<Vec<_>>(), &args.setup)?;
+
     let mut failures = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
         failures.extend(check_system(host).err());
@@ -193,7 +205,9 @@ fn network_failures(hosts: &[Host], index: usize, cluster: Option<&ClusterView>,
     }
 
     let mut failures = port_conflicts(&hosts[index], args);
-    failures.extend(check_address(hosts, index, membership(hosts, index, cluster), args.setup.network).err());
+    if !addresses::is_advertised(hosts[index].names(), &args.setup) {
+        failures.extend(check_address(hosts, index, membership(hosts, index, cluster), args.setup.network).err());
+    }
     failures
 }
 
@@ -214,6 +228,9 @@ pub fn host_plan(
     let mut warnings = if is_installed { Vec::new() } else { resource_warnings(facts) };
     let docker = if is_witness { Vec::new() } else { docker_steps(facts, args.setup.no_docker, &mut warnings) };
     warnings.extend(facts.old_engine_warning().filter(|_| !is_witness && !is_installed));
+    let starts_docker = docker.contains(&DockerStep::Start);
+    let live_restore =
+        if is_witness { None } else { live_restore::plan(facts, starts_docker, &args.setup, &mut warnings) };
 
     // Any server but a witness can become the leader, which reads the repositories.
     let is_agent = facts.orca.member.map_or(args.agent && membership == Membership::Join, |member| !member.is_server);
@@ -238,7 +255,18 @@ pub fn host_plan(
     let copies_binary = host.needs_binary() && facts.orca.checksum.as_deref() != checksum;
     let removes_node = cluster.is_some_and(|cluster| host.has_incomplete_join(cluster));
     let starts_orca = !facts.orca.is_running;
-    HostPlan { docker, git, copies_binary, firewall, removes_node, membership, install_command, starts_orca, warnings }
+    HostPlan {
+        docker,
+        live_restore,
+        git,
+        copies_binary,
+        firewall,
+        removes_node,
+        membership,
+        install_command,
+        starts_orca,
+        warnings,
+    }
 }
 
 fn membership(hosts: &[Host], index: usize, cluster: Option<&ClusterView>) -> Membership {
@@ -416,12 +444,7 @@ pub fn install_flags(host: &Host, membership: Membership, args: &NodeAddArgs) ->
     words.extend(args.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
     words.extend(args.setup.http.map(|address| format!("--http={address}")));
     words.extend(args.setup.https.map(|address| format!("--https={address}")));
-    if let Some(address) = args.setup.network.and_then(|network| host.facts.address_in(network)) {
-        // On all interfaces, because the CLI usually connects from outside that network.
-        let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        words.push(format!("--listen={}", SocketAddr::new(any, CONTROL_PORT)));
-        words.push(format!("--advertise={}", SocketAddr::new(address, CONTROL_PORT)));
-    }
+    words.extend(addresses::install_flags(host.names(), &host.facts, &args.setup));
     if membership == Membership::Join {
         let roles = [(args.as_server, "--server"), (args.agent, "--agent"), (args.witness, "--witness")];
         words.extend(roles.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned()));

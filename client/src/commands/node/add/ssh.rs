@@ -27,7 +27,7 @@ use crate::commands::terminal;
 use crate::exit::{Exit, Failure};
 use crate::shell;
 
-const HOST_SCRIPT: &str = include_str!("host.sh");
+pub(super) const HOST_SCRIPT: &str = include_str!("host.sh");
 /// Separates the output of a call from that of the user's login scripts.
 const OUTPUT_MARKER: &str = "--- orca output ---";
 /// The exit code of `ssh` for its own errors.

@@ -1,22 +1,21 @@
 //! The URLs that a deploy prints. Each must open from the user's machine, so a service without a domain is shown at the
-//! address through which the CLI reaches the cluster, and a local name only if the cluster is on this machine.
+//! public address of a node, and a local name only if the cluster is on this machine.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use orca_model::id::ServiceName;
 use orca_model::project::ports::ServicePorts;
 use orca_model::spec::Transport;
-use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus};
-use orca_wire::message::call;
+use orca_model::status::{NodeStatus, ServiceStatus};
 use tokio::time::timeout;
 
 use crate::commands::wait::rollout::{RolloutResult, Urls};
 use crate::exit::Failure;
 use crate::files::ProjectFiles;
 use crate::options::ServiceArg;
-use crate::output::status::route_url_at;
+use crate::output::status::route_url;
+use crate::public_address;
 use crate::session::{Session, select_service};
 
 /// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
@@ -58,13 +57,13 @@ impl Sites {
     async fn fetch_urls(&self, session: &Session) -> Result<Urls, Failure> {
         let only = self.0.keys().next().filter(|_| self.0.len() == 1);
         let status = session.status(only.cloned()).await?;
-        let nodes = session.call(call::Nodes).await?;
-        let Some(address) = select_address(session.addresses(), &nodes) else { return Ok(Urls::new()) };
+        let nodes = session.nodes().await?;
+        let is_on_node = session.addresses().first().is_some_and(|address| address.ip().is_loopback());
 
         let mut urls = Urls::new();
         for service in &status.services {
             let Some(ports) = self.0.get(&service.name) else { continue };
-            urls.insert(service.name.clone(), service_urls(service, ports, &nodes, address));
+            urls.insert(service.name.clone(), service_urls(service, ports, &nodes, is_on_node));
         }
         urls.retain(|_, urls| !urls.is_empty());
         Ok(urls)
@@ -76,28 +75,17 @@ fn is_selected(arg: &ServiceArg, name: &ServiceName) -> bool {
         || select_service(arg, std::iter::once(name), "").is_ok_and(|(selected, _)| selected == *name)
 }
 
-/// The first of the CLI's addresses that is not known to belong to a witness or a dead node, which serve no requests.
-fn select_address(addresses: &[SocketAddr], nodes: &[NodeStatus]) -> Option<IpAddr> {
-    let idle = nodes.iter().filter(|node| node.witness || node.condition == NodeCondition::Dead);
-    let idle: Vec<SocketAddr> = idle.filter_map(|node| node.address.parse().ok()).collect();
-    let serving = addresses.iter().find(|address| !idle.contains(address));
-    serving.or(addresses.first()).map(SocketAddr::ip)
-}
-
 /// The URLs of its routes, or else those of its web ports.
-fn service_urls(service: &ServiceStatus, ports: &ServicePorts, nodes: &[NodeStatus], address: IpAddr) -> Vec<String> {
-    let host = match address {
-        _ if address.is_loopback() => "localhost".to_owned(),
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("[{address}]"),
-    };
+fn service_urls(service: &ServiceStatus, ports: &ServicePorts, nodes: &[NodeStatus], is_on_node: bool) -> Vec<String> {
+    let Some(node) = public_address::select_node(nodes) else { return Vec::new() };
+    let host = public_address::url_host(node, None);
 
     let mut urls = Vec::new();
     let mut has_public_route = false;
     for route in &service.routes {
         let is_local = route.split('/').next().is_some_and(|host| host == "localhost" || host.ends_with(".localhost"));
-        if !is_local || address.is_loopback() {
-            urls.push(route_url_at(route, service.https_routes.contains(route), nodes, Some(&host)));
+        if !is_local || is_on_node {
+            urls.push(route_url(route, service.https_routes.contains(route), nodes));
         }
         has_public_route |= !is_local;
     }
@@ -133,7 +121,10 @@ mod tests {
             service.ports =
                 ["5174/tcp", "2222/tcp"].map(|port| (port.to_owned().try_into().unwrap(), Default::default())).into();
 
-            assert_eq!(service_urls(&service, &ports, &[], address.parse().unwrap()).join(" "), expected);
+            let mut node = NodeStatus { public_address: address.to_owned(), ..sample::node() };
+            node.facts.as_mut().unwrap().http_addresses = vec!["0.0.0.0:80".parse().unwrap()];
+
+            assert_eq!(service_urls(&service, &ports, &[node], address == "127.0.0.1").join(" "), expected);
         }
     }
 }

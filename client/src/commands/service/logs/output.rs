@@ -82,6 +82,7 @@ pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
         | EventKind::PreviewEnds
         | EventKind::NotifyFailed
         | EventKind::BackupWarning
+        | EventKind::HostRepaired
         | EventKind::LogsLost => TextStyle::Yellow,
     };
 

@@ -571,3 +571,22 @@ fn a_confirmation_survives_only_an_edit_that_keeps_it_and_the_admin_role() {
         assert_eq!(fixture.webhook().is_confirmed, is_confirmed, "{branch} {role:?} {keeps_confirmation}");
     }
 }
+
+#[test]
+fn the_token_for_commit_statuses_does_not_follow_an_edit_to_another_host() {
+    for (repo, keeps_token) in [("myorg/other", true), ("https://git.example.com/myorg/infra", false)] {
+        let mut fixture = confirmed_fixture(redeploy_target());
+        let reporting = status::StatusReporting::Credential("STATUS_TOKEN".parse().unwrap());
+        fixture.apply(2, WebhookUpdate::SetStatusReporting { id: Some(fixture.id.clone()), reporting });
+
+        let settings = Box::new(WebhookSettings {
+            repo: repo.parse().unwrap(),
+            branch: Branch::default(),
+            path: None,
+            credential: None,
+            role: Role::Deployer,
+        });
+        fixture.apply(3, WebhookUpdate::Edit { id: fixture.id.clone(), settings, keeps_confirmation: false });
+        assert_eq!(fixture.webhook().status_credential().is_some(), keeps_token, "{repo}");
+    }
+}

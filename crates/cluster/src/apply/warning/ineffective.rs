@@ -10,7 +10,7 @@ use orca_model::network::path::{covers, is_api_path};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::edge::{RedirectFrom, Sticky};
 use orca_model::spec::{
-    Deploy, Host, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, cron, outbound,
+    Deploy, Host, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, Transport, cron, outbound,
 };
 use orca_model::state::State;
 
@@ -78,6 +78,7 @@ fn spec_warnings(spec: &Service, settings: &Settings) -> Vec<String> {
     warnings.check_rollout(spec);
     warnings.check_probes(spec);
     warnings.check_edge(spec);
+    warnings.check_exposed_ports(spec);
     warnings.check_api_routes(spec, settings);
     warnings.check_volumes(spec, settings);
     match &spec.source {
@@ -182,6 +183,25 @@ impl Warnings {
                 &format!("an earlier redirect matches {path}; move this one up"),
             );
             self.add_if_ignored(!is_routed, "redirects", &format!("{path} is not in `routes`"));
+        }
+    }
+
+    /// Connections to an exposed port do not pass the proxy.
+    fn check_exposed_ports(&mut self, spec: &Service) {
+        let edge = &spec.edge;
+        if edge.basic_auth.is_empty() && edge.forward_auth.is_none() && edge.allow.is_empty() && edge.deny.is_empty() {
+            return;
+        }
+
+        for (port, exposure) in &spec.expose {
+            let target = exposure.to.get();
+            let is_routed = spec.port == Some(target) || edge.port_routes.iter().any(|route| route.port == target);
+            if is_routed && port.transport == Transport::Tcp && exposure.from.is_empty() {
+                self.0.push(format!(
+                    "clients of the exposed port {port} reach port {target} without the access rules of its routes; \
+                     remove it from `expose`, or restrict it with `from`"
+                ));
+            }
         }
     }
 
@@ -305,6 +325,8 @@ mod tests {
             ("allow = ['10.1.0.0/16']", "deny = ['10.2.0.0/16']", "`deny` has no effect"),
             ("redirects = [{ from = '/b', to = '/a' }]", "", "/b is not in `routes`"),
             ("redirects = [{ from = '/a/b/*', to = '/a' }, { from = '/a/b/c', to = '/a' }]", "", "matches /a/b/c"),
+            ("allow = ['10.1.0.0/16']", "expose = ['8080:80/tcp', '81/tcp']", "8080/tcp reach port 80 without"),
+            ("deny = ['10.1.0.0/16']\nexpose = ['81/tcp']", "port_routes = [{ path = '/a/b', port = 81 }]", "port 81"),
             ("backup.before = ['sync']", data, "`[service.backup]`"),
             ("volume = [{ name = 'data', path = '/data', backup = true }]", "", "`volume.backup`"),
             ("shared_paths = ['/a']", certs, "`shared_paths`"),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use orca_model::certificate::{Challenge, HostCertificate, Problem};
 use orca_model::id::NodeId;
+use orca_model::network::nat::host_of;
 use orca_model::state::{Node, State};
 use orca_model::time::Timestamp;
 
@@ -122,7 +123,7 @@ pub fn challenge(state: &State) -> Option<Challenge> {
 
 /// The IP address with which a node joined. `None` if it joined with a name.
 pub fn address(node: &Node) -> Option<IpAddr> {
-    node.address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical())
+    host_of(&node.address).parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
 
 /// The dead nodes that have one of these addresses, or an address in the error message `detail`, as `name (address)`.

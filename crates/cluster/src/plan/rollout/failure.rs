@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use orca_model::command::step::Step;
 use orca_model::id::{Label, ReplicaId, ServiceName};
-use orca_model::report::replica::Phase;
+use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Condition, Strategy};
 use orca_model::state::{Outcome, Placement, PlacementState, Rollout, RolloutFailure};
@@ -55,6 +55,11 @@ impl RolloutPass<'_> {
             return false;
         }
 
+        // Nothing starts on a machine that is shutting down.
+        if self.view.inventory.is_shutting_down(replica.placement.node) {
+            return false;
+        }
+
         let fails = replica.report.is_some_and(|report| {
             report.failures >= FAILURES_MAX
                 || report.phase != Phase::Ready
@@ -79,7 +84,7 @@ impl RolloutPass<'_> {
 
         replica.report.is_none_or(|report| {
             let fails_setup = report.current_error.as_ref().is_some_and(|error| error.cause.prevents_start());
-            fails_setup || self.view.now.since(report.since) >= timeout
+            fails_setup || self.view.now.since(report.since) >= timeout + report.start_period()
         })
     }
 
@@ -161,7 +166,8 @@ fn has_time_left(view: View<'_>, id: ReplicaId, placement: &Placement, timeout: 
 
     // A failed pull may be retried indefinitely, so it does not extend the timeout.
     let is_retrying = report.is_some_and(|report| report.current_error.is_some());
-    let start = if is_retrying { placement.since } else { ready_timeout_start(placement, report, now) };
+    let start_period = report.map_or(Duration::ZERO, ReplicaReport::start_period);
+    let start = if is_retrying { placement.since + start_period } else { ready_timeout_start(placement, report, now) };
     placement.state == PlacementState::Serve
         && !inventory.is_unreachable(placement.node, now)
         && now.since(start) < timeout

@@ -2,6 +2,7 @@
 //! left.
 
 use orca_model::command::step::Step;
+use orca_model::id::ReplicaId;
 use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::state::PlacementState;
@@ -9,6 +10,7 @@ use orca_model::version::ClusterVersion;
 
 use super::RolloutPass;
 use crate::plan::volume;
+use crate::view::View;
 
 impl RolloutPass<'_> {
     /// Advances the terminating replicas by one step.
@@ -25,10 +27,7 @@ impl RolloutPass<'_> {
                     let unrouted_since = self.view.inventory.unrouted_since(replica);
                     let until = unrouted_since.unwrap_or(self.view.now) + self.spec.deploy.drain_timeout;
                     let activity = self.view.open_traffic(replica);
-                    // Without another serving replica, waiting for connections and flows would only extend the outage.
-                    let ignored =
-                        if has_backends { 0 } else { u64::from(activity.connections) + u64::from(activity.flows) };
-                    let in_flight = self.view.in_flight(replica).saturating_sub(ignored);
+                    let in_flight = awaited_requests(self.view, replica, has_backends);
                     let is_drained = in_flight == 0 && self.view.acknowledged(since);
 
                     // The state of an unreachable node's proxy is unknown.
@@ -82,4 +81,12 @@ impl RolloutPass<'_> {
             Some(_) | None => self.step(Step::Delete { service: self.name.clone() }),
         }
     }
+}
+
+/// The requests, connections and scheduled runs that the drain of a replica waits for. Without another serving replica,
+/// waiting for connections and flows would only extend the outage.
+pub(super) fn awaited_requests(view: View<'_>, replica: ReplicaId, has_backends: bool) -> u64 {
+    let activity = view.open_traffic(replica);
+    let ignored = if has_backends { 0 } else { u64::from(activity.connections) + u64::from(activity.flows) };
+    view.in_flight(replica).saturating_sub(ignored)
 }

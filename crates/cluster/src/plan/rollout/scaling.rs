@@ -144,6 +144,10 @@ impl<'a> RolloutPass<'a> {
     /// Retires surplus replicas: unready ones first, then those on a drained node or the node with the most replicas,
     /// then the newest. A `binpack` service instead empties the node with the fewest of its replicas.
     pub(super) fn retire_excess(&mut self, desired: usize) {
+        if self.awaits_first_report(desired) {
+            return;
+        }
+
         let excess = self.updated.len().saturating_sub(desired);
         let mut updated = self.updated.clone();
 
@@ -167,6 +171,15 @@ impl<'a> RolloutPass<'a> {
                 false => Step::Drain { replica: replica.id },
             });
         }
+    }
+
+    /// Whether the choice of surplus replicas depends on a node that has not reported to this leader. Its machine may be
+    /// off, and a replica that is still starting may be the successor of the one there.
+    fn awaits_first_report(&self, desired: usize) -> bool {
+        let ready = self.updated.iter().filter(|replica| replica.is_ready()).count();
+        let mut undecided = self.updated.iter().filter(|replica| !replica.is_node_dead);
+
+        ready < desired && undecided.any(|replica| self.view.inventory.node_report(replica.placement.node).is_none())
     }
 
     /// The number of older target replicas on this replica's node.

@@ -13,7 +13,7 @@ use orca_model::spec::{Service, Strategy};
 use orca_model::state::{DeployedService, Direction, Placement, PlacementState, Rollout, State};
 use orca_model::version::ClusterVersion;
 
-use super::{is_routed, unready};
+use super::unready;
 use crate::view::View;
 
 /// The approximate sum of a service's backend weights when they are unequal.
@@ -23,9 +23,14 @@ const MODULE_PORT: u16 = 80;
 /// The approximate duration of a graceful WebSocket close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
-/// A service's entry in the tables, without its replicas on the `hidden` nodes. A new input must also be compared in
-/// [`cache`](super::cache).
-pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedService, hidden: &[NodeId]) -> Upstream {
+/// A service's entry in the tables, without the replicas that are hidden from `recipient`. A new input must also be
+/// compared in [`cache`](super::cache).
+pub(super) fn upstream(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    recipient: Option<NodeId>,
+) -> Upstream {
     let spec = deployed.spec();
 
     let template = deployed.template();
@@ -40,17 +45,23 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
         }
         has_placement = true;
 
-        let Some(report) = view.serving_report(replica, placement) else { continue };
-        let address = if lists_portless_replicas { report.address } else { report.service_address() };
+        let address = match view.serving_report(replica, placement) {
+            Some(report) => report.address,
+            None => {
+                let Some(inherited) = view.inherited_address(replica, placement) else { continue };
+                Some(inherited)
+            }
+        };
+        let address = address.filter(|address| lists_portless_replicas || address.port() != 0);
         let reachable = is_module(deployed, placement.revision) || address.is_some();
-        if !reachable || hidden.contains(&placement.node) {
+        if !reachable || recipient.is_some_and(|node| view.is_hidden_from(placement, address, node)) {
             continue;
         }
 
         let Placement { revision, node, .. } = *placement;
         let protocol =
             deployed.revision_for_template(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
-        let routed = address.filter(|address| is_routed(view.state, placement, *address));
+        let routed = address.filter(|address| view.is_overlay_address(placement, *address));
         let backend = Backend {
             replica,
             revision,
@@ -107,6 +118,9 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
         .state
         .placements_of(name)
         .filter_map(|(replica, placement)| match placement.state {
+            PlacementState::Serve if view.inventory.is_withdrawn(placement.node, replica) => {
+                Some((replica, if backends.is_empty() { Duration::ZERO } else { websocket_drain }))
+            }
             PlacementState::Serve | PlacementState::Prepare | PlacementState::RunOnce { .. } => None,
             PlacementState::Drain { .. } => Some((replica, websocket_drain)),
             PlacementState::Stop { .. } => Some((replica, Duration::ZERO)),
@@ -130,7 +144,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
     };
 
     Upstream {
-        unready: if is_v2 { unready::replicas(view, name, &backends, hidden) } else { Vec::new() },
+        unready: if is_v2 { unready::replicas(view, name, &backends, recipient) } else { Vec::new() },
         backends,
         no_backend_reason,
         response_timeout,
@@ -145,6 +159,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
         dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
         is_canary_measured: measured,
         honors_grpc_deadlines: is_v2 && spec.honors_grpc_deadlines(),
+        is_pinned: view.state.version >= ClusterVersion::V3 && view.state.is_pinned(name),
     }
 }
 

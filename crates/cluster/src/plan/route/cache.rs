@@ -42,6 +42,7 @@ struct Entry {
 enum ServingStatus {
     Ready(Option<SocketAddr>),
     Unready(SocketAddr),
+    Withdrawn,
     Unlisted,
 }
 
@@ -100,7 +101,7 @@ impl TableCache {
 impl Entry {
     /// The parts that equal those of the `outdated` entry keep their pointers.
     fn new(view: View<'_>, name: &ServiceName, deployed: &Arc<DeployedService>, outdated: Option<Entry>) -> Entry {
-        let mut shared = Arc::new(upstream(view, name, deployed, &[]));
+        let mut shared = Arc::new(upstream(view, name, deployed, None));
         let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
         for backend in shared.replicas() {
             if let BackendLocation::Remote(node) = backend.location {
@@ -139,8 +140,13 @@ impl Entry {
 }
 
 fn serving_status(view: View<'_>, replica: ReplicaId, placement: &Placement) -> ServingStatus {
+    if let Some(address) = view.inherited_address(replica, placement) {
+        return ServingStatus::Ready(Some(address));
+    }
+
     match view.serving_report(replica, placement) {
         Some(report) => ServingStatus::Ready(report.address),
+        None if view.inventory.is_withdrawn(placement.node, replica) => ServingStatus::Withdrawn,
         None => {
             unready::running_address(view, replica, placement).map_or(ServingStatus::Unlisted, ServingStatus::Unready)
         }

@@ -1,3 +1,4 @@
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,8 @@ use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::route::{Endpoint, RevisionOverrides};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Protocol;
-use orca_model::state::PlacementState;
+use orca_model::state::{Placement, PlacementState};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 use super::*;
 use crate::apply::Apply as _;

@@ -58,8 +58,7 @@ impl Replica {
                 // The exit happened during an engine outage. Otherwise an event would have reported it before this
                 // list.
                 let during_outage = matches!(self.stage, Stage::Running(_));
-                exited.is_interrupted |= exited.code == EXIT_BY_POWER_LOSS
-                    || during_outage && !exited.out_of_memory && matches!(exited.code, 0 | SIGKILLED | SIGTERMED);
+                exited.is_interrupted |= self.may_have_been_stopped(&exited, during_outage);
                 match self.desired_phase() {
                     DesiredPhase::Run | DesiredPhase::RunOnce => self.handle_exit(exited, now),
                     DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
@@ -79,6 +78,17 @@ impl Replica {
             (Stage::Pending | Stage::BackOff { .. } | Stage::Stopped, Condition::Exited(_)) => {}
             (_, Condition::Created) => self.enter(Stage::Stopped, now),
         }
+    }
+
+    /// Whether an exit that was not observed may be the result of a stop. A server can respond to its stop signal with
+    /// any code, and one start too many is harmless, unlike a server that stays down.
+    fn may_have_been_stopped(&self, exited: &Exited, during_outage: bool) -> bool {
+        // A service has a `port_wait` if its port is only a guess.
+        let is_server =
+            self.desired.as_ref().is_some_and(|desired| desired.port.is_some() && desired.deploy.port_wait.is_none());
+        let is_stop_code = matches!(exited.code, SIGKILLED | SIGTERMED) || during_outage && exited.code == 0;
+
+        exited.code == EXIT_BY_POWER_LOSS || !exited.out_of_memory && (is_server || is_stop_code)
     }
 
     /// Handles a runtime's report that the replica is running at this address.
@@ -171,11 +181,16 @@ impl Replica {
             _ => (now.since(self.start_requested_at), false),
         };
 
-        self.failures = if was_stable { 1 } else { self.failures.saturating_add(1) };
-        let after_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
-        let Exited { code, out_of_memory, is_interrupted, last_lines } = exited;
-        self.last_exit =
-            Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason: ExitReason::ProcessExited });
+        let Exited { code, out_of_memory, is_interrupted, uptime_before_reboot, last_lines } = exited;
+        // A process that was not interrupted had completed or failed before the reboot.
+        let ended_by_reboot = self.is_stopped_by_shutdown || is_interrupted && uptime_before_reboot.is_some();
+        if !ended_by_reboot {
+            self.failures = if was_stable { 1 } else { self.failures.saturating_add(1) };
+        }
+
+        let after_ms = u64::try_from(uptime_before_reboot.unwrap_or(uptime).as_millis()).unwrap_or(u64::MAX);
+        let end_reason = if ended_by_reboot { ExitReason::WithEngine } else { ExitReason::ProcessExited };
+        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason, ended_by_reboot });
         if self.desired_phase() == DesiredPhase::RunOnce {
             self.error = None;
             return self.enter(Stage::Ended, now);

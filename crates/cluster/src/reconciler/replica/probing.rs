@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use orca_model::desired::{DesiredPhase, DesiredReplica, ProbeTimeoutPolicy};
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ProbeKind, ReplicaError};
-use orca_model::spec::{Check, Probe};
+use orca_model::spec::{Check, Deploy, Probe};
 use orca_model::time::Timestamp;
 
 use super::{INSPECT_AFTER, NextOperation, Replica, Running, Stage};
@@ -28,6 +28,8 @@ const START_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 const START_TIMEOUT_DOUBLINGS_MAX: u32 = 10;
 /// After this uptime, an open port is enough, because a working service may never respond to the start-up request.
 const STARTUP_RESPONSE_WAIT_MAX: Duration = Duration::from_secs(60);
+/// An image must not delay the failure of a rollout indefinitely.
+const START_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 
 impl Replica {
     pub(super) fn desired_probe(&self, kind: ProbeKind) -> Option<Probe> {
@@ -247,7 +249,17 @@ impl Replica {
         let desired = self.desired.as_ref().filter(|desired| desired.liveness.is_some())?;
         let has_data = self.container().is_some_and(|container| container.has_data());
         let factor = 1 << self.start_timeouts.min(START_TIMEOUT_DOUBLINGS_MAX);
-        (!has_data).then(|| desired.deploy.ready_timeout.saturating_mul(factor))
+        (!has_data)
+            .then(|| desired.deploy.ready_timeout.saturating_mul(factor) + self.start_period().unwrap_or_default())
+    }
+
+    /// The time by which the image extends the ready timeout of the current start. A timeout that the user has changed
+    /// is not extended.
+    pub(super) fn start_period(&self) -> Option<Duration> {
+        let Stage::Running(running) = &self.stage else { return None };
+        let has_default_timeout = self.desired.as_ref()?.deploy.ready_timeout == Deploy::READY_TIMEOUT;
+        let start_period = running.start_period.filter(|_| has_default_timeout && running.is_starting())?;
+        Some(start_period.min(START_PERIOD_MAX))
     }
 
     /// Attributes the last exit to the probe that caused the restart.
@@ -274,7 +286,12 @@ impl Replica {
         probes.find(|health| health.has_timed_out())?.error(self.port(), None)
     }
 
-    pub fn handle_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
+    pub fn handle_inspection(
+        &mut self,
+        action: ActionId,
+        sockets: Option<Vec<SocketAddr>>,
+        start_period: Option<Duration>,
+    ) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
         if running.inspecting != Some(action) {
             return false;
@@ -283,6 +300,7 @@ impl Replica {
         running.inspecting = None;
         let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
         running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
+        running.start_period = start_period.or(running.start_period);
         running.listening.clone_from(&sockets);
         if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.error {
             *listening = sockets;

@@ -32,7 +32,7 @@ fn inspect_sockets(replica: &mut Replica, sockets: &[&str]) {
     let Stage::Running(running) = &mut replica.stage else { panic!("the replica is running") };
     running.inspecting = Some(ActionId(9));
     let sockets = sockets.iter().map(|socket| socket.parse().unwrap()).collect();
-    assert!(replica.handle_listening(ActionId(9), Some(sockets)));
+    assert!(replica.handle_inspection(ActionId(9), Some(sockets), None));
     assert_eq!(replica.next_operation(START), None);
 }
 
@@ -61,6 +61,8 @@ fn an_exit_is_final_by_the_restart_policy_unless_the_process_was_interrupted() {
         ("on-failure", 0, true, Phase::BackOff),
         ("no", 1, false, Phase::Ended),
         ("no", SIGTERMED, true, Phase::BackOff),
+        ("no", SIGTERMED, false, Phase::BackOff),
+        ("no", SIGKILLED, false, Phase::BackOff),
         ("no", EXIT_BY_POWER_LOSS, false, Phase::BackOff),
     ] {
         let mut replica = container_with_policy(policy, Stage::Unknown);
@@ -77,6 +79,17 @@ fn a_server_that_exits_cleanly_during_an_engine_outage_has_not_completed() {
     replica.handle_discovery(None, exited(0), START);
 
     assert_eq!(replica.next_operation(START), Some(NextOperation::Start));
+}
+
+#[test]
+fn a_server_whose_exit_was_not_observed_is_started_again_after_any_code() {
+    for (policy, code) in [("on-failure", 0), ("no", 0), ("no", 1), ("no", 130)] {
+        let mut replica = container_with_policy(policy, Stage::Unknown);
+        Arc::make_mut(replica.desired.as_mut().unwrap()).port = Some(8080);
+        replica.handle_discovery(None, exited(code), START);
+
+        assert_eq!(replica.phase(), Phase::BackOff, "{policy} {code}");
+    }
 }
 
 #[test]
@@ -157,6 +170,35 @@ fn an_exit_during_an_engine_outage_is_a_failure_only_with_an_error_code() {
     replica.stage = Stage::Unknown;
     replica.handle_discovery(None, exited(SIGTERMED), later);
     assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::ProcessExited), 1));
+}
+
+#[test]
+fn an_exit_before_the_boot_is_no_failure_whatever_its_code() {
+    let uptime_before_reboot = Some(Duration::from_secs(90));
+    for code in [0, 1, SIGKILLED, EXIT_BY_POWER_LOSS] {
+        let mut replica = container_with_policy("always", Stage::Unknown);
+        let exited = Exited { code, is_interrupted: true, uptime_before_reboot, ..Exited::default() };
+        replica.handle_discovery(None, Condition::Exited(exited), START);
+
+        assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::WithEngine), 0), "{code}");
+        assert!(matches!(replica.last_exit, Some(Exit { ended_by_reboot: true, after_ms: 90_000, .. })), "{code}");
+        assert!(matches!(replica.stage, Stage::BackOff { until: START, .. }), "{code}");
+    }
+}
+
+#[test]
+fn the_age_of_a_replica_survives_a_restart_of_orca_but_not_of_its_process() {
+    let ready_since = START + Duration::from_secs(5);
+    let now = START + Duration::from_secs(600);
+    for (started_at, expected) in [(START, ready_since), (START + Duration::from_secs(300), now)] {
+        let mut replica = serving_replica();
+        replica.stage = Stage::Unknown;
+        replica.previous_ready_since = Some(ready_since);
+        replica.mark_running(None, started_at, now);
+
+        assert_eq!(replica.phase(), Phase::Ready);
+        assert_eq!(replica.report().since, expected);
+    }
 }
 
 #[test]

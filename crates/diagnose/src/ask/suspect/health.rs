@@ -4,7 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::health::{
-    BACKUP_FAILED, HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE,
+    BACKUP_FAILED, HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE, NOT_SPREAD,
 };
 use orca_model::id::ServiceName;
 
@@ -33,9 +33,11 @@ fn is_unreachable_node(finding: &HealthFinding) -> bool {
     [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&finding.code.as_str())
 }
 
-/// The health findings, except service diagnoses and volume backups, which are derived from each service's status.
+/// The health findings, except service diagnoses and volume backups, which are derived from each service's status, and
+/// replicas that share a node, which cause no symptom.
 fn findings(facts: &Facts) -> impl Iterator<Item = &HealthFinding> {
-    facts.health.findings.iter().filter(|finding| !(finding.is_service_diagnosis() || is_volume_backup(finding)))
+    let findings = facts.health.findings.iter().filter(|finding| finding.code != NOT_SPREAD);
+    findings.filter(|finding| !(finding.is_service_diagnosis() || is_volume_backup(finding)))
 }
 
 fn candidate(finding: &HealthFinding) -> CandidateCause {

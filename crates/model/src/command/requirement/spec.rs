@@ -212,6 +212,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         EventKind::ProblemFound => Requirement::new(ClusterVersion::V2, "the event `problem_found`"),
         EventKind::ProblemCleared => Requirement::new(ClusterVersion::V2, "the event `problem_cleared`"),
         EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled => super::AUDIT_EVENTS,
+        EventKind::HostRepaired => Requirement::new(ClusterVersion::V3, "the event `host-repaired`"),
         EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
         EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted

@@ -30,6 +30,7 @@ struct Harness {
     pending: Vec<(Timestamp, ActionId, ProbeResult)>,
     /// The seconds at which the replica was restarted.
     restarts: Vec<u64>,
+    image_start_period: Option<Duration>,
 }
 
 impl Harness {
@@ -37,7 +38,7 @@ impl Harness {
         let mut replica = Replica::new(ReplicaId(1), desired.service.clone(), desired.revision, Stage::Stopped, START);
         replica.desired = Some(Arc::new(desired));
         replica.mark_running(Some(address()), START, START);
-        Harness { replica, now: START, actions: 0, pending: Vec::new(), restarts: Vec::new() }
+        Harness { replica, now: START, actions: 0, pending: Vec::new(), restarts: Vec::new(), image_start_period: None }
     }
 
     fn start_ready(desired: DesiredReplica) -> Harness {
@@ -83,7 +84,10 @@ impl Harness {
                 self.replica.handle_result(action, ActionResult::Stopped, self.now);
                 self.replica.mark_running(Some(address()), self.now, self.now);
             }
-            NextOperation::Inspect => self.replica.start_operation(action, operation, None, self.now),
+            NextOperation::Inspect => {
+                self.replica.start_operation(action, operation, None, self.now);
+                self.replica.handle_inspection(action, None, self.image_start_period);
+            }
             other => panic!("unexpected operation {other:?}"),
         }
     }
@@ -142,6 +146,24 @@ fn the_start_deadline_doubles_until_a_start_succeeds() {
 
     harness.run(2, Response::OkAfter(0), Response::OkAfter(0));
     assert_eq!(harness.replica.start_timeout(), Some(Duration::from_secs(120)));
+}
+
+#[test]
+fn the_start_period_of_an_image_extends_only_the_default_timeout() {
+    for (timeout_secs, reported_ms, restart_minute) in [(120, Some(300_000), 7), (60, None, 1)] {
+        let mut desired = web();
+        desired.deploy.ready_timeout = Duration::from_secs(timeout_secs);
+        let mut harness = Harness { image_start_period: Some(Duration::from_secs(300)), ..Harness::start(desired) };
+
+        harness.run(10, Response::Unavailable, Response::Unavailable);
+        assert_eq!(harness.replica.report().start_period_ms, reported_ms);
+
+        harness.run(440, Response::Unavailable, Response::Unavailable);
+        assert_eq!(harness.restarts[0] / 60, restart_minute);
+
+        harness.run(2, Response::OkAfter(0), Response::OkAfter(0));
+        assert_eq!(harness.replica.report().start_period_ms, None);
+    }
 }
 
 #[test]
