@@ -5,12 +5,12 @@
 //! before it reports. A leader therefore never mistakes running replicas for missing ones.
 
 mod checkpoint_queue;
+mod report_timer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::inventory::REPORT_INTERVAL_MIN;
 use orca_cluster::reachability::{self, isolation};
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use self::checkpoint_queue::CheckpointQueue;
+use self::report_timer::ReportTimer;
 use crate::checkpoint::Checkpoint;
 use crate::clock::{monotonic_now, now, sleep_until_deadline};
 use crate::docker::{ContainerEvent, Events, Measurements};
@@ -74,11 +75,7 @@ impl Driver {
     /// Runs until the session's end of `desired_states` is dropped.
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
-        let mut reported_at = Instant::now();
-        let mut has_changes = false;
-        // A report sent right after a new desired state would show no progress, and would delay the one that does by
-        // `REPORT_INTERVAL_MIN`. Until this time, changes are reported only once the resulting operations have finished.
-        let mut deferred_until: Option<Instant> = None;
+        let mut report_timer = ReportTimer::new(Instant::now());
         let mut module_digests = BTreeSet::new();
 
         let mut checkpoint_queue = CheckpointQueue::new(self.checkpoint.clone());
@@ -116,20 +113,13 @@ impl Driver {
                 scans.spawn(Arc::clone(&self.executor).scan_volumes(desired));
             }
 
-            has_changes |= self.reconciler.take_changed();
-            let mut report_due = reported_at + self.reconciler.report_interval();
-            // The scheduler avoids a node whose engine is unknown, so the first report waits one interval for it.
-            let awaits_engine = engine == Engine::Unknown && self.reports.borrow().is_none();
-            if has_changes && !awaits_engine {
-                let earliest = reported_at + REPORT_INTERVAL_MIN;
-                let limit = deferred_until.filter(|_| self.reconciler.is_busy());
-                report_due = report_due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
+            if self.reconciler.take_changed() {
+                report_timer.handle_change();
             }
+            let mut report_due = report_timer.due_at(self.reconciler.report_interval(), self.reconciler.is_busy());
             if Instant::now() >= report_due {
-                reported_at = Instant::now();
-                has_changes = false;
-                deferred_until = None;
-                report_due = reported_at + self.reconciler.report_interval();
+                report_timer.handle_report(Instant::now());
+                report_due = report_timer.due_at(self.reconciler.report_interval(), self.reconciler.is_busy());
                 self.report(&engine, checkpoint_queue.error().as_deref());
                 if self.reconciler.is_shutting_down() {
                     self.advance_shutdown();
@@ -161,10 +151,9 @@ impl Driver {
                     self.reconciler.handle_shutdown(monotonic_now());
                 }
                 desired = checkpoint_queue.next_persisted() => {
-                    // A rollout's baseline needs the counters from before its first replica is ready.
                     let known = &self.reconciler.desired().replicas;
                     let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
-                    deferred_until = (!adds_replica && !has_changes).then(|| Instant::now() + REPORT_INTERVAL_MIN);
+                    report_timer.handle_desired_state(adds_replica, Instant::now());
                     self.reconciler.handle_desired_state(desired, monotonic_now());
                     self.configure();
                     self.sweep_modules(&mut module_digests);
@@ -181,6 +170,7 @@ impl Driver {
                     }
                     ContainerEvent::Engine(status) => {
                         engine = status;
+                        report_timer.handle_engine_status();
                         self.report(&engine, checkpoint_queue.error().as_deref());
                     }
                 },
@@ -190,7 +180,7 @@ impl Driver {
                 Some(scan) = scans.join_next() => self.reconciler.handle_scan(scan.ok().flatten(), monotonic_now()),
                 usage = self.usage.next() => self.reconciler.handle_usage(usage),
                 Ok(()) = links.changed() => {
-                    has_changes = true;
+                    report_timer.handle_change();
                     self.configure_tunnel();
                 }
                 Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
