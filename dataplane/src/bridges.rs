@@ -12,14 +12,15 @@
 //!
 //! While Docker's IPv4 rules exist they decide alone, so the operator's exceptions in `DOCKER-USER` keep working. Nothing
 //! here can override another table: a packet that any chain drops stays dropped, and the translation runs after the
-//! others. Two more chains count new outbound connections before and after all other chains, which shows whether a
-//! firewall drops them. The tunnel and exposed ports bypass the forward hook.
+//! others. Two more chains count the new outbound connections of each family before and after all other chains, which
+//! shows whether a firewall drops them. The tunnel and exposed ports bypass the forward hook.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::{fs, io};
 
 use ipnet::{IpNet, Ipv4Net};
+use orca_model::report::host_network::CONTAINER_IPV6_PREFIX;
 
 use crate::nftables::{self, Action, Condition, Family, Hook, Rule, Ruleset, Table};
 
@@ -70,7 +71,7 @@ pub struct DockerRules {
     masqueraded: BTreeSet<String>,
 }
 
-/// The first packets of IPv4 connections from projects to other machines, since the table was installed.
+/// The first packets of one family's connections from projects to other machines, since the table was installed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OutboundCounts {
     pub attempted: u64,
@@ -107,12 +108,21 @@ impl DockerRules {
 }
 
 impl OutboundCounts {
-    pub fn read(table: &Table) -> io::Result<OutboundCounts> {
-        Ok(OutboundCounts {
-            attempted: table.rules(Some(ATTEMPTED))?.iter().filter_map(Rule::packet_count).sum(),
-            forwarded: table.rules(Some(FORWARDED))?.iter().filter_map(Rule::packet_count).sum(),
-        })
+    /// The counts of IPv4 and of IPv6.
+    pub fn read(table: &Table) -> io::Result<[OutboundCounts; 2]> {
+        let (attempted, forwarded) = (sum_by_family(table, ATTEMPTED)?, sum_by_family(table, FORWARDED)?);
+        Ok([0, 1].map(|family| OutboundCounts { attempted: attempted[family], forwarded: forwarded[family] }))
     }
+}
+
+/// The counters of a chain alternate between IPv4 and IPv6.
+fn sum_by_family(table: &Table, chain: &str) -> io::Result<[u64; 2]> {
+    let mut sums = [0; 2];
+    for (index, count) in table.rules(Some(chain))?.iter().filter_map(Rule::packet_count).enumerate() {
+        sums[index % 2] += count;
+    }
+
+    Ok(sums)
 }
 
 /// The table of the node with this suffix. Each node on a machine has its own.
@@ -150,12 +160,13 @@ pub fn ruleset(table: Table, bridges: &[Bridge], docker: &DockerRules) -> Rulese
         ruleset.add_base_chain(chain, Hook::Forward, priority);
         ruleset.add_rule(chain, &[Condition::Established], Action::Accept);
         for bridge in &projects {
-            let conditions = [
-                Condition::InputDevice(&bridge.device),
-                Condition::NotOutputDevicePrefix(BRIDGE_PREFIX),
-                Condition::FamilyOf(Ipv4Net::default().into()),
-            ];
-            ruleset.add_rule(chain, &conditions, Action::Count);
+            for family in
+                [Condition::FamilyOf(Ipv4Net::default().into()), Condition::SourceNetwork(CONTAINER_IPV6_PREFIX.into())]
+            {
+                let conditions =
+                    [Condition::InputDevice(&bridge.device), Condition::NotOutputDevicePrefix(BRIDGE_PREFIX), family];
+                ruleset.add_rule(chain, &conditions, Action::Count);
+            }
         }
     }
 

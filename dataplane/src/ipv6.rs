@@ -14,13 +14,11 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{Ipv4Net, Ipv6Net};
+pub use orca_model::report::host_network::CONTAINER_IPV6_PREFIX as PREFIX;
 
 pub use self::forwarding::is_enabled_on_new_devices;
 pub use self::links::{configure_bridge, configure_container};
 use crate::nftables::Ruleset;
-
-/// A random unique local prefix (RFC 4193). All nodes use the same one, because it never leaves a node.
-pub const PREFIX: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd4f, 0x9c2a, 0x71e3, 0, 0, 0, 0, 0), 96);
 
 /// The rules that the host needs in its current role.
 pub fn ruleset() -> Ruleset {
@@ -29,8 +27,7 @@ pub fn ruleset() -> Ruleset {
 
 /// Makes the host forward the packets of containers, also after the process has exited. Install the [`ruleset`] first.
 pub fn enable_forwarding() -> io::Result<()> {
-    forwarding::enable()?;
-    firewall::add_policy_exemptions()
+    forwarding::enable()
 }
 
 /// Whether a process has installed the [`ruleset`], or has enabled forwarding, which needs it.
@@ -44,7 +41,6 @@ pub fn remove() -> io::Result<()> {
         forwarding::disable()?;
     }
 
-    firewall::remove_policy_exemptions()?;
     firewall::table().remove()
 }
 

@@ -1,11 +1,11 @@
 """The test's own network namespace, which routes between the guests and stands in for the internet."""
 
 import http.server
-import ipaddress
 import socket
-import struct
 import subprocess
 import threading
+
+import advertisement
 
 # Servers outside the cluster. No route leads from them to a container, so a response proves masquerading.
 OUTSIDE_ADDRESSES = ["192.0.2.1", "[2001:db8:ffff::1]"]
@@ -69,17 +69,9 @@ def act_as_home_router(interface: str) -> None:
 
 
 def advertise(number: int) -> None:
-    """Sends the router advertisements of RFC 4861, with one prefix for autoconfiguration."""
-    prefix = ipaddress.IPv6Address(f"2001:db8:{number}::").packed
-    header = struct.pack("!BBHBBHII", 134, 0, 0, 64, 0, ROUTER_LIFETIME_SECS, 0, 0)
-    prefix_option = struct.pack("!BBBBIII16s", 3, 4, 64, 0xC0, 86400, 86400, 0, prefix)
-
-    sender = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
-    sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
-    all_nodes = ("ff02::1", 0, 0, socket.if_nametoindex(f"n{number}"))
     while not threading.Event().wait(ADVERTISEMENT_INTERVAL_SECS):
         try:
-            sender.sendto(header + prefix_option, all_nodes)
+            advertisement.send(f"n{number}", f"2001:db8:{number}::", ROUTER_LIFETIME_SECS)
         except OSError:
             # The link is down while the guest is off.
             continue

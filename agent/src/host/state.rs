@@ -45,6 +45,7 @@ struct Tables {
     /// `None` until Docker has listed them. The table of the previous process stays until then.
     bridges: Option<(Table, Vec<Bridge>)>,
     outbound: OutboundMonitor,
+    outbound_ipv6: OutboundMonitor,
 }
 
 impl HostState {
@@ -113,17 +114,23 @@ impl HostState {
             if tables.installed.get(&table) != Some(&ruleset) {
                 error = tables.install(ruleset).err();
             }
-            tables.outbound.record(OutboundCounts::read(&table)?, monotonic_now());
+            let [ipv4, ipv6] = OutboundCounts::read(&table)?;
+            tables.outbound.record(ipv4, monotonic_now());
+            tables.outbound_ipv6.record(ipv6, monotonic_now());
         }
 
         let chains = nftables::filter_chains()?;
         let is_legacy = bridges::uses_legacy_iptables();
-        let input_firewalls = firewalls::input_firewalls(&chains, firewalls::is_ufw_enabled(), is_legacy);
+        let is_ufw_enabled = firewalls::is_ufw_enabled();
 
         let mut report = self.report.lock();
-        report.input_firewalls = input_firewalls;
+        report.input_firewalls = firewalls::input_firewalls(&chains, is_ufw_enabled, is_legacy);
         report.outbound_blocked_by = match tables.outbound.is_blocked(monotonic_now()) {
             true => firewalls::forward_firewalls(&chains, has_docker_rules),
+            false => Vec::new(),
+        };
+        report.ipv6_blocked_by = match tables.outbound_ipv6.is_blocked(monotonic_now()) {
+            true => firewalls::ipv6_forward_firewalls(&chains, is_ufw_enabled, is_legacy),
             false => Vec::new(),
         };
         report.rules_error = error

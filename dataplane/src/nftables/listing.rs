@@ -15,7 +15,7 @@ const NFTA_COUNTER_PACKETS: u16 = 2;
 /// The size of `nfgenmsg`, whose first byte is the family.
 const HEADER_LENGTH: usize = 4;
 
-/// A base chain that filters IPv4 packets at the input or the forward hook.
+/// A base chain that filters packets at the input or the forward hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FilterChain {
     pub table: Table,
@@ -72,9 +72,7 @@ pub fn tables(family: Family) -> io::Result<Vec<Table>> {
 /// The filter chains of all tables.
 pub fn filter_chains() -> io::Result<Vec<FilterChain>> {
     let payloads = Message { operation: Operation::GetChain, family: 0, attributes: Vec::new() }.dump()?;
-    let chains = payloads.iter().filter_map(|payload| parse_filter_chain(payload));
-
-    Ok(chains.filter(|chain| chain.table.family != Family::Ipv6).collect())
+    Ok(payloads.iter().filter_map(|payload| parse_filter_chain(payload)).collect())
 }
 
 fn parse_filter_chain(payload: &[u8]) -> Option<FilterChain> {

@@ -43,6 +43,7 @@ pub fn deploy(cluster: &Cluster) {
 /// Connects the device `wanNUMBER` to the namespace `routerNUMBER`, which routes all of IPv6 back to the node.
 pub fn add_router(cluster: &Cluster, number: u8) {
     cluster.write(1, "/root/outside.py", include_str!("outside.py"));
+    cluster.write(1, "/root/advertisement.py", include_str!("../../vm/advertisement.py"));
     let script = format!(
         "ip netns add router{number}
          ip link add wan{number} address 02:00:00:00:00:02 type veth peer name lan netns router{number}
@@ -56,7 +57,7 @@ pub fn add_router(cluster: &Cluster, number: u8) {
              ip address add 2001:db8:{number}::1/64 dev lan
              ip address add 2001:db8:ffff::{number}/128 dev lo
              ip route add default via {}
-             setsid --fork python3 /root/outside.py serve > /dev/null 2>&1'",
+             setsid --fork python3 /root/outside.py > /dev/null 2>&1'",
         node_address(number)
     );
     cluster.shell(1, &script);
@@ -65,7 +66,7 @@ pub fn add_router(cluster: &Cluster, number: u8) {
 /// Sends advertisements until the node has a default route through this router.
 #[track_caller]
 pub fn advertise(cluster: &Cluster, number: u8) {
-    let script = format!("ip netns exec router{number} python3 /root/outside.py advertise lan 2001:db8:{number}::");
+    let script = format!("ip netns exec router{number} python3 /root/advertisement.py lan 2001:db8:{number}::");
     wait_until("the node to accept a router advertisement", WAIT_TIMEOUT, || {
         // This fails until the router has its link-local address.
         cluster.run(1, &["sh", "-c", &script]).code == 0 && has_default_route(cluster, number)

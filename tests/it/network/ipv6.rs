@@ -24,9 +24,10 @@ fn running_containers_follow_a_host_that_gains_ipv6_and_changes_its_firewall() {
     cluster.shell(1, "systemctl restart docker");
     assert_outbound_only(&cluster);
 
-    // ufw and Docker 27 set this policy.
     cluster.shell(1, "ip6tables --policy FORWARD DROP");
+    apply_printed_command(&cluster);
     assert_outbound_only(&cluster);
+    cluster.shell(1, "ip6tables --policy FORWARD ACCEPT && ip6tables --flush FORWARD");
 
     cluster.shell(1, "systemctl stop orca");
     assert!(!reach(&cluster, "it/web", SERVER).starts_with("unreachable"));
@@ -34,6 +35,32 @@ fn running_containers_follow_a_host_that_gains_ipv6_and_changes_its_firewall() {
     cluster.orca(1, &["uninstall"]).assert_success();
     assert_eq!(cluster.shell(1, FORWARDING), "0\n");
     assert!(!cluster.shell(1, "nft list ruleset").contains("fd4f:"));
+}
+
+#[test]
+fn behind_ufw_containers_have_ipv6_after_the_printed_command() {
+    let cluster = create_node();
+    add_router(&cluster, 1);
+    advertise(&cluster, 1);
+    deploy(&cluster);
+    assert_outbound_only(&cluster);
+
+    cluster.shell(1, "ufw default allow incoming && ufw default deny routed && ufw --force enable");
+    apply_printed_command(&cluster);
+    assert_outbound_only(&cluster);
+}
+
+/// Checks that Orca leaves the firewall as it is, and runs the command of its finding.
+fn apply_printed_command(cluster: &Cluster) {
+    let mut report = String::new();
+    wait_until("a finding about IPv6", WAIT_TIMEOUT, || {
+        assert!(reach(cluster, "it/web", SERVER).starts_with("unreachable"));
+        report = cluster.orca(1, &["doctor", "--json"]).stdout;
+        report.contains("cannot connect to IPv6 addresses")
+    });
+
+    let command = report.split('`').find(|part| part.contains("fd4f:")).expect("the finding has a command");
+    cluster.shell(1, command);
 }
 
 #[test]

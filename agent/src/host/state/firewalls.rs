@@ -47,11 +47,29 @@ pub fn is_ufw_enabled() -> bool {
     fs::read_to_string("/etc/ufw/ufw.conf").is_ok_and(|text| text.lines().any(|line| line.trim() == "ENABLED=yes"))
 }
 
-/// The firewalls that may drop incoming packets. The rules of iptables-legacy cannot be seen, so it always may.
+/// The firewalls that may drop incoming IPv4 packets.
 pub fn input_firewalls(chains: &[FilterChain], is_ufw_enabled: bool, is_legacy: bool) -> Vec<Firewall> {
-    let filtering =
-        chains.iter().filter(|chain| chain.hook == Hook::Input && (chain.drops_by_default || chain.has_rules));
-    let found = filtering.map(identify).chain(is_legacy.then_some(Firewall::Iptables));
+    let filtering = select(chains, Family::Ipv4, Hook::Input).filter(|chain| chain.drops_by_default || chain.has_rules);
+    identify_all(filtering, is_ufw_enabled, is_legacy)
+}
+
+/// The firewalls that may drop forwarded IPv6 packets by default.
+pub fn ipv6_forward_firewalls(chains: &[FilterChain], is_ufw_enabled: bool, is_legacy: bool) -> Vec<Firewall> {
+    let dropping = select(chains, Family::Ipv6, Hook::Forward).filter(|chain| chain.drops_by_default);
+    identify_all(dropping, is_ufw_enabled, is_legacy)
+}
+
+fn select(chains: &[FilterChain], family: Family, hook: Hook) -> impl Iterator<Item = &FilterChain> {
+    chains.iter().filter(move |chain| chain.hook == hook && [family, Family::Inet].contains(&chain.table.family))
+}
+
+/// The rules of iptables-legacy cannot be seen, so it is always included.
+fn identify_all<'a>(
+    chains: impl Iterator<Item = &'a FilterChain>,
+    is_ufw_enabled: bool,
+    is_legacy: bool,
+) -> Vec<Firewall> {
+    let found = chains.map(identify).chain(is_legacy.then_some(Firewall::Iptables));
 
     let mut firewalls = Vec::new();
     for firewall in found {
@@ -64,15 +82,15 @@ pub fn input_firewalls(chains: &[FilterChain], is_ufw_enabled: bool, is_legacy: 
     firewalls
 }
 
-/// The firewalls that drop forwarded packets by default. Docker sets that policy in iptables, and allows its own networks.
+/// The firewalls that drop forwarded IPv4 packets by default. Docker sets that policy in iptables, and allows its networks.
 pub fn forward_firewalls(chains: &[FilterChain], has_docker_rules: bool) -> Vec<Firewall> {
-    let dropping = chains.iter().filter(|chain| chain.hook == Hook::Forward && chain.drops_by_default).map(identify);
+    let dropping = select(chains, Family::Ipv4, Hook::Forward).filter(|chain| chain.drops_by_default).map(identify);
     dropping.filter(|firewall| !has_docker_rules || *firewall != Firewall::Iptables).take(FIREWALLS_MAX).collect()
 }
 
 fn identify(FilterChain { table, name, .. }: &FilterChain) -> Firewall {
     match (table.family, table.name.as_str(), name.as_str()) {
-        (Family::Ipv4, "filter", "INPUT" | "FORWARD") => Firewall::Iptables,
+        (Family::Ipv4 | Family::Ipv6, "filter", "INPUT" | "FORWARD") => Firewall::Iptables,
         (_, "firewalld", _) => Firewall::Firewalld,
         _ => Firewall::Nftables {
             family: table.family.name().to_owned(),
@@ -98,6 +116,8 @@ mod tests {
         let chains = [
             dropping_chain(Family::Ipv4, "filter", "INPUT", Hook::Input),
             dropping_chain(Family::Ipv4, "filter", "FORWARD", Hook::Forward),
+            dropping_chain(Family::Ipv6, "filter", "FORWARD", Hook::Forward),
+            dropping_chain(Family::Ipv6, "own", "input", Hook::Input),
             dropping_chain(Family::Inet, "firewalld", "filter_INPUT", Hook::Input),
             dropping_chain(Family::Inet, "filter", "forward", Hook::Forward),
             FilterChain { drops_by_default: false, ..dropping_chain(Family::Inet, "filter", "input", Hook::Input) },
@@ -108,6 +128,8 @@ mod tests {
         assert_eq!(input_firewalls(&chains, false, true), [Firewall::Iptables, Firewall::Firewalld]);
         assert_eq!(input_firewalls(&chains, true, false), [Firewall::Ufw, Firewall::Firewalld]);
         assert_eq!(forward_firewalls(&chains, false), [Firewall::Iptables, nftables.clone()]);
+        assert_eq!(ipv6_forward_firewalls(&chains, true, false), [Firewall::Ufw, nftables.clone()]);
+        assert_eq!(ipv6_forward_firewalls(&chains[..2], false, false), []);
         assert_eq!(forward_firewalls(&chains, true), [nftables]);
     }
 

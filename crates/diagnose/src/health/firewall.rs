@@ -5,11 +5,12 @@ use std::fmt::Display;
 
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::NodeId;
-use orca_model::report::host_network::Firewall;
+use orca_model::report::host_network::{CONTAINER_IPV6_PREFIX, Firewall};
 
 use super::check::{Check, Inputs, warning};
 
 const OUTBOUND_BLOCKED: &str = "outbound-blocked";
+const IPV6_BLOCKED: &str = "outbound-ipv6-blocked";
 const RULES_MISSING: &str = "firewall-rules-missing";
 
 /// Traffic that has to reach a node.
@@ -43,6 +44,16 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
             let cause = format!("{no_outbound}: the host firewall drops forwarded packets");
             let fix = instruction(&name, network.outbound_blocked_by.iter().flat_map(allow_forwarding));
             check.findings.push(critical(inputs, node, warning(OUTBOUND_BLOCKED, &name, cause, fix)));
+        }
+
+        if !network.ipv6_blocked_by.is_empty() {
+            let cause = format!(
+                "containers on {name} cannot connect to IPv6 addresses: the host firewall drops forwarded packets"
+            );
+            let fix = instruction(&name, network.ipv6_blocked_by.iter().flat_map(allow_ipv6_forwarding));
+            check
+                .findings
+                .push(HealthFinding { nodes: vec![name.clone()], ..warning(IPV6_BLOCKED, &name, cause, fix) });
         }
 
         if let Some(error) = &network.rules_error {
@@ -116,6 +127,22 @@ fn allow_forwarding(firewall: &Firewall) -> Vec<String> {
         Firewall::Ufw | Firewall::Firewalld | Firewall::Iptables => vec![
             "iptables -I FORWARD -i br-+ -j ACCEPT".to_owned(),
             "iptables -I FORWARD -o br-+ -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT".to_owned(),
+        ],
+    }
+}
+
+fn allow_ipv6_forwarding(firewall: &Firewall) -> Vec<String> {
+    let prefix = CONTAINER_IPV6_PREFIX;
+
+    match firewall {
+        Firewall::Nftables { family, table, chain } => vec![
+            nft_command([family, table, chain], &format!("ip6 saddr {prefix}")),
+            nft_command([family, table, chain], &format!("ip6 daddr {prefix} ct state established,related")),
+        ],
+        Firewall::Ufw => vec![format!("ufw route allow from {prefix}")],
+        Firewall::Firewalld | Firewall::Iptables => vec![
+            format!("ip6tables -A FORWARD -s {prefix} -j ACCEPT"),
+            format!("ip6tables -A FORWARD -d {prefix} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT"),
         ],
     }
 }

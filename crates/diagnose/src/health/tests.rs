@@ -523,6 +523,11 @@ fn a_finding_about_a_firewall_prints_its_command() {
 
     let fixes: Vec<String> = cluster.health().findings.into_iter().filter_map(|finding| finding.fix).collect();
     assert!(fixes[0].contains("`sysctl -w net.ipv4.ip_forward=1`") && fixes[1].contains("iifname \"br-*\" accept"));
+
+    let mut cluster = TestCluster::new();
+    cluster.symptoms(N1).host_network.ipv6_blocked_by = vec![Firewall::Ufw];
+    cluster.assert_findings(&["outbound-ipv6-blocked:n1"]);
+    assert!(cluster.health().findings[0].fix.as_ref().unwrap().contains("`ufw route allow from fd4f:9c2a:71e3::/96`"));
 }
 
 #[test]

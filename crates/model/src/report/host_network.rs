@@ -2,10 +2,16 @@
 //! those that only the operator may undo.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 
+use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
 
 use crate::time::Timestamp;
+
+/// A random unique local prefix (RFC 4193). All nodes use the same one, because it never leaves a node.
+pub const CONTAINER_IPV6_PREFIX: Ipv6Net =
+    Ipv6Net::new_assert(Ipv6Addr::new(0xfd4f, 0x9c2a, 0x71e3, 0, 0, 0, 0, 0), 96);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -16,9 +22,12 @@ pub struct HostNetwork {
     /// The firewalls that filter incoming packets. They may or may not allow those of Orca.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub input_firewalls: Vec<Firewall>,
-    /// The firewalls that drop forwarded packets by default, if all recent outbound connections were dropped.
+    /// The firewalls that drop forwarded packets by default, if all recent outbound IPv4 connections were dropped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub outbound_blocked_by: Vec<Firewall>,
+    /// The same for IPv6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ipv6_blocked_by: Vec<Firewall>,
     /// The node has project networks, and `net.ipv4.ip_forward` is 0.
     pub is_forwarding_disabled: bool,
     /// Why the node cannot replace the missing rules of Docker.
