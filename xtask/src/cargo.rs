@@ -24,7 +24,7 @@ fn cargo_path() -> OsString {
 
 fn configure(mut command: Command, root: &Path, arguments: &[&str]) -> Command {
     command.current_dir(root).args(arguments).stdin(Stdio::null());
-    if in_ci() {
+    if in_ci() && std::env::var_os("CARGO_INCREMENTAL").is_none() {
         // CI builds only once, so the incremental cache would never be read.
         command.env("CARGO_INCREMENTAL", "0");
     }
