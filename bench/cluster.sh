@@ -1,26 +1,33 @@
 #!/usr/bin/env bash
-# Measures a cluster of three servers and an agent on the test machines: the CPU time and memory of idle nodes, and the
-# time from cutting off the leader until a write is acknowledged. Prints Markdown tables. Requires root, Docker and python3.
+# Measures a cluster with three servers on the test machines: the CPU time and memory of idle nodes, the time of deploys,
+# the time from cutting off the leader until a write is acknowledged, and from cutting off another node until its replicas
+# are replaced. Prints Markdown tables. Requires root, Docker and python3.
 #
-#   bench/cluster.sh [all|idle|failover] [SECONDS] [ROUNDS]     30 idle seconds and 20 rounds by default
+#   bench/cluster.sh [all|idle|deploy|failover] [SECONDS] [ROUNDS]     30 idle seconds and 20 rounds by default
 #
-# ORCA           an existing build of `orca`; the default is a new build with the `dist` profile
+# NODES          the number of nodes, from 4 (the default) to 20
+# SERVICES       the number of Wasm services with two replicas each; the default, 0, skips the measurements that need them
+# ORCA           an existing build of `orca`; the default is a new build with the `release` profile
 # XTASK          an existing build of `xtask`; the default is `cargo xtask`
 # ORCA_BED_SLOT  the slot of the test machines, as for `cargo xtask cluster`
 set -euo pipefail
 export LC_ALL=C NO_COLOR=1
 
-part=${1:-all} seconds=${2:-30} rounds=${3:-20}
-if ! [[ $part =~ ^(all|idle|failover)$ && $seconds =~ ^[1-9][0-9]*$ && $rounds =~ ^[1-9][0-9]*$ ]]; then
-    echo "usage: bench/cluster.sh [all|idle|failover] [SECONDS] [ROUNDS], where both numbers are at least 1" >&2
+part=${1:-all} seconds=${2:-30} rounds=${3:-20} nodes=${NODES:-4} services=${SERVICES:-0}
+if ! [[ $part =~ ^(all|idle|deploy|failover)$ && $seconds =~ ^[1-9][0-9]*$ && $rounds =~ ^[1-9][0-9]*$ ]]; then
+    echo "usage: bench/cluster.sh [all|idle|deploy|failover] [SECONDS] [ROUNDS], where both numbers are at least 1" >&2
+    exit 2
+fi
+if ! [[ $nodes =~ ^([4-9]|1[0-9]|20)$ && $services =~ ^(0|[1-9][0-9]*)$ ]] || [ "$part $services" = "deploy 0" ]; then
+    echo "NODES must be from 4 to 20, and SERVICES a number, which is at least 1 for the part \`deploy\`" >&2
     exit 2
 fi
 ORCA=${ORCA:+$(realpath -e "$ORCA")}
 XTASK=${XTASK:+$(realpath -e "$XTASK")}
 cd "$(dirname "$0")/.."
 if [ -z "$ORCA" ]; then
-    cargo build --quiet --profile dist -p orca --bin orca
-    ORCA=$(realpath -e "${CARGO_TARGET_DIR:-target}/dist/orca")
+    cargo build --quiet --release -p orca --bin orca
+    ORCA=$(realpath -e "${CARGO_TARGET_DIR:-target}/release/orca")
 fi
 if [ -z "$XTASK" ]; then
     cargo build --quiet -p xtask
@@ -35,19 +42,22 @@ export CARGO_MANIFEST_DIR=$PWD/xtask ORCA_TEST_BINARY=$ORCA ORCA_CONTEXT=$PWD/ta
 unset ORCA_ADDRESS ORCA_TOKEN
 
 trap '"$XTASK" cluster down' EXIT
-"$XTASK" cluster up --servers 3 --agents 1 >/dev/null
+"$XTASK" cluster up --servers 3 --agents $((nodes - 3)) >/dev/null
 echo "$(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -1), $(nproc) cores, Linux $(uname -r | cut -d- -f1)," \
-    "$(date +%F); load $(cut -d' ' -f1 /proc/loadavg) at the start"
+    "$(date +%F); load $(cut -d' ' -f1 /proc/loadavg) at the start; $nodes nodes, $services services"
 
-python3 - "$ORCA" "$XTASK" "$part" "$seconds" "$rounds" <<'PYTHON'
-import json, math, os, re, subprocess, sys, time
+python3 -u - "$ORCA" "$XTASK" "$part" "$seconds" "$rounds" "$services" <<'PYTHON'
+import http.client, json, math, os, re, subprocess, sys, time
+from collections import Counter
 from pathlib import Path
 
 orca, xtask, part = sys.argv[1:4]
-seconds, rounds = map(int, sys.argv[4:6])
+seconds, rounds, services = map(int, sys.argv[4:7])
 # A node first trims its heap 15 s after its start.
 SETTLE_SECONDS = 20
 DEADLINE_SECONDS = 30
+REPLICAS = 2
+PROJECT_FILE = Path("target/cluster/bench.toml")
 
 
 def output(*command, **options):
@@ -63,7 +73,7 @@ def number(node):
 
 
 def stable_cluster():
-    """Waits until all three servers name the same leader. Returns the leader, the followers and the agent."""
+    """Waits until all three servers name the same leader. Returns the leader, the followers and an agent."""
     deadline = time.monotonic() + DEADLINE_SECONDS
     while time.monotonic() < deadline:
         try:
@@ -147,15 +157,80 @@ def failover():
                 sys.exit(f"no write was acknowledged within {DEADLINE_SECONDS} s:\n{write.stderr}")
         times.append(elapsed)
         bed("heal")
-    times.sort()
-    p50, p95 = (times[math.ceil(share * rounds) - 1] for share in (0.5, 0.95))
     print(f"\n| leader cut off, {rounds} rounds | p50 | p95 | maximum | failed commands | goal |\n|---|---|---|---|---|---|")
-    print(f"| until a write is acknowledged | {p50:.2f} s | {p95:.2f} s | {times[-1]:.2f} s | {failures} | p95 ≤ 2 s |")
+    print(f"| until a write is acknowledged | {percentiles(times)} | {failures} | p95 ≤ 2 s |")
+
+
+def percentiles(times: list[float]) -> str:
+    """The cells for p50, p95 and the maximum."""
+    return " | ".join(f"{sorted(times)[math.ceil(share * len(times)) - 1]:.2f} s" for share in (0.5, 0.95, 1))
+
+
+def deploy(value: int) -> float:
+    """Deploys all services, with this value in the environment of the first. Returns the elapsed time."""
+    module = json.dumps(str(Path("examples/hello/hello.wasm").resolve()))
+    lines = ['project = "bench"']
+    for index in range(services):
+        lines += ["[[service]]", f'name = "s{index}"', f"module = {module}", f"replicas = {REPLICAS}"]
+        lines += [f'domain = "s{index}.bench.test"', 'routes = ["/*"]', f'env.VALUE = "{0 if index else value}"']
+    PROJECT_FILE.write_text("\n".join(lines) + "\n")
+
+    start = time.monotonic()
+    result = subprocess.run([orca, "deploy", "--yes", "--file", PROJECT_FILE], text=True, capture_output=True)
+    if result.returncode != 0:
+        sys.exit(f"the deploy failed:\n{result.stdout}{result.stderr}")
+    return time.monotonic() - start
+
+
+def assert_served(address: str) -> None:
+    """Requests every service from the proxy of the node with this control address."""
+    for index in range(services):
+        connection = http.client.HTTPConnection(address.rpartition(":")[0], timeout=DEADLINE_SECONDS)
+        connection.request("GET", "/", headers={"Host": f"s{index}.bench.test"})
+        if (status := connection.getresponse().status) != 200:
+            sys.exit(f"s{index} responded with {status}")
+        connection.close()
+
+
+def changes() -> None:
+    times = [deploy(value + 1) for value in range(rounds)]
+    print(f"\n| deploy, {rounds} rounds | p50 | p95 | maximum |\n|---|---|---|---|")
+    print(f"| one changed service among {services} | {percentiles(times)} |")
+
+
+def node_failure() -> None:
+    """Cuts off the node with the most replicas, other than the leader."""
+    leader = stable_cluster()[0]
+
+    def ready_replicas() -> Counter[str]:
+        status = json.loads(output(orca, "status", "--json", env=client([leader])))
+        replicas = (replica for service in status["services"] for replica in service["replicas"])
+        return Counter(replica["node_name"] for replica in replicas if replica["phase"] == "ready" and not replica["leaving"])
+
+    name, lost = next(entry for entry in ready_replicas().most_common() if entry[0] != leader["name"])
+    start = time.monotonic()
+    bed("cut", number({"name": name}))
+    while sum(count for node, count in ready_replicas().items() if node != name) < services * REPLICAS:
+        if time.monotonic() - start > 2 * DEADLINE_SECONDS:
+            sys.exit(f"the replicas of {name} were not replaced within {2 * DEADLINE_SECONDS} s")
+        time.sleep(0.2)
+    elapsed = time.monotonic() - start
+    assert_served(leader["address"])
+    bed("heal")
+    print("\n| another node cut off, once | time | of which until it is declared dead |\n|---|---|---|")
+    print(f"| until its {lost} replicas are ready on other nodes | {elapsed:.1f} s | 5.5 s by design |")
 
 
 token = output(orca, "--quiet", "token", "create", "bench", "--role", "admin").strip()
-if part != "failover":
+if services:
+    print(f"\nThe first deploy of {services} services with {REPLICAS} replicas each took {deploy(0):.1f} s.")
+    assert_served(stable_cluster()[2]["address"])
+if part in ("all", "idle"):
     idle()
-if part != "idle":
+if part in ("all", "deploy") and services:
+    changes()
+if part in ("all", "failover"):
+    if services:
+        node_failure()
     failover()
 PYTHON

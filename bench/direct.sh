@@ -5,11 +5,11 @@
 #
 #   bench/direct.sh [COUNT]       20,000 connections of each kind
 #
-# Builds with the `dist` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `direct` example.
+# Builds with the `release` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `direct` example.
 set -euo pipefail
 export LC_ALL=C
 
-profile=${CARGO_PROFILE:-dist}
+profile=${CARGO_PROFILE:-release}
 count=${1:-20000}
 repository=$(cd "$(dirname "$0")/.." && pwd)
 caller=orca-bench-$$-caller

@@ -4,11 +4,11 @@
 #
 #   bench/figures.sh [RUNS]     medians of 5 runs each
 #
-# Builds with the `dist` profile, or with CARGO_PROFILE. Set ORCA to measure an existing build of `orca`.
+# Builds with the `release` profile, or with CARGO_PROFILE. Set ORCA to measure an existing build of `orca`.
 set -euo pipefail
 export LC_ALL=C
 
-profile=${CARGO_PROFILE:-dist}
+profile=${CARGO_PROFILE:-release}
 cd "$(dirname "$0")/.."
 runs=${1:-5}
 # Together, or what they share would be built once for each.

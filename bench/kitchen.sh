@@ -5,12 +5,12 @@
 #
 #   bench/kitchen.sh [SECONDS]      20 seconds of orders, with the deploy in their middle
 #
-# Runs target/dist/orca (`cargo build --profile dist`), or the binary in ORCA.
+# Runs target/release/orca (`cargo build --release`), or the binary in ORCA.
 set -euo pipefail
 
 seconds=${1:-20}
 repository=$(cd "$(dirname "$0")/.." && pwd)
-orca=${ORCA:-$repository/target/dist/orca}
+orca=${ORCA:-$repository/target/release/orca}
 for tool in node:nodejs npm:npm psql:postgresql docker:docker.io; do
     if ! command -v "${tool%%:*}" >/dev/null && ! apt-get install -qq -y "${tool##*:}" >/dev/null; then
         echo "${tool%%:*} is missing; install it with: apt-get install ${tool##*:}" >&2

@@ -6,11 +6,11 @@
 #   bench/mesh.sh [ROUNDS] [SECONDS]      3 rounds of 5 seconds for each
 #   CONNECTIONS="1 16 64" bench/mesh.sh   requests at once
 #
-# Builds with the `dist` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `mesh` example.
+# Builds with the `release` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `mesh` example.
 set -euo pipefail
 export LC_ALL=C
 
-profile=${CARGO_PROFILE:-dist}
+profile=${CARGO_PROFILE:-release}
 rounds=${1:-3}
 seconds=${2:-5}
 repository=$(cd "$(dirname "$0")/.." && pwd)

@@ -2,7 +2,7 @@
 # What a module costs behind the proxy, with more connections than it serves at once: CPU of the whole server for a request,
 # and how even the latencies are. The server has one core, the load generator another.
 #
-#   bench/module.sh ORCA [CONNECTIONS] [SECONDS] [ROUNDS]      the path of an `orca` built with `--profile dist`; 256, 5 s, 3
+#   bench/module.sh ORCA [CONNECTIONS] [SECONDS] [ROUNDS]      the path of an `orca` built with `--release`; 256, 5 s, 3
 set -euo pipefail
 export LC_ALL=C
 

@@ -36,6 +36,7 @@ jobs:
           - long scheduling
           - long operations
           - long network
+          - long proxy
           - long web
           - long workflows
     runs-on: ubuntu-24.04

@@ -5,6 +5,7 @@
 //! before it reports. A leader therefore never mistakes running replicas for missing ones.
 
 mod checkpoint_queue;
+mod inherited_traffic;
 mod report_timer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use self::checkpoint_queue::CheckpointQueue;
+pub use self::inherited_traffic::InheritedTraffic;
 use self::report_timer::ReportTimer;
 use crate::checkpoint::Checkpoint;
 use crate::clock::{monotonic_now, now, sleep_until_deadline};
@@ -61,6 +63,7 @@ pub struct Driver {
     pub shutdown: MachineShutdown,
     /// The counters of the predecessor proxy during a handover.
     pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
+    pub inherited_traffic: InheritedTraffic,
     pub reports: watch::Sender<Option<Arc<NodeReport>>>,
     pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
@@ -227,15 +230,15 @@ impl Driver {
 
         self.reconciler.handle_pulls(&self.executor.pulls());
         // The acknowledgement is read first, so that the count includes every request that earlier tables admitted.
-        let (replicas, acknowledged) = self.reconciler.observed();
+        let (replicas, acknowledged) = self.reconciler.report();
         let mut traffic = self.dataplane.traffic(now);
         if let Some(counters) = self.reconciler.predecessor_counters() {
-            traffic.inherit(&counters.traffic);
+            self.inherited_traffic.add_to(&mut traffic, &counters.traffic);
         }
 
         let facts = self.facts(engine, checkpoint_error);
         let symptoms = self.symptoms.borrow().clone();
-        let mut observed = NodeReport {
+        let observed = NodeReport {
             at: now,
             symptoms,
             replicas,
@@ -245,9 +248,6 @@ impl Driver {
             volumes: self.reconciler.volumes(),
         };
 
-        if let Some(previous) = &*self.reports.borrow() {
-            observed.share_unchanged_with(previous);
-        }
         self.reports.send_replace(Some(Arc::new(observed)));
     }
 
@@ -400,6 +400,7 @@ mod tests {
             fence: Fence::default(),
             shutdown: MachineShutdown::default(),
             handover_counters: None,
+            inherited_traffic: InheritedTraffic::default(),
             reports,
             directory: directory.to_owned(),
             mesh: Arc::default(),

@@ -12,13 +12,11 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use orca_dataplane::replica_tls_connector;
+use orca_dataplane::{HandshakeFailure, ReplicaTls};
 use orca_model::report::replica::ProbeFailure;
 use orca_model::spec::{HttpRequest, Protocol, Scheme};
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
 const USER_AGENT: &str = concat!("orca-probe/", env!("CARGO_PKG_VERSION"));
@@ -124,7 +122,9 @@ async fn probe_http(address: SocketAddr, get: &HttpGet) -> Result<(), ProbeFailu
         (Scheme::Http, Protocol::Http1) => send_http1(stream, request).await,
         (Scheme::Http, Protocol::H2c) => send_h2c(stream, request, &host).await,
         (Scheme::Https, _) | (_, Protocol::Https) => {
-            send_http1(connect_tls(stream, &host, address).await?, request).await
+            let tls = ReplicaTls::for_host(&host);
+            let stream = tls.connect(stream).await.map_err(|error| describe_handshake_error(&tls, &error))?;
+            send_http1(stream, request).await
         }
     }
 }
@@ -175,17 +175,11 @@ fn describe_http2_error(error: hyper::Error, unsupported_message: &str) -> Probe
     }
 }
 
-/// Opens a TLS connection to a replica without verifying its identity, as Kubernetes does: its certificate is not issued for
-/// the probed address, and a probe checks only that it responds.
-async fn connect_tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, ProbeFailure> {
-    let name = host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).map_or(host, |(name, _)| name);
-    let name = match ServerName::try_from(name.to_owned()) {
-        Ok(name) => name,
-        Err(_) => ServerName::from(address.ip()),
-    };
-
-    let handshake = replica_tls_connector().connect(name, stream).await;
-    handshake.map_err(|error| ProbeFailure::Error(format!("TLS handshake failed: {error}")))
+fn describe_handshake_error(tls: &ReplicaTls, error: &std::io::Error) -> ProbeFailure {
+    ProbeFailure::Error(match HandshakeFailure::from_error(error) {
+        Some(failure) => format!("TLS handshake failed: {failure} ({tls}; {error})"),
+        None => format!("TLS handshake failed: {error} ({tls})"),
+    })
 }
 
 async fn probe_grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
@@ -483,7 +477,7 @@ mod tests {
         let plain = respond_once(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let result = check(get(), plain, SECOND * 20).await;
         assert!(
-            matches!(&result, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")),
+            matches!(&result, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: it does not speak TLS")),
             "{result:?}"
         );
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use orca_cluster::reconciler::ReplicaHistory;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::NodeReport;
+use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
 use orca_wire::identity::file;
 use serde::{Deserialize, Serialize};
@@ -58,11 +59,17 @@ impl HistoryFile {
     /// Writes the file whenever a report changes a history. Runs until the sender is dropped.
     pub(crate) async fn record(self, mut reports: watch::Receiver<Option<Arc<NodeReport>>>) {
         let mut written = Histories::new();
+        let mut compared = CowMap::default();
         while reports.changed().await.is_ok() {
             let Some(report) = reports.borrow_and_update().clone() else { continue };
+            if report.replicas.is_shared_with(&compared) {
+                continue;
+            }
+
             let histories: Histories =
                 report.replicas.iter().map(|(id, replica)| (*id, ReplicaHistory::of(replica))).collect();
             if histories == written {
+                compared = report.replicas.clone();
                 continue;
             }
 

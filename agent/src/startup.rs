@@ -27,7 +27,7 @@ use tracing::{error, info, warn};
 use crate::build::Builds;
 use crate::checkpoint::Checkpoint;
 use crate::docker::{self, Docker};
-use crate::driver::{Driver, USAGE_INTERVAL};
+use crate::driver::{Driver, InheritedTraffic, USAGE_INTERVAL};
 use crate::executor::run_once::RunOnceMarkers;
 use crate::executor::secret_sets::SecretSets;
 use crate::executor::{Executor, ExecutorConfig};
@@ -349,6 +349,7 @@ impl Agent {
             fence,
             shutdown: shutdown.clone(),
             handover_counters: predecessor_counters,
+            inherited_traffic: InheritedTraffic::default(),
             reports,
             directory,
             mesh,

@@ -3,7 +3,6 @@
 
 mod replicas;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use orca_dataplane::DataPlane;
 use orca_model::report::replica::NodeReport;
 use orca_model::report::symptoms::{NodeCertificate, Observation, Observations, Symptoms, Window};
 use orca_model::report::traffic::Traffic;
+use orca_model::shared::changed_keys;
 use orca_model::time::Timestamp;
 use orca_wire::identity::Identity;
 use tokio::sync::watch;
@@ -40,10 +40,10 @@ impl Sampler {
     pub async fn run(self) {
         let mut window = Window::new(monotonic_now());
         let mut meter = ReplicaMeter::default();
-        let mut previous = Totals::new();
+        let mut previous = Traffic::default();
         loop {
             let mut observations = self.dataplane.take_observations();
-            let current = totals(&self.dataplane.traffic(monotonic_now()));
+            let current = self.dataplane.traffic(monotonic_now());
             add_increases(&previous, &current, &mut observations);
             previous = current;
 
@@ -69,23 +69,18 @@ impl Sampler {
     }
 }
 
-/// The proxy's counters since this process started.
-type Totals = BTreeMap<Observation, u64>;
-
-fn totals(traffic: &Traffic) -> Totals {
-    let mut totals = Totals::new();
-    for (name, service) in &traffic.services {
-        let counters = service.total();
-        totals.insert(Observation::Request(name.clone()), counters.requests);
-        totals.insert(Observation::FailedRequest(name.clone()), counters.failures());
+/// Adds the increases of the proxy's counters between two readings.
+fn add_increases(previous: &Traffic, current: &Traffic, observations: &mut Observations) {
+    for name in changed_keys(&previous.services, &current.services) {
+        let before = previous.total(name);
+        let after = current.total(name);
+        observations.add(Observation::Request(name.clone()), after.requests.saturating_sub(before.requests));
+        observations.add(Observation::FailedRequest(name.clone()), after.failures().saturating_sub(before.failures()));
     }
-    totals.extend(traffic.refused.iter().map(|(reason, count)| (Observation::Refused(reason.clone()), *count)));
-    totals
-}
 
-fn add_increases(previous: &Totals, current: &Totals, observations: &mut Observations) {
-    for (observation, total) in current {
-        observations.add(observation.clone(), total.saturating_sub(previous.get(observation).copied().unwrap_or(0)));
+    for (reason, count) in &current.refused {
+        let before = previous.refused.get(reason).copied().unwrap_or(0);
+        observations.add(Observation::Refused(reason.clone()), count.saturating_sub(before));
     }
 }
 
@@ -109,7 +104,7 @@ mod tests {
         let totals_of = |ok, failed| {
             let retired = Counters { requests: ok + failed, statuses: [0, ok, 0, 0, failed], ..Counters::default() };
             let service = Arc::new(ServiceTraffic { retired, ..ServiceTraffic::default() });
-            totals(&Traffic { services: [(web.clone(), service)].into(), ..Traffic::default() })
+            Traffic { services: [(web.clone(), service)].into(), ..Traffic::default() }
         };
         let mut observations = Observations::default();
         add_increases(&totals_of(100, 5), &totals_of(110, 65), &mut observations);

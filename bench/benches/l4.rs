@@ -2,11 +2,11 @@
 //! to backends, and per-source rate limits (GCRA).
 //! `cargo bench -p orca-bench --bench l4`; `bench/network` measures the kernel itself.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use orca_ebpf::gcra::{self, CELLS, Cells, ROWS};
+use orca_ebpf::gcra::{self, CELLS, ROWS};
 use orca_ebpf::hash::mix;
 use orca_ebpf::maglev::{Member, SLOTS, fill};
 
@@ -21,30 +21,17 @@ fn bench_ring_fill(criterion: &mut Criterion) {
     }
 }
 
-/// An in-memory version of the eBPF array in which the rate limiter keeps a timestamp for each hash bucket.
-struct Sketch(RefCell<Vec<u64>>);
-
-impl Cells for Sketch {
-    fn read(&self, cell: u32) -> u64 {
-        self.0.borrow()[cell as usize]
-    }
-
-    fn write(&self, cell: u32, until: u64) {
-        self.0.borrow_mut()[cell as usize] = until;
-    }
-}
-
 fn bench_rate_limit(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("limit a packet");
     group.throughput(Throughput::Elements(1));
     for sources in [1, 1 << 20] {
-        let cells = Sketch(RefCell::new(vec![0; (CELLS * ROWS) as usize]));
+        let cells = vec![Cell::new(0); (CELLS * ROWS) as usize];
         let mut number = 0_u64;
         let interval = gcra::interval(Some(1_000));
         group.bench_function(format!("of {sources} sources"), |bencher| {
             bencher.iter(|| {
                 number += 1;
-                gcra::admits(&cells, mix(number % sources), interval, black_box(number * 1_000))
+                gcra::admits(cells.as_slice(), mix(number % sources), interval, black_box(number * 1_000))
             });
         });
     }

@@ -23,7 +23,7 @@ use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, EbpfBalancer, Exposed
 use orca_ebpf::{Address, BACKENDS_MAX, DefaultFrontend, Family, FlowTuple, Plain, Port, Relay, Service};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
+type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../dataplane/src/l4/kernel.o");
 /// The number of program runs in one measurement. Each run decrements the TTL of a relayed packet.
@@ -41,10 +41,19 @@ const ADDRESSES: [[&str; 4]; 2] = [
     ["2001:db8:7::7", "2001:db8::1", "fd00::2", "2001:db8::8"],
 ];
 const CLIENT_PORT: u16 = 1234;
+/// Ports with a local container: without limits, with `packets_per_second`, with `from`, and with an exceeded connection limit.
 const LOCAL_PORT: u16 = 443;
-/// The port that [`LOCAL_PORT`] is translated into, and back.
-const INNER_PORT: u16 = 8080;
+const LIMITED_PORT: u16 = 445;
+const RESTRICTED_PORT: u16 = 446;
+const FLOODED_PORT: u16 = 447;
+/// Each of these ports is translated into the one that is higher by this number, and back.
+const INNER_OFFSET: u16 = 8000;
+/// The networks in `from` for each IP version, besides that of the client.
+const OTHER_NETWORKS: u8 = 15;
+/// The case to which the others are compared.
+const REFERENCE: (&str, &str) = ("guard_and_enter", "IPv4 TCP inbound data");
 const RELAYED_PORT: u16 = 444;
+const FIN: u8 = 1;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
@@ -129,46 +138,18 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let addresses = ADDRESSES.map(|row| row.map(|address| address.parse::<IpAddr>().expect("it is an address")));
     let mut programs = load(pins, &addresses)?;
     let [client, node, ..] = addresses[0];
-    let unrelated = tcp((client, CLIENT_PORT), (node, 80), ACK);
+    let unrelated = frame(Protocol::Tcp, (client, CLIENT_PORT), (node, 80), ACK);
 
     let mut cases = Vec::new();
-    let mut add = |program, name: &str, packet: &[u8], is_forwarded| {
-        cases.push(Case { program, name: name.to_owned(), packet: packet.to_vec(), is_forwarded });
-    };
     for program in ["empty_tc", "empty_xdp"] {
-        add(program, "baseline", &unrelated, false);
-        add(program, "baseline again (A/A control)", &unrelated, false);
-    }
-
-    for [client, node, _, other] in addresses {
-        // The route to this node's own address is local, so the relayed packet is addressed to the other node from the start
-        // and takes the path of a response, which needs no exposed address.
-        let family = if node.is_ipv4() { Family::V4 } else { Family::V6 };
-        let relay_port = orca_ebpf::relay::PORTS.start;
-        let tuple = FlowTuple {
-            source: address(other),
-            destination: address(client),
-            source_port: RELAYED_PORT.to_be().into(),
-            port: Port::new(relay_port, Protocol::Tcp, family),
-        };
-        let relay = Relay { tuple, device: DEVICE, flags: Relay::REPLIED, ..Relay::default() };
-        HashMap::try_from(programs.map_mut("RELAYED").ok_or("no such map")?)?.insert(Raw(tuple), Raw(relay), 0)?;
-
-        // The last element is whether the XDP program and the tc program must forward the packet.
-        for (name, packet, verdicts) in [
-            ("another port", tcp((client, CLIENT_PORT), (node, 80), ACK), [false, false]),
-            ("inbound data", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), ACK), [false, true]),
-            ("inbound SYN", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), SYN), [false, true]),
-            ("relayed data", tcp((other, RELAYED_PORT), (client, relay_port), ACK), [true, true]),
-        ] {
-            // `guard` is the XDP program, and `guard_and_enter` the tc program for a device without XDP.
-            for (program, is_forwarded) in ["guard", "guard_and_enter"].into_iter().zip(verdicts) {
-                add(program, &format!("IPv{} {name}", family.version()), &packet, is_forwarded);
-            }
+        for name in ["baseline", "baseline again (A/A control)"] {
+            cases.push(Case { program, name: name.to_owned(), packet: unrelated.clone(), verdict: Verdict::Passed });
         }
-        // `leave` is the tc program on a container's veth pair, which sends replies to clients.
-        let reply = tcp((node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
-        add("leave", &format!("IPv{} reply", family.version()), &reply, true);
+    }
+    for addresses in addresses {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            cases.extend(prepare_cases(&mut programs, addresses, protocol)?);
+        }
     }
 
     print_overheads(&mut programs, &cases)?;
@@ -184,18 +165,82 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A packet for a program, and whether the program must forward it.
+/// The cases for one IP version and protocol.
+fn prepare_cases(programs: &mut Ebpf, addresses: [IpAddr; 4], protocol: Protocol) -> Result<Vec<Case>> {
+    let [client, node, _, other] = addresses;
+    let family = if node.is_ipv4() { Family::V4 } else { Family::V6 };
+
+    // The route to this node's own address is local, so the relayed packet is addressed to the other node from the start
+    // and takes the path of a response, which needs no exposed address.
+    let relay_port = orca_ebpf::relay::PORTS.start;
+    let tuple = FlowTuple {
+        source: address(other),
+        destination: address(client),
+        source_port: RELAYED_PORT.to_be().into(),
+        port: Port::new(relay_port, protocol, family),
+    };
+    let relay = Relay { tuple, device: DEVICE, flags: Relay::REPLIED, ..Relay::default() };
+    let table = if protocol == Protocol::Tcp { "RELAYED" } else { "FLEETING" };
+    HashMap::try_from(programs.map_mut(table).ok_or("no such map")?)?.insert(Raw(tuple), Raw(relay), 0)?;
+
+    // The last element has the verdicts of the XDP program and of the tc program.
+    let inbound = |port, flags| frame(protocol, (client, CLIENT_PORT), (node, port), flags);
+    let delivered = [Verdict::Passed, Verdict::Forwarded];
+    let mut packets = vec![
+        ("another port", inbound(80, ACK), [Verdict::Passed; 2]),
+        ("inbound data", inbound(LOCAL_PORT, ACK), delivered),
+        ("inbound data with packets_per_second", inbound(LIMITED_PORT, ACK), delivered),
+        ("inbound data with from", inbound(RESTRICTED_PORT, ACK), delivered),
+        ("relayed data", frame(protocol, (other, RELAYED_PORT), (client, relay_port), ACK), [Verdict::Forwarded; 2]),
+    ];
+    if protocol == Protocol::Tcp {
+        packets.extend([
+            ("inbound SYN", inbound(LOCAL_PORT, SYN), delivered),
+            ("inbound FIN", inbound(LOCAL_PORT, FIN | ACK), delivered),
+            ("SYN above the limit", inbound(FLOODED_PORT, SYN), [Verdict::Dropped; 2]),
+        ]);
+    }
+
+    let prefix = format!("IPv{} {}", family.version(), protocol.to_string().to_uppercase());
+    let mut cases = Vec::new();
+    for (name, packet, verdicts) in packets {
+        // `guard` is the XDP program, and `guard_and_enter` the tc program for a device without XDP.
+        for (program, verdict) in ["guard", "guard_and_enter"].into_iter().zip(verdicts) {
+            cases.push(Case { program, name: format!("{prefix} {name}"), packet: packet.clone(), verdict });
+        }
+    }
+
+    // `leave` is the tc program on a container's veth pair, which sends replies to clients.
+    let packet = frame(protocol, (node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
+    cases.push(Case { program: "leave", name: format!("{prefix} reply"), packet, verdict: Verdict::Forwarded });
+    Ok(cases)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    Forwarded,
+    Dropped,
+}
+
+/// A packet for a program, and the verdict that it must get.
 struct Case {
     program: &'static str,
     name: String,
     packet: Vec<u8>,
-    is_forwarded: bool,
+    verdict: Verdict,
 }
 
 impl Case {
     fn run(&self, programs: &mut Ebpf) -> Result<Duration> {
-        let (time, is_forwarded) = run(programs.program_mut(self.program).ok_or("no such program")?, &self.packet)?;
-        if is_forwarded != self.is_forwarded {
+        let program = programs.program_mut(self.program).ok_or("no such program")?;
+        let (mut time, mut verdict) = run(program, &self.packet)?;
+        if self.verdict == Verdict::Dropped && verdict != Verdict::Dropped {
+            // The limit admits one packet per second, which may have been the last one.
+            (time, verdict) = run(program, &self.packet)?;
+        }
+
+        if verdict != self.verdict {
             return Err(format!("`{}` takes the wrong path for {}", self.program, self.name).into());
         }
         Ok(time)
@@ -222,11 +267,20 @@ fn print_overheads(programs: &mut Ebpf, cases: &[Case]) -> Result<()> {
     }
     times.iter_mut().for_each(|times| times.sort_unstable());
 
-    println!("ns over an empty program, best and median of {ROUNDS} rounds:");
+    let mut overheads = Vec::new();
     for (case, case_times) in cases.iter().zip(&times) {
         let baseline = &times[cases.iter().position(|other| other.is_xdp() == case.is_xdp()).ok_or("no baseline")?];
-        let [best, median] = [0, ROUNDS / 2].map(|rank| case_times[rank] - baseline[rank]);
-        println!("{best:5} {median:5}  {}/{}", case.program, case.name);
+        overheads.push([0, ROUNDS / 2].map(|rank| case_times[rank] - baseline[rank]));
+    }
+    let reference = cases.iter().position(|case| (case.program, case.name.as_str()) == REFERENCE);
+    let [reference, _] = overheads[reference.ok_or("no reference case")?];
+
+    println!(
+        "ns over an empty program, best and median of {ROUNDS} rounds, and the best over that of {}:",
+        REFERENCE.1
+    );
+    for (case, [best, median]) in cases.iter().zip(overheads) {
+        println!("{best:5} {median:5} {:5.2}  {}/{}", best as f64 / reference as f64, case.program, case.name);
     }
     Ok(())
 }
@@ -304,11 +358,26 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
         addresses: own_addresses.into(),
         xdp: XdpMode::Off,
     };
-    let ports = [
-        exposed(LOCAL_PORT, backends(containers, INNER_PORT), Vec::new()),
-        exposed(INNER_PORT, backends(containers, LOCAL_PORT), Vec::new()),
-        exposed(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
-    ];
+    let nodes = others.map(|address| Node { id: 2, address, weight: 1 });
+    let mut ports = vec![exposed(RELAYED_PORT, Vec::new(), nodes.into())];
+    for port in [LOCAL_PORT, LIMITED_PORT, RESTRICTED_PORT, FLOODED_PORT] {
+        for (outer, inner) in [(port, port + INNER_OFFSET), (port + INNER_OFFSET, port)] {
+            let mut exposed = exposed(outer, backends(containers, inner), Vec::new());
+            match port {
+                // Every packet is counted, and none exceeds the limit.
+                LIMITED_PORT => exposed.packets_per_second = Some(1_000_000_000),
+                RESTRICTED_PORT => {
+                    exposed.from = allowed_networks().map(|text| text.parse()).collect::<Result<_, _>>()?
+                }
+                FLOODED_PORT => exposed.connections_per_second = Some(1),
+                _ => {}
+            }
+            ports.push(exposed);
+        }
+    }
+    let ports = [Protocol::Tcp, Protocol::Udp]
+        .map(|protocol| Vec::from_iter(ports.iter().map(|port| ExposedPortConfig { protocol, ..port.clone() })))
+        .concat();
 
     let mut kernel = EbpfBalancer::open(&config)?;
     if let Some(failure) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
@@ -331,8 +400,13 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
             _ => {}
         }
     }
-    reverse_inner_port(&mut programs)?;
+    reverse_inner_ports(&mut programs)?;
     Ok(programs)
+}
+
+fn allowed_networks() -> impl Iterator<Item = String> {
+    let others = (0..OTHER_NETWORKS).flat_map(|n| [format!("198.18.{n}.0/24"), format!("2001:db8:1{n}::/48")]);
+    others.chain(["198.51.100.0/24", "2001:db8:7::/48"].map(str::to_owned))
 }
 
 fn backends(containers: [IpAddr; 2], port: u16) -> Vec<Backend> {
@@ -341,14 +415,15 @@ fn backends(containers: [IpAddr; 2], port: u16) -> Vec<Backend> {
         .into()
 }
 
-/// Exchanges the node's and the container's address for [`INNER_PORT`], so that it undoes the translation of [`LOCAL_PORT`].
-fn reverse_inner_port(programs: &mut Ebpf) -> Result<()> {
+/// Exchanges the node's and the container's address for each inner port, so that it undoes the translation of the outer one.
+/// No packet has been sent yet, so the programs have cached nothing.
+fn reverse_inner_ports(programs: &mut Ebpf) -> Result<()> {
     let mut backends: Array<_, Raw<orca_ebpf::Backend>> =
         programs.map_mut("BACKENDS").ok_or("no such map")?.try_into()?;
     let mut reversed = Vec::new();
     for index in 1..BACKENDS_MAX {
         let Raw(mut backend) = backends.get(&index, 0)?;
-        if backend.frontend.port.port == INNER_PORT.to_be() {
+        if u16::from_be(backend.frontend.port.port) > INNER_OFFSET {
             std::mem::swap(&mut backend.endpoint.address, &mut backend.frontend.address);
             backends.set(index, Raw(backend), 0)?;
             reversed.push(backend);
@@ -366,34 +441,39 @@ fn reverse_inner_port(programs: &mut Ebpf) -> Result<()> {
     Ok(())
 }
 
-/// The time of [`REPEAT`] runs, and whether the program forwarded the packet.
-fn run(program: &mut Program, packet: &[u8]) -> Result<(Duration, bool)> {
+/// The time of [`REPEAT`] runs, and the verdict of the last one.
+fn run(program: &mut Program, packet: &[u8]) -> Result<(Duration, Verdict)> {
     // `struct xdp_md` with the end of the packet and the device, and `struct __sk_buff` up to the device.
     let xdp = [0, packet.len() as u32, 0, DEVICE, 0, 0].map(u32::to_ne_bytes).concat();
     let tc = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, DEVICE].map(u32::to_ne_bytes).concat();
 
-    // The verdicts are the return values for a packet that is passed to the host, and for one that is forwarded.
+    // The return values for a packet that is passed, forwarded and dropped.
     let (result, verdicts) = match program {
-        Program::Xdp(program) => (program.test_run(test_options(packet, &xdp))?, [2, 3]),
-        Program::SchedClassifier(program) => (program.test_run(test_options(packet, &tc))?, [u32::MAX, 7]),
+        Program::Xdp(program) => (program.test_run(test_options(packet, &xdp))?, [2, 3, 1]),
+        Program::SchedClassifier(program) => (program.test_run(test_options(packet, &tc))?, [u32::MAX, 7, 2]),
         _ => return Err("neither an XDP nor a tc program".into()),
     };
-    let verdict = verdicts.iter().position(|verdict| *verdict == result.return_value).ok_or("it was dropped")?;
+    let verdict = verdicts.iter().position(|verdict| *verdict == result.return_value).ok_or("an unknown verdict")?;
     // The kernel reports the mean of the runs.
-    Ok((result.duration * REPEAT, verdict == 1))
+    Ok((result.duration * REPEAT, [Verdict::Passed, Verdict::Forwarded, Verdict::Dropped][verdict]))
 }
 
 fn test_options<'a>(packet: &'a [u8], context: &'a [u8]) -> TestRunOptions<'a> {
     TestRunOptions { data_in: Some(packet), ctx_in: Some(context), repeat: REPEAT, ..TestRunOptions::new() }
 }
 
-/// A frame with 10 bytes of payload. The programs update checksums without verifying them, so they are left at 0.
-fn tcp(from: (IpAddr, u16), to: (IpAddr, u16), flags: u8) -> Vec<u8> {
-    let segment = [&from.1.to_be_bytes()[..], &to.1.to_be_bytes(), &[0; 8], &[5 << 4, flags], &[0; 16]].concat();
+/// A frame with 10 bytes of payload; UDP ignores `flags`. The programs update checksums without verifying them, so they are
+/// arbitrary, except that 0 would mean that UDP has none.
+fn frame(protocol: Protocol, from: (IpAddr, u16), to: (IpAddr, u16), flags: u8) -> Vec<u8> {
+    let fields = match protocol {
+        Protocol::Tcp => [&[0; 8][..], &[5 << 4, flags], &[0; 6]].concat(),
+        Protocol::Udp => vec![0, 18, 1, 1],
+    };
+    let segment = [&from.1.to_be_bytes()[..], &to.1.to_be_bytes(), &fields, &[0; 10]].concat();
     let length = segment.len() as u8;
     let header = match from.0 {
-        IpAddr::V4(_) => vec![8, 0, 0x45, 0, 0, 20 + length, 0, 0, 0x40, 0, 255, 6, 0, 0],
-        IpAddr::V6(_) => vec![0x86, 0xdd, 0x60, 0, 0, 0, 0, length, 6, 255],
+        IpAddr::V4(_) => vec![8, 0, 0x45, 0, 0, 20 + length, 0, 0, 0x40, 0, 255, protocol.number(), 0, 0],
+        IpAddr::V6(_) => vec![0x86, 0xdd, 0x60, 0, 0, 0, 0, length, protocol.number(), 255],
     };
     [&MAC_ADDRESS[..], &[0; 6], &header, &octets(from.0), &octets(to.0), &segment].concat()
 }

@@ -22,7 +22,7 @@ use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::limit::Limits;
-use orca_model::report::replica::{Engine, HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::replica::{Engine, HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage, ReportDelta};
 use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
@@ -130,7 +130,10 @@ impl World {
         };
 
         if let Some(previous) = self.last_reports.get(&node) {
-            observed.share_unchanged_with(previous);
+            // As a session does, which keeps the unchanged entries.
+            let delta = ReportDelta::between(previous, &observed);
+            observed = previous.clone();
+            delta.apply_to(&mut observed);
         }
         self.last_reports.insert(node, observed.clone());
         observed
@@ -218,8 +221,7 @@ fn planning(criterion: &mut Criterion) {
                     world.now = world.now + Duration::from_secs(1);
                     changes_phase = !changes_phase;
                     let mut reports: Vec<_> = (1..=NODES).map(|id| (NodeId(id), world.report(NodeId(id)))).collect();
-                    let mut replicas = reports[0].1.replicas.values_mut().take(usize::from(changes_phase));
-                    if let Some(replica) = replicas.next() {
+                    if changes_phase && let Some(replica) = reports[0].1.replicas.values_mut().next() {
                         *replica = Arc::new(ReplicaReport { phase, ..(**replica).clone() });
                     }
                     (world.now, reports)

@@ -1,4 +1,8 @@
-"""The latency of a client while another address floods the same exposed port with SYN packets."""
+"""The latency of a client while another address floods the same exposed port with SYN packets.
+
+The sender of the flood uses the same cores as the client and the container. To show its own effect on the latency, it
+also sends the flood to another MAC address, which the node discards before any lookup.
+"""
 
 import json
 import socket
@@ -19,7 +23,8 @@ FLOOD_SOURCE = "10.81.0.3"
 LIMIT, CLIENT_RATE, FLOOD_RATE = 1_000, 800, 100_000
 # The flood starts before the client, so that its initial allowance is used up, and ends after it.
 MARGIN_SECONDS = 0.2
-QUIET, FLOODED = "no flood", "flood"
+QUIET, FLOODED, IGNORED = "no flood", "flood", "flood to another MAC address"
+OTHER_MAC = "02:00:00:00:00:01"
 
 
 def send_flood(client: Namespace, packets: list[bytes], seconds: float) -> int:
@@ -36,10 +41,13 @@ def run(cluster: Cluster, schedule: Schedule) -> None:
     cluster.deploy(PROJECT, [service("target", "n1", SERVE, more=settings)])
     require_kernel_path(cluster, [EXPOSED_PORT])
     container = cluster.n1.containers(PROJECT)["target"].network
-    macs = node.mac("public"), client.mac("node")
+    client_mac = client.mac("node")
     syns = [frames.syn(source_port, EXPOSED_PORT) for source_port in range(2_000, 10_000)]
-    packets = [frames.frame(*macs, FLOOD_SOURCE, NODE, frames.TCP, syn) for syn in syns]
-    totals = {QUIET: [0, 0], FLOODED: [0, 0]}
+    packets = {
+        name: [frames.frame(mac, client_mac, FLOOD_SOURCE, NODE, frames.TCP, syn) for syn in syns]
+        for name, mac in ((FLOODED, node.mac("public")), (IGNORED, OTHER_MAC))
+    }
+    totals = {name: [0, 0] for name in (QUIET, FLOODED, IGNORED)}
     rates: list[float] = []
 
     def requests(name: str) -> float:
@@ -53,19 +61,22 @@ def run(cluster: Cluster, schedule: Schedule) -> None:
     def received() -> int:
         return node.counter("Tcp", "InSegs") + container.counter("Tcp", "InSegs")
 
-    def flooded() -> float:
+    def flooded(name: str) -> float:
         before, seconds = received(), schedule.seconds + 2 * MARGIN_SECONDS
         with ThreadPoolExecutor(1) as executor:
-            flood = executor.submit(send_flood, client, packets, seconds)
+            flood = executor.submit(send_flood, client, packets[name], seconds)
             time.sleep(MARGIN_SECONDS)
-            p99 = requests(FLOODED)
+            p99 = requests(name)
         sent, passed = flood.result(), received() - before
         require(passed < sent / 2, f"{passed} packets reached a TCP stack during a flood of {sent}")
-        rates.append(sent / seconds)
+        if name == FLOODED:
+            rates.append(sent / seconds)
         return p99
 
-    results = interleave(schedule, {FLOODED: flooded, QUIET: partial(requests, QUIET)}, QUIET)
-    report("p99 of a connection with one request, µs", results, [QUIET])
+    variants = {name: partial(flooded, name) for name in packets}
+    results = interleave(schedule, {**variants, QUIET: partial(requests, QUIET)}, QUIET)
+    report("p99 of a connection with one request, µs", results, [QUIET, IGNORED])
     count, failures = totals[FLOODED]
     print(f"\n{count - failures} of {count} requests were served during {summary(rates, ',.0f')} SYN/s.", flush=True)
-    require(failures + totals[QUIET][1] == 0, f"{failures} requests failed with the flood, {totals[QUIET][1]} without")
+    failed = {name: failures for name, (_, failures) in totals.items() if failures}
+    require(not failed, f"requests failed: {failed}")

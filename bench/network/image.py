@@ -18,8 +18,7 @@ def write_archive(archive: Path, load_generator: Path) -> None:
     tools = [Path(which(name) or name) for name in ("sh", "taskset", "redis-server", "redis-benchmark")]
     database = [postgres / "bin" / name for name in ("postgres", "initdb", "pgbench")]
     modules = [postgres / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
-    listing = run("ldd", load_generator, *tools, *database, *modules)
-    libraries = set(re.findall(r"(/\S+) \(0x", listing))
+    libraries = shared_libraries(load_generator, *tools, *database, *modules)
 
     with tarfile.open(archive, "w", dereference=True) as tar:
         for program in (load_generator, *tools):
@@ -33,6 +32,10 @@ def write_archive(archive: Path, load_generator: Path) -> None:
             tar.addfile(entry(directory, tarfile.DIRTYPE))
         users = f"root:x:0:0::/:/bin/sh\npostgres:x:{POSTGRES_USER}:{POSTGRES_USER}::/tmp:/bin/sh\n".encode()
         tar.addfile(entry("etc/passwd", tarfile.REGTYPE, size=len(users)), BytesIO(users))
+
+
+def shared_libraries(*programs: Path) -> set[Path]:
+    return {Path(path) for path in re.findall(r"(/\S+) \(0x", run("ldd", *programs))}
 
 
 def entry(name: str, kind: bytes, link: str = "", size: int = 0) -> tarfile.TarInfo:

@@ -1,13 +1,17 @@
 """Interleaves measurements and reports their ratios."""
 
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import TypeVar
 
 from host import Failure
 
 CONTROL = "A/A control"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -19,9 +23,12 @@ class Schedule:
 
 def interleave(schedule: Schedule, variants: Mapping[str, Callable[[], float]], control: str) -> dict[str, list[float]]:
     """Measures each variant once per round, in a random order. The variant `control` is measured a second time."""
-    variants = {**variants, CONTROL: variants[control]}
-    results: dict[str, list[float]] = {name: [] for name in variants}
-    for _ in range(schedule.rounds):
+    return run_rounds(schedule.rounds, {**variants, CONTROL: variants[control]})
+
+
+def run_rounds(rounds: int, variants: Mapping[str, Callable[[], T]]) -> dict[str, list[T]]:
+    results: dict[str, list[T]] = {name: [] for name in variants}
+    for _ in range(rounds):
         for name in random.sample(list(variants), len(variants)):
             try:
                 results[name].append(variants[name]())
@@ -32,6 +39,16 @@ def interleave(schedule: Schedule, variants: Mapping[str, Callable[[], float]], 
 
 def summary(values: Sequence[float], style: str) -> str:
     return f"{median(values):{style}} ({min(values):{style}} to {max(values):{style}})"
+
+
+def median_interval(values: Sequence[float]) -> tuple[float, float]:
+    """A 95 % confidence interval of the median, by the sign test. With fewer than 9 values, it is their range."""
+    ordered, count = sorted(values), len(values)
+    skipped, outcomes = 0, 1 + count
+    while outcomes * 40 <= 2**count:
+        skipped += 1
+        outcomes += math.comb(count, skipped + 1)
+    return ordered[skipped], ordered[-1 - skipped]
 
 
 def report(title: str, results: Mapping[str, Sequence[float]], baselines: Sequence[str], style: str = ",.0f") -> None:

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use orca_cluster::inventory::Inventory;
 use orca_cluster::leader::{Leader, LeaderAction};
-use orca_cluster::view::View;
+use orca_cluster::view::{RecentTraffic, View};
 use orca_diagnose::why::explain_failure;
 use orca_model::certificate::KeyName;
 use orca_model::command::Entry;
@@ -16,7 +16,7 @@ use orca_model::event::Actor;
 use orca_model::id::{ClusterId, DesiredStateVersion, Generation, NodeId, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_model::secret::{NodeSealedValue, OpaqueBytes, SealedValue, SecretName};
-use orca_model::state::{State, Window};
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealError, key_context, seal, secret_context};
@@ -50,7 +50,7 @@ pub struct Overview {
     /// The version of the desired state that was last sent to each node.
     pub sent_versions: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
     /// Each service's traffic in the last minute.
-    pub recent_traffic: Arc<BTreeMap<ServiceName, Window>>,
+    pub recent_traffic: Arc<dyn RecentTraffic>,
 }
 
 impl Overview {
@@ -62,7 +62,7 @@ impl Overview {
             inventory: Arc::new(Inventory::new(monotonic_now())),
             waiting: Arc::default(),
             sent_versions: Arc::default(),
-            recent_traffic: Arc::default(),
+            recent_traffic: Arc::new(BTreeMap::new()),
         }
     }
 
@@ -83,7 +83,7 @@ impl Overview {
             state: &self.state,
             inventory: &self.inventory,
             sent_versions: &self.sent_versions,
-            recent_traffic: &self.recent_traffic,
+            recent_traffic: &*self.recent_traffic,
             now,
         }
     }

@@ -37,8 +37,9 @@ use self::writer::{Job, Write};
 /// The store's file inside the data directory.
 pub const FILE_NAME: &str = "raft.redb";
 
-/// Memory redb may use to cache pages; the whole store is rarely larger.
-const CACHE_BYTES: usize = 32 << 20;
+/// Memory redb may use to cache pages. The cache fills as the log grows, but only recent entries are read again, and the
+/// kernel caches the file too.
+const CACHE_BYTES: usize = 2 << 20;
 
 /// Smaller files are not worth compacting.
 const COMPACT_BYTES_MIN: u64 = 64 << 20;

@@ -1,4 +1,4 @@
-//! Measures the time to apply a readiness change: `cargo run --profile dist -p orca-dataplane --example apply --
+//! Measures the time to apply a readiness change: `cargo run --release -p orca-dataplane --example apply --
 //! [SERVICES]`. Each service has two replicas, a request rule and a host with its own certificate.
 
 #![expect(clippy::print_stdout, reason = "the figures are the output")]

@@ -111,7 +111,7 @@ pub(crate) mod tests {
 
     /// Compiles `tables()` and then `after`. Returns the second result and the names of the parts that it reuses.
     fn update(after: Tables, secrets: DecryptedSecrets) -> (CompiledTables, Vec<&'static str>) {
-        let compiler = RuleCompiler::new();
+        let compiler = RuleCompiler::new(&crate::Limits::default());
         let before = CompiledTables::default().next(Arc::new(tables()), Arc::default(), &compiler, true);
         let after = before.next(Arc::new(after), Arc::new(secrets), &compiler, true);
 

@@ -78,6 +78,8 @@ pub struct Limits {
     /// has its response, or after the pacing timeout.
     pub paced_max: usize,
     pub paced_time_max: Duration,
+    /// The memory of all workers for `request_buffering`. Beyond it, bodies are streamed.
+    pub buffered_bytes_max: usize,
 }
 
 impl Default for Limits {
@@ -104,6 +106,7 @@ impl Default for Limits {
             held_bytes_max: 32 << 20,
             paced_max: 16,
             paced_time_max: Duration::from_millis(50),
+            buffered_bytes_max: 128 << 20,
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::proxy::server::client_limit::ConnectionLimit;
 use crate::proxy::server::serve::Scheme;
 use crate::proxy::server::{accept, worker};
 use crate::proxy::telemetry::access_log::{Log, WriteStatus};
-use crate::proxy::telemetry::metrics::MetricsRegistry;
+use crate::proxy::telemetry::metrics::{MetricsRegistry, TrafficSnapshot};
 use crate::proxy::transport::splice::PIPES_MAX;
 use crate::proxy::transport::window::WindowBudget;
 use crate::proxy::upstream::routed::RoutedReplicas;
@@ -51,6 +51,7 @@ struct Shared {
     listeners: Mutex<Listeners>,
     /// Selects replicas for the requests that modules send.
     services: Services,
+    traffic: TrafficSnapshot,
     access_log: Option<WriteStatus>,
     rule_compiler: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
@@ -154,7 +155,8 @@ impl DataPlane {
                 config.limits.hold_time_max,
             ),
             access_log,
-            rule_compiler: RuleCompiler::new(),
+            traffic: TrafficSnapshot::default(),
+            rule_compiler: RuleCompiler::new(&config.limits),
             connection_limit,
             compiled: tokio::sync::Mutex::default(),
             serving: tokio::sync::watch::Sender::new(false),
@@ -211,10 +213,9 @@ impl DataPlane {
     /// The traffic counters since the proxy started.
     pub fn traffic(&self, now: Timestamp) -> Traffic {
         let mut traffic = Traffic { at: now, started: self.0.started, ..Traffic::default() };
-        for worker in &self.0.workers {
-            worker.metrics.add_to(&mut traffic);
-        }
-        self.0.services.add_to(&mut traffic);
+        let workers = self.0.workers.iter().map(|worker| &*worker.metrics);
+        let registries: Vec<&MetricsRegistry> = workers.chain([self.0.services.registry()]).collect();
+        self.0.traffic.read(&registries, &mut traffic);
         traffic
     }
 

@@ -71,10 +71,10 @@ const RELAYED_ENTRIES_MAX: u32 = RELAYED_MAX / 16 * 15;
 /// After this many calls of [`EbpfBalancer::maintain`] without a change, the programs skip the socket lookup on every port that
 /// has no connection on the host.
 pub const CALLS_TO_SETTLE: u32 = 3 * CHECK_PERIOD;
-/// The tc programs. On external devices, `enter` forwards clients' packets, and `guard_and_enter` first enforces the
-/// limits, unless the XDP program `guard` does. `leave` rewrites containers' replies. `limit` enforces the limits on
-/// the other interfaces.
-const TC_PROGRAMS: [&str; 4] = ["enter", "guard_and_enter", "leave", "limit"];
+/// The tc programs that every node needs. On external devices, `guard_and_enter` enforces the limits and forwards clients'
+/// packets. `leave` rewrites containers' replies. `limit` enforces the limits on the other interfaces. With XDP, `guard` and
+/// `enter` replace the first one. The verifier is slow, so they are loaded on demand.
+const TC_PROGRAMS: [&str; 3] = ["guard_and_enter", "leave", "limit"];
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -91,7 +91,7 @@ pub struct Config {
 #[derive(Debug)]
 pub struct EbpfBalancer {
     xdp: XdpMode,
-    /// The result of loading the XDP program, once a device has needed it.
+    /// The result of loading the programs for XDP, once a device has needed them.
     xdp_loaded: Option<Result<(), Arc<Unavailable>>>,
     hooks: Vec<Hook>,
     devices: Vec<String>,
@@ -627,9 +627,10 @@ impl EbpfBalancer {
     /// Some drivers accept a program and then lose packets, so a neighbour that responded before must still respond. The
     /// check is skipped if there is no such neighbour.
     fn attach_to_driver(&mut self, device: u32) -> Result<(), NoXdp> {
-        let loaded = self
-            .xdp_loaded
-            .get_or_insert_with(|| guard_program(&mut self.programs).load().map_err(load_error).map_err(Arc::new));
+        let loaded = self.xdp_loaded.get_or_insert_with(|| {
+            let loaded = guard_program(&mut self.programs).load();
+            loaded.and_then(|()| classifier(&mut self.programs, "enter").load()).map_err(load_error).map_err(Arc::new)
+        });
         loaded.clone().map_err(NoXdp::Load)?;
 
         let is_attached = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));

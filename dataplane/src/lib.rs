@@ -50,7 +50,7 @@ pub use self::proxy::routing::retry::Attempts;
 pub use self::proxy::server::client_limit::{ClientLimiter, ClientRate, ConnectionLimit};
 pub use self::proxy::server::listen::Families;
 pub use self::proxy::telemetry::metrics::InFlightGuard;
-pub use self::proxy::upstream::tls::replica_tls_connector;
+pub use self::proxy::upstream::tls::{HandshakeFailure, ReplicaTls};
 pub use self::proxy::upstream::wasm::{CallResult, ModuleError, ModuleResponse, Modules, NoModules, WhenBusy};
 pub use self::services::{LocalTarget, ReplicaStream, SelectedReplica, Services};
 

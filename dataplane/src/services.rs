@@ -15,7 +15,6 @@ use http::StatusCode;
 use ipnet::Ipv4Net;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::symptoms::{Observation, Observations};
-use orca_model::report::traffic::Traffic;
 use orca_model::route::Tables;
 use orca_model::spec::Protocol;
 use parking_lot::{Mutex, RwLock};
@@ -403,8 +402,8 @@ impl Services {
         registry.prune();
     }
 
-    pub(crate) fn add_to(&self, traffic: &mut Traffic) {
-        self.0.registry.add_to(traffic);
+    pub(crate) fn registry(&self) -> &MetricsRegistry {
+        &self.0.registry
     }
 }
 

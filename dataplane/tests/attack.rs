@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
-use orca_dataplane::{Config, DataPlane, NoModules};
+use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -127,8 +127,9 @@ async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
 
     let baseline = reset_peak();
     let mut stream = attacker(&dataplane, &[]).await;
-    assert!(flood(&mut stream, 100_000, open_and_reset_stream).await, "streams that are opened and reset at once");
+    assert!(flood(&mut stream, 1_000_000, open_and_reset_stream).await, "streams that are opened and reset at once");
     assert!(peak_above(baseline) < BYTES_MAX, "resets: {}", peak_above(baseline));
+    assert_eq!(traffic(&dataplane).refused["http2_flood_limit"], 1);
     assert_eq!(other.get("/small").await.text(), "ok");
 
     let baseline = reset_peak();
@@ -173,8 +174,28 @@ async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
+    send_tiny_frames().await;
     send_incomplete_handshakes(&dataplane).await;
     assert_eq!(other.get("/small").await.text(), "ok");
+}
+
+/// Fills the window with frames of one byte, for a request whose body is not read because it waits for a replica.
+async fn send_tiny_frames() {
+    const POST: &[u8] = &[0x83, 0x86, 0x84, 0x41, 1, b'a'];
+    let dataplane = start_dataplane(1, Limits { hold_time_max: DEADLINE, ..test_limits() });
+    dataplane.apply(routing_tables(&[])).await;
+    let ping = frame(6, 0, 0, b"all sent");
+    let frames = [frame(1, END_HEADERS, 1, POST), frame(0, 0, 1, b"x").repeat(65_535), ping].concat();
+
+    let baseline = reset_peak();
+    let mut stream = attacker(&dataplane, &[]).await;
+    stream.write_all(&frames).await.unwrap();
+    let mut received = Vec::new();
+    while !received.ends_with(b"all sent") {
+        received.push(stream.read_u8().await.unwrap());
+    }
+
+    assert!(peak_above(baseline) < 2 << 20, "tiny frames: {}", peak_above(baseline));
 }
 
 async fn send_incomplete_handshakes(dataplane: &DataPlane) {

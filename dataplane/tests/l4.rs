@@ -293,7 +293,8 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
     let namespace = current.file_name().unwrap().to_str().unwrap().strip_prefix(&format!("{LAYOUT}-")).unwrap();
     let earlier = current.with_file_name(format!("{COMPATIBLE_LAYOUT}-{namespace}"));
     fs::rename(&current, &earlier).unwrap();
-    for added in ["LOCAL_PORTS", "DISTANT", "DRAINING", "SHARES", "PASSED_SYNS", "UDP_FLOWS", "FRAGMENTS"] {
+    for added in ["LOCAL_PORTS", "GENERATION", "DISTANT", "DRAINING", "SHARES", "PASSED_SYNS", "UDP_FLOWS", "FRAGMENTS"]
+    {
         fs::remove_file(earlier.join(added)).unwrap();
     }
     // That layout has preallocated tables for relayed connections, and one of them is larger.
@@ -305,6 +306,29 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
     open.iter_mut().for_each(Connection::echo);
     topology.apply(&mut balancer, &[exposed]);
     assert!(!earlier.exists());
+    open.iter_mut().for_each(Connection::echo);
+    assert_eq!(topology.connect(CLIENT, NODE).read_greeting().0, "b");
+}
+
+#[test]
+fn connections_survive_an_upgrade_from_the_release_without_a_generation() {
+    let Some(topology) = Topology::new() else { return };
+    let mut balancer = topology.balancer();
+    let mut exposed = topology.exposed(Protocol::Tcp);
+    topology.apply(&mut balancer, &[exposed.clone()]);
+    let mut open: Vec<_> = (0..16).map(|_| topology.connect(CLIENT, NODE)).collect();
+    open.iter_mut().for_each(|connection| drop(connection.read_greeting()));
+    exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == 1);
+    topology.apply(&mut balancer, &[exposed.clone()]);
+    drop(balancer);
+
+    // That release has the same maps, except for this one.
+    let directory = fs::read_dir(&topology.config.pins).unwrap().next().unwrap().unwrap().path();
+    fs::remove_file(directory.join("GENERATION")).unwrap();
+
+    let mut balancer = topology.balancer();
+    open.iter_mut().for_each(Connection::echo);
+    topology.apply(&mut balancer, &[exposed]);
     open.iter_mut().for_each(Connection::echo);
     assert_eq!(topology.connect(CLIENT, NODE).read_greeting().0, "b");
 }

@@ -17,12 +17,22 @@ pub const fn add(checksum: u16, difference: u32) -> u16 {
     !((sum >> 16) + sum) as u16
 }
 
-/// Whether a TCP checksum is complete, given its values before and after the kernel applied the [`difference`] of the addresses.
-/// An incomplete one is not inverted, so it changes in the opposite direction. `None` if the difference is zero.
+/// Whether a TCP or UDP checksum is complete, given its values before and after the kernel applied the [`difference`] of the
+/// addresses. An incomplete one is not inverted, so it changes in the opposite direction. `None` if the difference is zero.
 #[inline(always)]
 pub const fn is_complete(before: u16, difference: u32, after: u16) -> Option<bool> {
     let folded = (difference >> 16) + (difference & 0xffff);
-    if folded == 0 || folded == 0xffff || folded == 2 * 0xffff { None } else { Some(after == add(before, difference)) }
+    if folded == 0 || folded == 0xffff || folded == 2 * 0xffff {
+        return None;
+    }
+    let complete = add(before, difference);
+    Some(after == complete || after == for_udp(complete))
+}
+
+/// A UDP checksum of 0 means that there is none, so a computed 0 is written as 0xffff, which is the same number.
+#[inline(always)]
+pub const fn for_udp(checksum: u16) -> u16 {
+    if checksum == 0 { 0xffff } else { checksum }
 }
 
 /// The change of the sum when the words `from` are replaced with `to`, in the form that the kernel's helpers accept.
@@ -32,6 +42,12 @@ pub fn difference<const N: usize>(from: [u32; N], to: [u32; N]) -> u32 {
     for word in 0..N {
         sum += u64::from(!from[word]) + u64::from(to[word]);
     }
+    fold(sum)
+}
+
+/// Reduces a sum of 32-bit words to one word.
+#[inline(always)]
+pub const fn fold(sum: u64) -> u32 {
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     ((sum >> 32) + sum) as u32
 }
@@ -40,12 +56,19 @@ pub fn difference<const N: usize>(from: [u32; N], to: [u32; N]) -> u32 {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{add, difference, is_complete, replace};
+    use super::{add, difference, for_udp, is_complete, replace};
 
     fn full_checksum(words: &[u16]) -> u16 {
         let sum: u32 = words.iter().map(|word| u32::from(*word)).sum();
         let sum = (sum >> 16) + (sum & 0xffff);
         !((sum >> 16) + sum) as u16
+    }
+
+    #[test]
+    fn a_udp_checksum_that_becomes_zero_is_recognized() {
+        assert_eq!(add(0x1234, 0x1234), 0);
+        assert_eq!(is_complete(0x1234, 0x1234, for_udp(0)), Some(true));
+        assert_eq!(is_complete(!0x1234, 0x1234, 0xffff), Some(false));
     }
 
     proptest! {

@@ -71,6 +71,13 @@ pub fn guard(tables: &impl Tables, service: &Service, packet: &Packet, now: impl
     Some(reason)
 }
 
+/// False if [`guard`] admits the packet without a lookup.
+#[inline(always)]
+pub fn may_drop(service: &Service, packet: &Packet) -> bool {
+    let is_ordinary = if packet.is_tcp() { packet.is_steady() } else { !packet.is_malformed() };
+    !is_ordinary || service.flags & Service::RESTRICTED != 0 || service.packet_interval != 0
+}
+
 #[inline(always)]
 fn drop_reason(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u64) -> Option<Reason> {
     if packet.is_malformed() {
@@ -170,14 +177,18 @@ pub fn relay_to_node<'a, T: Tables>(
 fn relayed_flow<'a, T: Tables>(tables: &'a T, packet: &Packet, now: u32) -> Option<&'a Relay> {
     let tuple = packet.tuple();
     let relay = tables.relay(RelayTable::Transient, &tuple)?;
+    if relay::resume(tables, &tuple, relay, has_node_left(tables, relay), now) { Some(relay) } else { None }
+}
+
+/// Whether the node of a client's entry is draining or no longer a backend.
+#[inline(always)]
+pub(crate) fn has_node_left(tables: &impl Tables, relay: &Relay) -> bool {
     let index = relay.backend as Index;
-    let has_node_left = match tables.backend(index) {
+    match tables.backend(index) {
         // The index may have been reused for another backend.
         Some(node) => !node.endpoint.address.is(&relay.tuple.destination) || tables.is_draining(index),
         None => true,
-    };
-
-    if relay::resume(tables, &tuple, relay, has_node_left, now) { Some(relay) } else { None }
+    }
 }
 
 /// The container of a UDP flow, or 0 if the flow is new, was idle, or its container is draining or gone.
@@ -298,7 +309,7 @@ fn choose_backend(tables: &impl Tables, service: &Service, packet: &Packet, now:
 /// Whether a packet was sent to this frontend.
 #[inline(always)]
 pub(crate) fn is_for_frontend(frontend: &Frontend, packet: &Packet) -> bool {
-    frontend.address.is(&packet.destination)
+    frontend.address.of_version(packet.port.version).is(&packet.destination)
         && frontend.port.port == packet.port.port
         && frontend.device == packet.device
 }
@@ -307,8 +318,11 @@ pub(crate) fn is_for_frontend(frontend: &Frontend, packet: &Packet) -> bool {
 fn record_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
     let flow =
         BackendFlow { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
+    // The entry may be that of an earlier container with this address. Replies use it only once the flag is set again.
     if let Some(recorded) = tables.other_frontend(&flow)
         && is_for_frontend(recorded, packet)
+        && let Some(default_frontend) = tables.default_frontend(&flow.backend)
+        && default_frontend.has_other_frontends != 0
     {
         return;
     }
@@ -319,7 +333,7 @@ fn record_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
 
 /// The client may have used the same source port with another frontend before.
 #[inline(always)]
-fn clear_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
+pub(crate) fn clear_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
     let flow =
         BackendFlow { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
     // Unlike a deletion, a lookup takes no lock.
@@ -334,8 +348,7 @@ pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Fronte
     let port = Port { port: packet.source_port, ..packet.port };
     let backend = Endpoint { address: packet.source, port };
     let default_frontend = tables.default_frontend(&backend)?;
-    // The container's own connections are not translated, nor are those from the host or from other local containers.
-    if packet.opens_connection() || !tables.scope(&packet.destination).is_remote() {
+    if !is_for_client(tables, packet) {
         return None;
     }
 
@@ -346,4 +359,11 @@ pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Fronte
         }
     }
     Some(&default_frontend.frontend)
+}
+
+/// Whether a container's packet is translated. Its own connections are not, nor are those from the host or from other local
+/// containers.
+#[inline(always)]
+pub fn is_for_client(tables: &impl Tables, packet: &Packet) -> bool {
+    !packet.opens_connection() && tables.scope(&packet.destination).is_remote()
 }

@@ -25,6 +25,13 @@ pub fn address(address: &Address, salt: u64) -> u64 {
     mix(sum)
 }
 
+/// Reduces an address to one word for [`bucket`]. The rotations keep equal differences in two words from cancelling out.
+#[inline(always)]
+pub const fn fold(address: &Address) -> u32 {
+    let [a, b, c, d] = address.0;
+    (a ^ c).rotate_left(8) ^ b.rotate_left(16) ^ d
+}
+
 /// A cheap hash for the index of a cache. `buckets` is a power of two, at least 2.
 #[inline(always)]
 pub const fn bucket(word: u32, buckets: u32) -> u32 {

@@ -299,6 +299,8 @@ impl fmt::Display for Protocol {
 
 // SAFETY: each is `repr(C)`, made of integers alone, and has no padding: the sizes below are the sums of the fields.
 unsafe impl Plain for Address {}
+// SAFETY: it is an integer.
+unsafe impl Plain for u32 {}
 // SAFETY: an array has no padding between its elements.
 unsafe impl<T: Plain, const N: usize> Plain for [T; N] {}
 // SAFETY: as above.
@@ -360,6 +362,12 @@ impl Address {
         // SAFETY: a reference is valid for reads and aligned.
         let word = |word: &u32| unsafe { core::ptr::read_volatile(word) };
         Address([word(a), word(b), word(c), word(d)])
+    }
+
+    /// The same address, which must have this IP version. For IPv4, the compiler then knows three of its words.
+    #[inline(always)]
+    pub const fn of_version(&self, version: u8) -> Address {
+        if version == Family::V4.version() { Address::v4(self.0[3]) } else { *self }
     }
 
     /// Compares two addresses word by word. Comparing the arrays would compile to a call of `memcmp`.

@@ -146,9 +146,7 @@ pub fn route_error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn()
 /// its node has left, or if its node never replied and is known to be unreachable.
 #[inline(always)]
 pub fn resume(relays: &impl Relays, tuple: &FlowTuple, relay: &Relay, has_node_left: bool, now: u32) -> bool {
-    let is_refused =
-        relay.flags & Relay::REPLIED == 0 && is_in_backoff(relays.unreachable_since(relay.backend as Index), now);
-    if has_node_left || is_refused || is_older(relay.seen, IDLE, now) {
+    if has_node_left || is_refused(relays, relay, now) || is_older(relay.seen, IDLE, now) {
         relays.remove_relay(RelayTable::Transient, &relay.tuple.reversed());
         relays.remove_relay(RelayTable::Transient, tuple);
         return false;
@@ -159,6 +157,12 @@ pub fn resume(relays: &impl Relays, tuple: &FlowTuple, relay: &Relay, has_node_l
         update_both_directions(relays, tuple, relay, now, relay.flags);
     }
     true
+}
+
+/// Whether the node of a flow has never replied to it and is known to be unreachable.
+#[inline(always)]
+pub(crate) fn is_refused(relays: &impl Relays, relay: &Relay, now: u32) -> bool {
+    relay.flags & Relay::REPLIED == 0 && is_in_backoff(relays.unreachable_since(relay.backend as Index), now)
 }
 
 /// Relays the first packet of a TCP connection or a UDP flow to a node. `None` leaves it to the host.

@@ -49,10 +49,13 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
     let raw = Raw { start, end: start + frame.len(), device: 1 };
 
-    // `parse_steady` is the fast path for IPv4 TCP packets of established connections.
-    if let Some(steady) = raw.parse_steady() {
-        let general = raw.parse(Family::V4).map(|(packet, _)| packet);
-        assert_eq!(general, Some(Packet { tcp: raw.steady_tcp(), ..steady }), "both parsers must agree");
+    // The short path has its own parser.
+    for family in [Family::V4, Family::V6] {
+        for protocol in [Protocol::Tcp, Protocol::Udp].into_iter().filter(|protocol| raw.is_whole(family, *protocol)) {
+            let (general, header) = raw.parse(family).expect("the general parser accepts the packet too");
+            assert_eq!(raw.parse_whole(family, protocol), general, "both parsers must agree");
+            assert!(header.part == Part::Whole && header.can_forward());
+        }
     }
 
     let family = match raw.ether_type() {

@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent import futures
 
 import grpc
@@ -60,6 +61,13 @@ class Calls:
         yield b"began"
         left.wait(3 * DEADLINE)
 
+    def ignore(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
+        """Reads nothing, and waits for its client to leave."""
+        left = threading.Event()
+        if context.add_callback(left.set):
+            left.wait(3 * DEADLINE)
+        return b""
+
     def was_given_up(self, request, context):
         return b"yes" if self.given_up.acquire(timeout=0.1) else b"no"
 
@@ -71,6 +79,7 @@ class Calls:
             "Add": grpc.stream_unary_rpc_method_handler(self.add),
             "AnswerEach": grpc.stream_stream_rpc_method_handler(self.answer_each),
             "Never": grpc.unary_stream_rpc_method_handler(self.never),
+            "Ignore": grpc.stream_unary_rpc_method_handler(self.ignore),
             "WasGivenUp": grpc.unary_unary_rpc_method_handler(self.was_given_up),
         }
 
@@ -179,6 +188,51 @@ def check(channel):
             equal("a deadline", error.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
         timeout *= 2
     equal("the server hears of a deadline", was_given_up(), True)
+
+    check_cancellations(channel)
+    check_stalled_uploads(channel)
+
+
+def check_cancellations(channel: grpc.Channel) -> None:
+    """Bursts of cancelled calls do not end another call on the same connection."""
+    finished = threading.Event()
+
+    def messages() -> Iterator[bytes]:
+        yield b"a"
+        finished.wait(3 * DEADLINE)
+        yield b"b"
+
+    unrelated = channel.stream_stream(path("AnswerEach"))(messages(), timeout=3 * DEADLINE)
+    equal("a call before cancellations", next(unrelated), b"A")
+    echo = channel.unary_unary(path("Echo"))
+    for _ in range(10):
+        for call in [echo.future(b"a", timeout=DEADLINE) for _ in range(100)]:
+            call.cancel()
+
+    equal("a call after cancellations", echo(b"a", timeout=DEADLINE), b"a")
+    finished.set()
+    equal("a call during cancellations", list(unrelated), [b"B"])
+
+
+def check_stalled_uploads(channel: grpc.Channel) -> None:
+    """Uploads that the server does not read block no other call on the same connection."""
+    sent = 0
+
+    def chunks() -> Iterator[bytes]:
+        nonlocal sent
+        for _ in range(1000):
+            sent += 1
+            yield bytes(64 << 10)
+
+    stalled = [channel.stream_unary(path("Ignore")).future(chunks(), timeout=3 * DEADLINE) for _ in range(6)]
+    echo, message = channel.unary_unary(path("Echo")), bytes(200_000)
+    calls_since_stall = 0
+    while calls_since_stall < 20:
+        before = sent
+        equal("a call beside stalled uploads", echo(message, timeout=DEADLINE) == message, True)
+        calls_since_stall = calls_since_stall + 1 if sent == before else 0
+
+    equal("stalled uploads that are still open", [call.cancel() for call in stalled], [True] * 6)
 
 
 def load(channel, rate, seconds):

@@ -236,7 +236,7 @@ many_requests() {
 }
 grpc() {
     /usr/bin/python3 "$here/grpc_calls.py" check "127.0.0.1:$https" --ca "$scratch/root.pem" --host "calls.$domain" &&
-        echo "unary, streaming both ways, deadline, cancel, metadata"
+        echo "unary, streaming both ways, deadline, cancel, metadata, stalled uploads"
 }
 tls_is_sound() {
     testssl --quiet --color 0 --severity MEDIUM --add-ca "$scratch/root.pem" --ip 127.0.0.1 --jsonfile "$scratch/testssl.json" \

@@ -145,8 +145,6 @@ pub struct Node {
     /// The arrival times of the last report and the last desired state, because a stream preserves order.
     last_report_arrival: Timestamp,
     last_desired_state_arrival: Timestamp,
-    /// The last report, with which the next one shares its unchanged parts.
-    last_report: Option<NodeReport>,
     /// The term, the incarnation and the content of the last desired state that the leader sent and that was not lost.
     last_sent: Option<(u64, u64, DesiredState)>,
     /// The desired state that the agent has assembled from the leader's updates.
@@ -330,7 +328,6 @@ impl World {
                 session_id: 0,
                 last_report_arrival: START,
                 last_desired_state_arrival: START,
-                last_report: None,
                 last_sent: None,
                 last_received: None,
             };

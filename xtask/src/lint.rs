@@ -11,7 +11,7 @@ use crate::packages::ensure_package;
 use crate::tidy;
 
 /// Scripts that predate these checks.
-const EXEMPT: [&str; 12] = [
+const EXEMPT: [&str; 11] = [
     "bench/backup.sh",
     "bench/direct.sh",
     "bench/figures.sh",
@@ -19,7 +19,6 @@ const EXEMPT: [&str; 12] = [
     "bench/kitchen.sh",
     "bench/mesh.sh",
     "bench/module.sh",
-    "bench/proxy.sh",
     "crates/compose/tests/fixtures/invoices/add-clerk.sh",
     "install.sh",
     "tests/bed/src/machine.sh",

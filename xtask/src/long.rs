@@ -11,6 +11,7 @@ mod nfs;
 mod nixpacks;
 mod operations;
 mod postgres_backup;
+mod proxy;
 mod templates;
 mod vm;
 mod web;
@@ -117,6 +118,9 @@ pub enum Task {
         #[arg(long, default_value = "", value_name = "NAME")]
         only: String,
     },
+    /// Test the proxy with Caddy, oauth2-proxy, HAProxy and gunicorn; micromamba downloads the first two. Tests the `orca`
+    /// in ORCA_TEST_BINARY if it is set
+    Proxy,
     /// Test `orca web` in Chromium, and save screenshots in target/web-screenshots. Tests the `orca` in
     /// ORCA_TEST_BINARY if it is set
     Web,
@@ -144,6 +148,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Scheduling => network::test(root, "scheduling", ""),
         Task::Operations { only } => operations::test(root, &only),
         Task::Network { only } => network::test(root, "network", &only),
+        Task::Proxy => proxy::test(root),
         Task::Web => web::test(root),
         Task::Workflows => workflows::check(root),
     }

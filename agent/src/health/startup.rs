@@ -5,13 +5,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use orca_dataplane::{HandshakeFailure, ReplicaTls};
 use orca_model::report::replica::ProbeFailure;
 use orca_model::spec::{HttpRequest, Protocol, Scheme};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{USER_AGENT, connect, connect_tls};
+use super::{USER_AGENT, connect, describe_handshake_error};
 
 /// The connection preface of HTTP/2 and an empty SETTINGS frame.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -37,13 +38,22 @@ async fn send_request(stream: TcpStream, address: SocketAddr, request: &HttpRequ
     let result = match (request.scheme, request.protocol) {
         (Scheme::Http, Protocol::Http1) => exchange(stream, head.as_bytes()).await,
         (Scheme::Http, Protocol::H2c) => exchange(stream, H2_PREFACE).await,
-        (Scheme::Https, _) | (_, Protocol::Https) => match connect_tls(stream, &host, address).await {
-            Ok(stream) => exchange(stream, head.as_bytes()).await,
-            // Rejecting the server name is also a response.
-            Err(_) => Ok(()),
-        },
+        (Scheme::Https, _) | (_, Protocol::Https) => {
+            let tls = ReplicaTls::for_host(&host);
+            match tls.connect(stream).await {
+                Ok(stream) => exchange(stream, head.as_bytes()).await,
+                // Requests have a server name, which the probe of a service with only wildcard domains lacks.
+                Err(error) if request.host.is_none() && may_depend_on_name(&error) => Ok(()),
+                Err(error) => return Err(describe_handshake_error(&tls, &error)),
+            }
+        }
     };
     result.map_err(|error| ProbeFailure::Error(format!("the port is open, but an HTTP request failed: {error}")))
+}
+
+/// Servers reject a missing name with various alerts, or by closing the connection.
+fn may_depend_on_name(handshake_error: &io::Error) -> bool {
+    HandshakeFailure::from_error(handshake_error) != Some(HandshakeFailure::NotTls)
 }
 
 /// An orderly close counts as a response: the server has read the request and declined it, as nginx does for status 444.
@@ -97,6 +107,36 @@ mod tests {
         let result =
             probe_server(LONG_TIMEOUT, async |stream| assert_eq!(stream.peek(&mut [0]).await.unwrap(), 1)).await;
         assert!(matches!(&result, Err(ProbeFailure::Error(text)) if text.contains("reset")), "{result:?}");
+    }
+
+    #[tokio::test]
+    async fn a_rejected_handshake_fails_unless_the_host_of_requests_is_unknown() {
+        const UNRECOGNIZED_NAME: &[u8] = b"\x15\x03\x03\0\x02\x02\x70";
+
+        for (host, response, expected) in [
+            (Some("shop.test"), UNRECOGNIZED_NAME, Some("no certificate for this host (server name shop.test;")),
+            (None, UNRECOGNIZED_NAME, None),
+            (None, b"HTTP/1.1 400 Bad Request\r\n\r\n".as_slice(), Some("it does not speak TLS")),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let request =
+                HttpRequest { host: host.map(str::to_owned), scheme: Scheme::Https, ..HttpRequest::default() };
+            let server = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.write_all(response).await.unwrap();
+                stream
+            };
+
+            let (result, _stream) = tokio::join!(probe(address, &request, LONG_TIMEOUT, LONG_TIMEOUT), server);
+
+            match expected {
+                Some(cause) => {
+                    assert!(matches!(&result, Err(ProbeFailure::Error(text)) if text.contains(cause)), "{result:?}");
+                }
+                None => assert_eq!(result, Ok(())),
+            }
+        }
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use std::{fs, thread};
 
 const USAGE: &str = "usage: tcp_load serve PORT
        tcp_load round-trips|bulk HOST:PORT SECONDS
-       tcp_load connections HOST:FIRST_PORT SECONDS PORTS
+       tcp_load connections HOST:PORT SECONDS [ADDRESS:PORT]...
        tcp_load paced HOST:PORT SECONDS CONNECTIONS_PER_SECOND";
 
 /// The first byte of a connection selects the server's behaviour.
@@ -45,7 +45,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let fields = match (*mode, rest) {
         ("round-trips", []) => round_trips(address, duration)?,
         ("bulk", []) => bulk(address, duration)?,
-        ("connections", [ports]) => connections(address, duration, ports.parse()?)?,
+        ("connections", others) => {
+            let others = others.iter().map(|other| other.parse());
+            connections(&[Ok(address)].into_iter().chain(others).collect::<Result<Vec<_>, _>>()?, duration)?
+        }
         ("paced", [rate]) => paced(address, duration, rate.parse()?),
         _ => return Err(USAGE.into()),
     };
@@ -148,32 +151,23 @@ fn bulk(address: SocketAddr, duration: Duration) -> io::Result<String> {
     Ok(format!(r#""count": {bytes}, "seconds": {}"#, start.elapsed().as_secs_f64()))
 }
 
-/// Each thread uses all the consecutive ports in turn.
-fn connections(first: SocketAddr, duration: Duration, ports: u16) -> io::Result<String> {
+/// Each thread uses all the targets in turn.
+fn connections(targets: &[SocketAddr], duration: Duration) -> io::Result<String> {
     let start = Instant::now();
 
     let count: io::Result<u64> = thread::scope(|scope| {
-        let offsets = (0..THREADS).map(|index| index * usize::from(ports) / THREADS);
-        let clients: Vec<_> = offsets
-            .map(|offset| scope.spawn(move || request_repeatedly(first, ports, offset, start, duration)))
-            .collect();
+        let offsets = (0..THREADS).map(|index| index * targets.len() / THREADS);
+        let clients: Vec<_> =
+            offsets.map(|offset| scope.spawn(move || request_repeatedly(targets, offset, start, duration))).collect();
         clients.into_iter().map(|client| client.join().expect("a client does not panic")).sum()
     });
     Ok(format!(r#""count": {}, "seconds": {}"#, count?, start.elapsed().as_secs_f64()))
 }
 
-/// Cycles through `ports` consecutive ports, starting at `offset`, until `duration` has passed since `start`. Returns the
-/// number of requests.
-fn request_repeatedly(
-    first: SocketAddr,
-    ports: u16,
-    offset: usize,
-    start: Instant,
-    duration: Duration,
-) -> io::Result<u64> {
-    let ports = (first.port()..first.port().saturating_add(ports)).cycle().skip(offset);
-    let mut ports = ports.take_while(|_| start.elapsed() < duration);
-    ports.try_fold(0_u64, |count, port| request(SocketAddr::new(first.ip(), port), TIMEOUT).map(|()| count + 1))
+/// Cycles through the targets, starting at `offset`, until `duration` has passed since `start`. Returns the number of requests.
+fn request_repeatedly(targets: &[SocketAddr], offset: usize, start: Instant, duration: Duration) -> io::Result<u64> {
+    let mut targets = targets.iter().cycle().skip(offset).take_while(|_| start.elapsed() < duration);
+    targets.try_fold(0_u64, |count, target| request(*target, TIMEOUT).map(|()| count + 1))
 }
 
 /// Makes one request at a time, at no more than `rate` per second.

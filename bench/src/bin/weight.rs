@@ -1,9 +1,9 @@
-//! Orca's resource use at scale: hundreds of idle services, a change to one of them, and hundreds of modules deployed
+//! Orca's resource use at scale: hundreds of idle services, changes to one of them, and hundreds of modules deployed
 //! together. Drives a private `orca server` through the real CLI and prints a table. CPU-seconds are reliable on a busy
 //! machine; elapsed times are not.
 //!
-//! `weight ORCA [SERVICES] [MODULES] [MINUTES]`: 500 services, 300 distinct modules, 2 minutes of memory sampling; 0
-//! skips a part.
+//! `weight ORCA [SERVICES] [MODULES] [MINUTES] [DEPLOYS]`: 500 services, 300 distinct modules, 2 minutes of memory
+//! sampling, and 1,000 consecutive deploys among the services; 0 skips a part.
 
 #![expect(clippy::print_stdout, reason = "printing figures is what it does")]
 
@@ -17,8 +17,10 @@ use std::time::{Duration, Instant};
 use orca_bench::{Client, Memory, Result, Server, hello_module, with_unique_digest};
 
 /// The delay between a deploy and the idle measurement: the server finalizes a rollout's record ten seconds after the
-/// deploy.
+/// deploy, and trims its heap within fifteen.
 const SETTLED_AFTER: Duration = Duration::from_secs(20);
+/// The pause before a measured deploy, in which the record of the previous one is finalized.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(12);
 /// The duration of the idle measurement.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
 /// Deploys that change one service, of which the median is taken.
@@ -30,11 +32,13 @@ const BASELINE_PERIOD: Duration = Duration::from_secs(5);
 
 fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let orca = fs::canonicalize(arguments.next().ok_or("usage: weight ORCA [SERVICES] [MODULES] [MINUTES]")?)?;
+    let orca =
+        fs::canonicalize(arguments.next().ok_or("usage: weight ORCA [SERVICES] [MODULES] [MINUTES] [DEPLOYS]")?)?;
     let mut number = |default| arguments.next().map_or(Ok(default), |text| text.parse());
     let services = number(500)?;
     let modules = number(300)?;
     let minutes = number(2)?;
+    let deploys = number(1_000)?;
 
     let server = Server::start(orca, &format!("weight{}", std::process::id()))?;
     let module = server.write("hello.wasm", &hello_module()?)?;
@@ -42,7 +46,16 @@ fn main() -> Result<()> {
     std::thread::sleep(SETTLED_AFTER);
     print_row("idle server, CPU", &format_cpu_share(idle_cpu_share(&server)?), "–");
     if services > 0 {
-        measure_many_services(&server, &module, services, minutes)?;
+        let mut project = Project { server: &server, module: &module, services: 1, value: 0 };
+        project.deploy(Listing::All)?;
+        let alone = project.median_change(Listing::All)?;
+        print_row("one changed service alone", &alone.to_string(), "≤ 0.15 s");
+
+        project.services = services;
+        measure_many_services(&mut project, minutes, alone)?;
+        if deploys > 0 {
+            measure_memory_growth(&mut project, deploys)?;
+        }
     }
     if modules > 0 {
         measure_distinct_modules(&server, modules)?;
@@ -50,46 +63,98 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// One project with many services that share one module.
-fn measure_many_services(server: &Server, module: &Path, services: usize, minutes: usize) -> Result<()> {
-    server.write("many.toml", project_toml(module, services, None, 0).as_bytes())?;
-    let cost = deploy(server, "many.toml")?;
+/// A project whose services share one module. A change modifies the environment of the first.
+struct Project<'a> {
+    server: &'a Server,
+    module: &'a Path,
+    services: usize,
+    value: usize,
+}
+
+/// The services that the deployed file contains.
+#[derive(Clone, Copy)]
+enum Listing {
+    All,
+    ChangedOnly,
+}
+
+impl Project<'_> {
+    fn deploy(&self, listing: Listing) -> Result<DeployCost> {
+        let module = self.module;
+        let listed = match listing {
+            Listing::All => self.services,
+            Listing::ChangedOnly => 1,
+        };
+
+        let mut text = "project = \"many\"\n".to_owned();
+        for index in 0..listed {
+            let value = if index == 0 { self.value } else { 0 };
+            let _ = write!(
+                text,
+                "[[service]]\nname = \"s{index}\"\nmodule = {module:?}\ndomain = \"s{index}.many.test\"\n\
+                 routes = [\"/*\"]\n[service.env]\nVALUE = \"{value}\"\n"
+            );
+        }
+        self.server.write("many.toml", text.as_bytes())?;
+        deploy(self.server, "many.toml")
+    }
+
+    fn change(&mut self, listing: Listing) -> Result<DeployCost> {
+        self.value += 1;
+        self.deploy(listing)
+    }
+
+    fn median_change(&mut self, listing: Listing) -> Result<DeployCost> {
+        let mut costs = Vec::new();
+        for _ in 0..CHANGES {
+            std::thread::sleep(CHANGE_INTERVAL);
+            costs.push(self.change(listing)?);
+        }
+        Ok(median(costs))
+    }
+}
+
+fn measure_many_services(project: &mut Project<'_>, minutes: usize, alone: DeployCost) -> Result<()> {
+    let Project { server, services, .. } = *project;
+    let cost = project.deploy(Listing::All)?;
     print_row(&format!("deploy {services} services of one module"), &cost.to_string(), "–");
 
     std::thread::sleep(SETTLED_AFTER);
     print_row(&format!("idle with {services} services, CPU"), &format_cpu_share(idle_cpu_share(server)?), "≤ 0.5 %");
-    print_row("then resident", &megabytes(Memory::of(server.process.id())?.resident), "≤ 80 MB");
+    print_row("then resident", &format_memory(Memory::of(server.process.id())?), "≤ 80 MB");
     for minute in 1..=minutes {
         std::thread::sleep(Duration::from_secs(60));
-        let Memory { resident, anonymous, .. } = Memory::of(server.process.id())?;
-        let figure = format!("{}, {} of it written to", megabytes(resident), megabytes(anonymous));
-        print_row(&format!("{minute} min later"), &figure, "level");
+        print_row(&format!("{minute} min later"), &format_memory(Memory::of(server.process.id())?), "level");
     }
 
-    let mut changes = Vec::new();
-    for value in 1..=CHANGES {
-        server.write("many.toml", project_toml(module, services, Some(services / 2), value).as_bytes())?;
-        changes.push(deploy(server, "many.toml")?);
-        // The record of each rollout is finalized before the next one starts.
-        std::thread::sleep(SETTLED_AFTER);
+    for (listing, file) in [(Listing::All, "all in one file"), (Listing::ChangedOnly, "in a file of its own")] {
+        let cost = project.median_change(listing)?;
+        print_row(&format!("one changed service among {services}, {file}"), &cost.to_string(), "–");
+        print_row("compared with alone", &format!("{:.2} x", cost.time.div_duration_f64(alone.time)), "≤ 2 x");
     }
-    print_row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.15 s");
-    print_row("after that, resident", &megabytes(Memory::of(server.process.id())?.resident), "≤ 80 MB");
+    std::thread::sleep(SETTLED_AFTER);
+    print_row("after that, resident", &format_memory(Memory::of(server.process.id())?), "≤ 80 MB");
     Ok(())
 }
 
-/// The project with many services. The service with the index `changed` has `value` in its environment.
-fn project_toml(module: &Path, services: usize, changed: Option<usize>, value: usize) -> String {
-    let mut text = "project = \"many\"\n".to_owned();
-    for index in 0..services {
-        let value = if changed == Some(index) { value } else { 0 };
-        let _ = write!(
-            text,
-            "[[service]]\nname = \"s{index}\"\nmodule = {module:?}\ndomain = \"s{index}.many.test\"\n\
-             routes = [\"/*\"]\n[service.env]\nVALUE = \"{value}\"\n"
-        );
-    }
-    text
+/// Compares the memory after consecutive deploys with that after the first tenth of them.
+fn measure_memory_growth(project: &mut Project<'_>, deploys: usize) -> Result<()> {
+    let mut memory_after = |count: usize| {
+        for _ in 0..count {
+            project.change(Listing::All)?;
+        }
+        std::thread::sleep(SETTLED_AFTER);
+        Memory::of(project.server.process.id())
+    };
+
+    let first = deploys.div_ceil(10);
+    let before = memory_after(first)?;
+    print_row(&format!("resident after {first} consecutive deploys"), &format_memory(before), "–");
+    let after = memory_after(deploys - first)?;
+    print_row(&format!("after {deploys}"), &format_memory(after), "–");
+    let growth = (after.resident as f64 / before.resident as f64 - 1.0) * 100.0;
+    print_row("growth", &format!("{growth:+.1} %"), "≤ 10 %");
+    Ok(())
 }
 
 /// Deploys many new modules together while another service serves requests.
@@ -257,6 +322,10 @@ fn print_row(label: &str, figure: &str, target: &str) {
 
 fn format_cpu_share(share: f64) -> String {
     format!("{:.2} % of a core", share * 100.0)
+}
+
+fn format_memory(memory: Memory) -> String {
+    format!("{}, {} of it anonymous", megabytes(memory.resident), megabytes(memory.anonymous))
 }
 
 fn megabytes(bytes: u64) -> String {

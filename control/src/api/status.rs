@@ -45,16 +45,14 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 
     let disk = health::probe_disk_briefly(core).await;
     let overview = core.overview().await?;
-    let mut status = status::status(overview.view(monotonic_now()), &overview.waiting);
+    let mut status = status::status_of(overview.view(monotonic_now()), &overview.waiting, |name| match &service {
+        Some(requested) => name == requested,
+        None => caller.can_see(overview.state.owner(&name.project)),
+    });
     add_node_details(core, &mut status.nodes);
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }
-
-    status.services.retain(|candidate| match &service {
-        Some(requested) => candidate.name == *requested,
-        None => caller.can_see(overview.state.owner(&candidate.name.project)),
-    });
 
     let scope = service.as_ref().map_or_else(|| health::visible_scope(caller), Scope::Service);
     let health = health::evaluate_scope(core, &overview, scope, disk).await;

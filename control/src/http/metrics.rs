@@ -162,7 +162,7 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
     page.header(
         "orca_requests_refused_total",
         "counter",
-        "Requests rejected by the proxy before routing or by a service's rules, by reason.",
+        "Requests rejected by the proxy before routing or by a service's rules, or rejected or slowed at a limit, by reason.",
     );
     for (reason, count) in refused {
         page.sample("orca_requests_refused_total", &[("reason", reason.to_owned())], count);

@@ -99,7 +99,14 @@ fn adapt_probe(probe: &Probe, spec: &Service) -> Probe {
 
 fn startup_request(spec: &Service) -> Option<HttpRequest> {
     let is_needed = spec.readiness.is_none() && !spec.is_module() && spec.served_routes().next().is_some();
-    is_needed.then(|| adapt_request(HttpRequest::default(), spec))
+    let mut request = is_needed.then(|| adapt_request(HttpRequest::default(), spec))?;
+
+    // The probed port needs no certificate for a domain that is routed to another port.
+    if spec.edge.protocol == Protocol::Https {
+        let routes = &spec.edge.port_routes;
+        request.host.take_if(|host| routes.iter().any(|route| route.domain.as_deref() == Some(host.as_str())));
+    }
+    Some(request)
 }
 
 /// Adapts a probe's request to match the proxy's: it uses the replicas' protocol and, unless overridden, the host that

@@ -231,6 +231,11 @@ impl Inventory {
         self.inherited_addresses.get(&node)?.get(&replica).copied()
     }
 
+    /// All [inherited addresses](Inventory::inherited_address) of a node.
+    pub fn inherited_addresses(&self, node: NodeId) -> Option<&BTreeMap<ReplicaId, SocketAddr>> {
+        self.inherited_addresses.get(&node)
+    }
+
     /// The arrival time of the node's last report.
     pub fn last_report_at(&self, node: NodeId) -> Option<Timestamp> {
         self.nodes.get(&node).map(|report| report.at)
@@ -238,6 +243,11 @@ impl Inventory {
 
     pub fn node_report(&self, node: NodeId) -> Option<&NodeReport> {
         self.nodes.get(&node).map(|report| &*report.node_report)
+    }
+
+    /// The node's report. If two calls return the same pointer, no report has arrived in between.
+    pub fn shared_report(&self, node: NodeId) -> Option<&Arc<NodeReport>> {
+        self.nodes.get(&node).map(|report| &report.node_report)
     }
 
     /// The newest report of each node.

@@ -5,17 +5,18 @@
 //! no desired state and proposes nothing until every node has reported or timed out, because until then a healthy
 //! replica is indistinguishable from a missing one.
 //!
-//! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived.
+//! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived. It
+//! covers only the services that have [changed](crate::plan::changes) or are not [steady](crate::plan::steady).
 
 mod announcement;
 mod desired_state;
+mod full_plan;
 mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::backup::VolumeName;
 use orca_model::command::{Announcement, Command};
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
@@ -24,21 +25,20 @@ use orca_model::report::traffic::Counters;
 use orca_model::report::waiting::WaitReason;
 use orca_model::secret::SecretName;
 use orca_model::spec::Deploy;
-use orca_model::spec::registry::ClusterRegistry;
-use orca_model::state::{PlacementState, State, Window};
+use orca_model::state::{DeployedService, PlacementState, State};
 use orca_model::time::Timestamp;
-use orca_model::volume::VolumeRecord;
 
 use self::announcement::Announced;
-use self::desired_state::CachedReplica;
 use crate::inventory::{Inventory, Restart};
 use crate::plan::autoscale::{Autoscaler, Decision};
 use crate::plan::cause::Explain;
+use crate::plan::changes::ChangeTracker;
 use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
 use crate::plan::spread::Spreader;
-use crate::plan::{cron, job, plan, preview, rollout, version};
-use crate::view::View;
+use crate::plan::steady::is_steady;
+use crate::plan::{self, ServiceList, plan_active, preview, version};
+use crate::view::{RecentTraffic, TrafficSample, View};
 
 /// The period of traffic before a rollout that its receipt (the stored summary) reports as `before`.
 const RECENT_PERIOD: Duration = Duration::from_secs(60);
@@ -58,14 +58,10 @@ pub struct Leader {
     desired_state_count: u64,
     desired_states: BTreeMap<NodeId, DesiredState>,
     table_cache: TableCache,
-    /// The inputs from which each replica's part of the desired state was last built.
-    replica_cache: BTreeMap<ReplicaId, CachedReplica>,
-    /// The secrets that existed at that time, which determine how a secret name resolves.
-    cached_secrets: BTreeSet<SecretName>,
-    /// `[[registry]]` at that time.
-    cached_registries: Vec<ClusterRegistry>,
-    /// The volume records at that time.
-    cached_volumes: BTreeMap<VolumeName, VolumeRecord>,
+    change_tracker: ChangeTracker,
+    /// The services that were not steady at the last decision.
+    active: BTreeSet<ServiceName>,
+    compares_with_full_plan: bool,
     /// The version and generation of the desired state last sent to each node.
     sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
@@ -76,9 +72,9 @@ pub struct Leader {
     decision_due: Option<Timestamp>,
     /// A proposal is in flight. Its outcome must be known before the next is made.
     proposing: bool,
-    samples: VecDeque<Sample>,
-    /// Each service's traffic from the oldest sample until the last decision, or the last report with new traffic.
-    recent: Arc<BTreeMap<ServiceName, Window>>,
+    samples: VecDeque<Arc<TrafficSample>>,
+    /// The oldest sample, if there is one.
+    recent: Arc<dyn RecentTraffic>,
     last_decision: Timestamp,
     waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
     outages: Outages,
@@ -88,13 +84,6 @@ pub struct Leader {
     /// The announcements of the proposal in flight, and the announced state before it.
     announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
     actions: VecDeque<LeaderAction>,
-}
-
-/// A snapshot of the proxies' counters.
-#[derive(Debug)]
-struct Sample {
-    at: Timestamp,
-    nodes: BTreeMap<NodeId, Arc<NodeReport>>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -115,17 +104,16 @@ impl Leader {
             desired_state_count: 0,
             desired_states: BTreeMap::new(),
             table_cache: TableCache::default(),
-            replica_cache: BTreeMap::new(),
-            cached_secrets: BTreeSet::new(),
-            cached_registries: Vec::new(),
-            cached_volumes: BTreeMap::new(),
+            change_tracker: ChangeTracker::default(),
+            active: BTreeSet::new(),
+            compares_with_full_plan: false,
             sent: BTreeMap::new(),
             secrets_sent: BTreeMap::new(),
             has_initial_reports: false,
             decision_due: None,
             proposing: false,
             samples: VecDeque::new(),
-            recent: Arc::default(),
+            recent: Arc::new(BTreeMap::new()),
             last_decision: Timestamp::default(),
             waiting: BTreeMap::new(),
             outages: Outages::default(),
@@ -140,6 +128,11 @@ impl Leader {
     /// Replaces [`Deploy::MIN_HEALTHY`] as the default for containers.
     pub fn set_default_min_healthy(&mut self, period: Duration) {
         self.default_min_healthy = period;
+    }
+
+    /// Makes every decision panic unless it equals the one for all services. Used by the simulator.
+    pub fn compare_with_full_plan(&mut self) {
+        self.compares_with_full_plan = true;
     }
 
     /// Continues the numbering after the desired states that another leader instance sent in this term.
@@ -195,29 +188,27 @@ impl Leader {
         let node_report = self.inventory.to_leader_time(node, node_report, now);
         let before = self.inventory.node_report(node).filter(|_| !self.inventory.is_unreachable(node, now));
         let has_changed = before.is_none_or(|before| node_report.differs_for_planning(before));
-        let has_new_traffic = before.is_none_or(|before| node_report.traffic.services != before.traffic.services);
 
         self.inventory.record(node, node_report, now);
-        let is_sampled = self.sample(now);
-        if has_changed || !self.is_idle(now) || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL {
+        self.sample(now);
+        let is_due = self.decision_due.is_some() || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL;
+        if has_changed || is_due || !self.is_idle(now) {
             self.decision_due = Some(now);
-        } else if has_new_traffic || is_sampled {
-            self.recent = Arc::new(self.measure_recent());
         }
     }
 
     /// Whether no operation in progress depends on time, counters or in-flight requests. A dead node may stay
     /// unreachable for days, and its return counts as a change.
     fn is_idle(&self, now: Timestamp) -> bool {
-        let State { services, placements, nodes, .. } = &*self.state;
         let is_up_to_date = |node| self.desired_states.contains_key(node) && !self.inventory.is_unreachable(*node, now);
         !self.proposing
             && self.waiting.is_empty()
-            && nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
-            && placements.values().all(|placement| placement.state == PlacementState::Serve)
-            && services.values().all(|deployed| {
+            && self.state.nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
+            && self.active_services(&self.state).into_iter().all(|(name, deployed)| {
+                let mut placements = self.state.placements_of(name);
+                let is_serving = placements.all(|(_, placement)| placement.state == PlacementState::Serve);
                 let is_complete = deployed.receipts.back().is_none_or(|receipt| receipt.after.is_some());
-                is_complete && deployed.rollout.is_none() && deployed.removal.is_none()
+                is_serving && is_complete && deployed.rollout.is_none() && deployed.removal.is_none()
             })
     }
 
@@ -236,6 +227,7 @@ impl Leader {
             && !announcements.iter().all(|announcement| self.is_in_history(announcement))
         {
             self.announced = before;
+            self.announced.retain(|replica, _| self.state.placements.contains_key(replica));
         }
         self.decision_due = Some(now);
     }
@@ -254,15 +246,12 @@ impl Leader {
 
     /// When [`handle_timeout`](Leader::handle_timeout) should be called next, and why.
     pub fn poll_timeout(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
-        let recent = BTreeMap::new();
-        let view = self.view(&recent, now);
+        let view = self.view(now);
         let live_nodes = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
         [
             self.decision_due.map(|at| (at, "a decision is pending")),
             self.inventory.deadline(live_nodes, now).map(|at| (at, "a node's heartbeat times out")),
-            rollout::deadline(view),
-            cron::deadline(view),
-            job::deadline(view),
+            plan::deadline(view, &self.active_services(&self.state)),
             preview::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
@@ -301,8 +290,46 @@ impl Leader {
         &self.sent
     }
 
-    fn view<'a>(&'a self, recent: &'a BTreeMap<ServiceName, Window>, now: Timestamp) -> View<'a> {
-        View { state: &self.state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic: recent, now }
+    fn view(&self, now: Timestamp) -> View<'_> {
+        let recent_traffic = &*self.recent;
+        View { state: &self.state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic, now }
+    }
+
+    /// `state` is the current state. It is a parameter so that the result does not borrow the leader.
+    fn active_services<'a>(&self, state: &'a State) -> Vec<(&'a ServiceName, &'a DeployedService)> {
+        self.active.iter().filter_map(|name| state.services.get_key_value(name)).collect()
+    }
+
+    /// Updates the tables and the desired states, and activates the services whose inputs have changed.
+    fn apply_changes(&mut self, now: Timestamp) {
+        let state = Arc::clone(&self.state);
+        let recent_traffic = &*self.recent;
+        let view = View { state: &state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic, now };
+        let changes = self.change_tracker.advance(&state, view);
+        self.table_cache.update(view, &changes);
+
+        for name in &changes.services {
+            if state.services.contains_key(name) {
+                self.active.insert(name.clone());
+            } else {
+                self.active.remove(name);
+            }
+        }
+        for replica in changes.placements.iter().filter(|replica| !state.placements.contains_key(replica)) {
+            self.announced.remove(replica);
+        }
+
+        let active = self.active_services(&state);
+        if cfg!(debug_assertions) || self.compares_with_full_plan {
+            self.assert_matches_full_tables(now);
+        }
+        let expected = self.compares_with_full_plan.then(|| self.full_desired_states(now));
+        self.send_desired_states(&changes, &active, now);
+        self.note_drains(&active, now);
+
+        if let Some(expected) = expected {
+            self.assert_matches_full_plan(expected, now);
+        }
     }
 
     fn decide(&mut self, now: Timestamp) {
@@ -311,24 +338,18 @@ impl Leader {
         }
 
         self.last_decision = now;
-        let mut cache = std::mem::take(&mut self.table_cache);
-        let tables = cache.tables(&self.state, self.view(&BTreeMap::new(), now));
-        self.table_cache = cache;
-        self.send_desired_states(&tables, now);
-        self.note_drains(now);
-
+        self.apply_changes(now);
         if self.proposing {
             // Do not plan the next proposal until the outcome of this one is known.
             return;
         }
 
-        if let Some(to) = version::next(self.view(&self.recent, now)) {
+        if let Some(to) = version::next(self.view(now)) {
             self.proposing = true;
             self.actions.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
             return;
         }
 
-        self.recent = Arc::new(self.measure_recent());
         if let Some(command) = self.autoscale(now) {
             // The next plan uses the new counts.
             self.proposing = true;
@@ -336,24 +357,30 @@ impl Leader {
             return;
         }
 
-        let planned = plan(self.view(&self.recent, now), &tables, self.explain, self.default_min_healthy);
+        let state = Arc::clone(&self.state);
+        let active = self.active_services(&state);
+        let tables = self.table_cache.tables();
+        let planned = plan_active(self.view(now), &active, tables, self.explain, self.default_min_healthy);
         if !planned.is_partial {
             self.waiting = planned.waiting;
         }
 
         let mut outages = std::mem::take(&mut self.outages);
         // Outage and spread steps come first, because the plan may delete a service that they refer to.
-        let mut steps = outages.next(self.view(&self.recent, now));
+        let mut steps = outages.next(self.view(now), &active);
         self.outages = outages;
 
         let mut spreader = std::mem::take(&mut self.spreader);
-        steps.extend(spreader.next(self.view(&self.recent, now), &planned.steps));
+        steps.extend(spreader.next(self.view(now), &planned.steps));
         self.spreader = spreader;
         steps.extend(planned.steps);
 
         let before = self.announced.clone();
-        let announcements = self.announcements(now);
-        if !announcements.is_empty() {
+        let announcements = self.announcements(&active, now);
+        if announcements.is_empty() {
+            self.deactivate_steady(&planned.converged, now);
+        } else {
+            // The services stay active, because the announcements are repeated if the proposal is lost.
             self.announcing = Some((announcements.clone(), before));
         }
 
@@ -366,10 +393,19 @@ impl Leader {
         self.actions.push_back(LeaderAction::Propose(command));
     }
 
+    fn deactivate_steady(&mut self, converged: &[ServiceName], now: Timestamp) {
+        for name in converged {
+            let deployed = &self.state.services[name];
+            if is_steady(self.view(now), name, deployed) && !self.has_unannounced_changes(name) {
+                self.active.remove(name);
+            }
+        }
+    }
+
     /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.
     fn autoscale(&mut self, now: Timestamp) -> Option<Command> {
         let mut autoscaler = std::mem::take(&mut self.autoscaler);
-        let decision = autoscaler.next(self.view(&self.recent, now));
+        let decision = autoscaler.next(self.view(now));
         self.autoscaler = autoscaler;
         let Decision { steps, evaluations } = decision?;
         self.inventory.note_evaluations(evaluations);
@@ -381,65 +417,58 @@ impl Leader {
     }
 
     fn has_initial_reports(&mut self, now: Timestamp) -> bool {
-        self.has_initial_reports = self.has_initial_reports || self.view(&BTreeMap::new(), now).has_initial_reports();
+        self.has_initial_reports = self.has_initial_reports || self.view(now).has_initial_reports();
         self.has_initial_reports
     }
 
     /// A replica's drain time starts when the proxies stop routing to it, not when the drain was decided.
-    fn note_drains(&mut self, now: Timestamp) {
-        let recent = BTreeMap::new();
-        let view = self.view(&recent, now);
-        let drains = self.state.placements.iter().filter_map(|(id, placement)| match placement.state {
-            PlacementState::Drain { since, .. } => Some((*id, since)),
-            PlacementState::Serve
-            | PlacementState::Prepare
-            | PlacementState::Stop { .. }
-            | PlacementState::RunOnce { .. } => None,
-        });
+    fn note_drains(&mut self, active: &ServiceList<'_>, now: Timestamp) {
+        let view = self.view(now);
+        let drains = drains(&self.state, active).into_iter();
         let unrouted = drains.filter(|(_, since)| view.acknowledged_by_reachable(*since)).map(|(id, _)| id).collect();
         self.inventory.note_unrouted(&unrouted, now);
     }
 
     /// Keeps the last minute of counters. Sampling starts once every node has reported, because it is unknown how much
-    /// of a late proxy's count is new. Returns whether a sample was added.
-    fn sample(&mut self, now: Timestamp) -> bool {
+    /// of a late proxy's count is new.
+    fn sample(&mut self, now: Timestamp) {
         let is_too_early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_INTERVAL);
         if is_too_early || !self.has_initial_reports(now) {
-            return false;
+            return;
         }
-        let at = self.view(&BTreeMap::new(), now).counters_read_at();
+        let at = self.view(now).counters_read_at();
         let nodes = self.inventory.reports().map(|(node, node_report)| (node, Arc::clone(node_report))).collect();
-        self.samples.push_back(Sample { at, nodes });
+        self.samples.push_back(Arc::new(TrafficSample { at, nodes }));
         while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD)
         {
             self.samples.pop_front();
         }
-        true
+        self.recent = Arc::<TrafficSample>::clone(&self.samples[0]);
     }
 
     /// Each service's traffic in the last minute.
-    pub fn recent_traffic(&self) -> &Arc<BTreeMap<ServiceName, Window>> {
+    pub fn recent_traffic(&self) -> &Arc<dyn RecentTraffic> {
         &self.recent
     }
 
     /// A service's traffic over the last one or two sample intervals.
     fn latest_traffic(&self, name: &ServiceName, now: Timestamp) -> Counters {
         let Some(sample) = self.samples.iter().rev().take(2).next_back() else { return Counters::default() };
-        self.view(&self.recent, now).traffic_since_reports(name, &sample.nodes, sample.at).counters
+        self.view(now).traffic_since_reports(name, &sample.nodes, sample.at).counters
     }
+}
 
-    /// Each service's traffic from the oldest retained sample until now.
-    fn measure_recent(&self) -> BTreeMap<ServiceName, Window> {
-        let Some(Sample { at: from, nodes }) = self.samples.front() else { return BTreeMap::new() };
-        let recent = BTreeMap::new();
-        let view = self.view(&recent, *from);
-        let to = view.counters_read_at();
-        let windows = self.state.services.keys().map(|name| {
-            let counted = view.traffic_since_reports(name, nodes, *from);
-            (name.clone(), Window::between(*from, to, &counted))
-        });
-        windows.collect()
-    }
+/// The draining replicas of these services, with the generations that started their drains.
+fn drains(state: &State, services: &ServiceList<'_>) -> Vec<(ReplicaId, Generation)> {
+    let placements = services.iter().flat_map(|(name, _)| state.placements_of(name));
+    let drains = placements.filter_map(|(id, placement)| match placement.state {
+        PlacementState::Drain { since, .. } => Some((id, since)),
+        PlacementState::Serve
+        | PlacementState::Prepare
+        | PlacementState::Stop { .. }
+        | PlacementState::RunOnce { .. } => None,
+    });
+    drains.collect()
 }
 
 #[cfg(test)]
@@ -512,7 +541,10 @@ mod tests {
         }
 
         fn leader(&self) -> Leader {
-            Leader::new(1, Arc::new(self.state.clone()), self.now, crate::plan::cause::debug_explanation)
+            let state = Arc::new(self.state.clone());
+            let mut leader = Leader::new(1, state, self.now, plan::cause::debug_explanation);
+            leader.compare_with_full_plan();
+            leader
         }
     }
 
@@ -588,7 +620,7 @@ mod tests {
         for expected_count in [1, 0] {
             let mut leader = fixture.leader();
             leader.handle_report(NODE, report.clone(), fixture.now);
-            let announcements = leader.announcements(fixture.now);
+            let announcements = leader.announcements(&[], fixture.now);
 
             assert_eq!(announcements.len(), expected_count);
             assert!(announcements.iter().all(|new| new.text.starts_with("node one restored its firewall rules")));
@@ -670,8 +702,7 @@ mod tests {
         let start = fixture.now;
         let report_causes_decision = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
             let at = start + Duration::from_millis(millis);
-            let node_report =
-                NodeReport { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..NodeReport::default() };
+            let node_report = NodeReport { at, replicas: [(id, Arc::new(report))].into(), ..NodeReport::default() };
             leader.handle_report(NODE, node_report, at);
             leader.poll_action();
             leader.last_decision == at
@@ -699,6 +730,60 @@ mod tests {
             report_causes_decision(&mut leader, 17_500, report(Phase::Ready, 2)),
             "a new connection needs its desired state"
         );
+    }
+
+    /// Lets the node start and stop its replicas immediately for a minute. Returns the services that were planned.
+    fn run_for_a_minute(fixture: &mut Fixture, leader: &mut Leader) -> BTreeSet<ServiceName> {
+        let mut planned = BTreeSet::new();
+        for _ in 0..60 {
+            fixture.now = fixture.now + Duration::from_secs(1);
+            let now = fixture.now;
+            let replicas = fixture.state.placements.iter().map(|(id, placement)| {
+                let phase =
+                    if matches!(placement.state, PlacementState::Stop { .. }) { Phase::Gone } else { Phase::Ready };
+                let report =
+                    ReplicaReport::minimal(placement.service.clone(), placement.revision, phase, placement.since);
+                (*id, Arc::new(ReplicaReport { address: Some(([172, 18, 0, id.0 as u8], 80).into()), ..report }))
+            });
+            let acknowledged = leader.sent.get(&NODE).copied().unwrap_or_default();
+            let traffic = Traffic { at: now, ..Traffic::default() };
+            let report = NodeReport { replicas: replicas.collect(), acknowledged, traffic, ..empty_report(now) };
+
+            leader.handle_state(Arc::new(fixture.state.clone()), now);
+            leader.handle_report(NODE, report, now);
+            while let Some(action) = leader.poll_action() {
+                planned.extend(leader.active.iter().cloned());
+                let LeaderAction::Propose(command) = action else { continue };
+                fixture.apply(command);
+                leader.handle_state(Arc::new(fixture.state.clone()), now);
+                leader.handle_proposed(now);
+            }
+        }
+        planned
+    }
+
+    #[test]
+    fn a_deploy_plans_and_sends_only_the_service_that_it_changes() {
+        let service = |name: &str, tag: u32| {
+            format!("[[service]]\nname = \"{name}\"\nimage = \"app:{tag}\"\nport = 80\ndomain = \"{name}.test\"\n")
+        };
+        let mut fixture = Fixture::new(&["api", "blog", "web"].map(|name| service(name, 1)).concat());
+        let mut leader = fixture.leader();
+        assert_eq!(run_for_a_minute(&mut fixture, &mut leader).len(), 3);
+        assert_eq!(leader.active, BTreeSet::new());
+
+        let before = leader.desired_states[&NODE].clone();
+        let services = [service("api", 1), service("blog", 2), service("web", 1)].concat();
+        fixture.apply(Command::PutServices(put("shop", &services)));
+        let blog: ServiceName = "shop/blog".parse().unwrap();
+        assert_eq!(run_for_a_minute(&mut fixture, &mut leader), BTreeSet::from([blog.clone()]));
+        assert_eq!((fixture.state.services[&blog].settled, leader.active.len()), (Some(Revision(2)), 0));
+
+        let after = &leader.desired_states[&NODE].tables;
+        assert!(after.routes.is_shared_with(&before.tables.routes));
+        for (name, entry) in &after.services {
+            assert_eq!(Arc::ptr_eq(entry, &before.tables.services[name]), *name != blog, "{name}");
+        }
     }
 
     #[test]

@@ -3,12 +3,14 @@
 //! requires no decisions. The plan is recomputed after every report, so a change of leader loses no progress.
 //!
 //! [`rollout`] computes the steps for one service, [`schedule`] chooses nodes, and [`route`] builds the routing tables.
+//! [`changes`] and [`steady`] limit this work to the services that need it.
 //! The other submodules each plan one feature. [`adopt`](crate::apply::adopt) applies the steps.
 
 pub mod autoscale;
 pub mod backup;
 pub mod cause;
 pub mod certificate;
+pub mod changes;
 pub mod cron;
 pub mod job;
 mod next;
@@ -21,6 +23,7 @@ pub mod route;
 pub mod schedule;
 pub mod seed;
 pub mod spread;
+pub mod steady;
 pub mod version;
 mod versions;
 pub mod volume;
@@ -36,11 +39,15 @@ use orca_model::command::step::Step;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
-use orca_model::time::CLOCK_STEP_MIN;
+use orca_model::state::DeployedService;
+use orca_model::time::{CLOCK_STEP_MIN, Timestamp};
 use orca_model::version::ClusterVersion;
 
 use self::cause::Explain;
 use crate::view::View;
+
+/// Some of the state's services, in the order of their names.
+pub type ServiceList<'a> = [(&'a ServiceName, &'a DeployedService)];
 
 /// The next changes, and the reason why each unfinished service is waiting.
 #[derive(Debug, Clone, Default)]
@@ -50,9 +57,24 @@ pub struct Plan {
     pub waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
     /// Services were not planned, so `waiting` has no information about them.
     pub is_partial: bool,
+    /// The services that were planned, and have neither a step nor a reason to wait.
+    pub converged: Vec<ServiceName>,
 }
 
+/// The full plan, which considers every service.
 pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healthy: Duration) -> Plan {
+    let services: Vec<_> = view.state.services.iter().collect();
+    plan_active(view, &services, tables, explain, default_min_healthy)
+}
+
+/// The same result as [`plan`], provided that all services except the `active` ones are [`steady`].
+pub fn plan_active<'a>(
+    view: View<'a>,
+    active: &ServiceList<'a>,
+    tables: &Tables,
+    explain: Explain,
+    default_min_healthy: Duration,
+) -> Plan {
     let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
     plan.update_nodes(view);
     if !plan.steps.is_empty() {
@@ -68,25 +90,17 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healt
         plan.is_partial = true;
         return plan;
     }
-    let mut capacity = schedule::Capacity::new(view);
-    for (name, deployed) in &view.state.services {
-        let mut next = rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
-
-        let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
-        // Report the outcomes of a service's runs before it is deleted.
-        plan.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
-        let mut attempts = job::next(view, name, deployed, &mut capacity, explain);
-        plan.steps.append(&mut attempts.steps);
-        plan.steps.append(&mut next.steps);
-        next.waiting.append(&mut attempts.waiting);
-        if !next.waiting.is_empty() {
-            plan.waiting.insert(name.clone(), next.waiting);
-        }
-    }
+    plan.update_services(view, active, tables, explain, default_min_healthy);
     plan.steps.append(&mut route::next(view, tables));
     // Must come last, because a removed service has no rollout for a step to refer to.
     plan.steps.append(&mut preview::next(view));
     plan
+}
+
+/// When the plan of one of these services would change with time alone, and why.
+pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp, &'static str)> {
+    let deadlines = [rollout::deadline(view, services), cron::deadline(view, services), job::deadline(view, services)];
+    deadlines.into_iter().flatten().min_by_key(|(at, _)| *at)
 }
 
 fn drained_replica(step: &Step) -> Option<ReplicaId> {
@@ -94,6 +108,35 @@ fn drained_replica(step: &Step) -> Option<ReplicaId> {
 }
 
 impl Plan {
+    pub(crate) fn update_services<'a>(
+        &mut self,
+        view: View<'a>,
+        services: &ServiceList<'a>,
+        tables: &Tables,
+        explain: Explain,
+        default_min_healthy: Duration,
+    ) {
+        let mut capacity = schedule::Capacity::new(view);
+        for &(name, deployed) in services {
+            let step_count = self.steps.len();
+            let mut next = rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
+
+            let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
+            // Report the outcomes of a service's runs before it is deleted.
+            self.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
+            let mut attempts = job::next(view, name, deployed, &mut capacity, explain);
+            self.steps.append(&mut attempts.steps);
+            self.steps.append(&mut next.steps);
+
+            next.waiting.append(&mut attempts.waiting);
+            if !next.waiting.is_empty() {
+                self.waiting.insert(name.clone(), next.waiting);
+            } else if self.steps.len() == step_count {
+                self.converged.push(name.clone());
+            }
+        }
+    }
+
     fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
         if Duration::from_millis(clock.offset_ms().abs_diff(view.state.wall_clock_offset_ms)) >= CLOCK_STEP_MIN {

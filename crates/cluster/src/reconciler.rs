@@ -17,6 +17,7 @@ mod event;
 pub mod health;
 mod history;
 mod replica;
+mod replicas;
 mod run;
 mod scan;
 mod shutdown;
@@ -35,6 +36,7 @@ use orca_model::id::{DesiredStateVersion, Generation, ReplicaId};
 pub use orca_model::report::replica::ProbeKind;
 use orca_model::report::replica::{Cause, Phase, PullProgress, ReplicaReport, ReplicaUsage};
 use orca_model::report::traffic::HandoverCounters;
+use orca_model::shared::{CowMap, changed_keys};
 use orca_model::spec::registry::RegistryLogin;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
@@ -43,6 +45,7 @@ pub use self::action::{Action, ActionId, ActionResult, Keys, Secrets, Task};
 pub use self::event::{Condition, DiscoveredReplica, Exited, RuntimeEvent};
 pub use self::history::ReplicaHistory;
 use self::replica::{PendingOperation, Replica, Stage};
+use self::replicas::Replicas;
 use self::run::Runs;
 use self::scan::Scans;
 use self::shutdown::Shutdown;
@@ -63,6 +66,8 @@ const APPLY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Local replicas that are unreachable at their address in the leader's tables, with their actual address, if any.
 type AddressCorrections = BTreeMap<ReplicaId, Option<SocketAddr>>;
 
+type ReplicaReports = CowMap<ReplicaId, Arc<ReplicaReport>>;
+
 #[derive(Debug)]
 pub struct Reconciler {
     desired: DesiredState,
@@ -70,7 +75,11 @@ pub struct Reconciler {
     serving: BTreeSet<ReplicaId>,
     /// Shared by every action created from this desired state.
     secrets: Arc<Secrets>,
-    replicas: BTreeMap<ReplicaId, Replica>,
+    replicas: Replicas,
+    /// The replicas' reports as of the last call of [`Reconciler::report`].
+    reports: ReplicaReports,
+    /// When operations were last started.
+    reconciled_at: Timestamp,
     /// The replica of each action in progress.
     pending_actions: BTreeMap<ActionId, ReplicaId>,
     actions: VecDeque<Action>,
@@ -117,7 +126,9 @@ impl Reconciler {
             desired: DesiredState::default(),
             serving: BTreeSet::new(),
             secrets: Arc::default(),
-            replicas: BTreeMap::new(),
+            replicas: Replicas::default(),
+            reports: ReplicaReports::default(),
+            reconciled_at: now,
             pending_actions: BTreeMap::new(),
             actions: VecDeque::new(),
             last_action: 0,
@@ -301,9 +312,10 @@ impl Reconciler {
         let modules = holds_tables.then_some((self.tables_deadline(), "the wait for modules or addresses times out"));
 
         self.replicas
-            .values()
+            .active()
             .filter(|replica| !self.is_suspended(replica))
             .filter_map(Replica::deadline)
+            .chain(self.replicas.idle_deadlines())
             .chain(self.runs.deadline())
             .chain(discovery)
             .chain(modules)
@@ -328,14 +340,39 @@ impl Reconciler {
 
     /// The replica reports and the tables in use. No tables are acknowledged while a predecessor still routes by its
     /// own, because a replica that left the tables could be stopped just as it receives a request.
-    pub fn observed(&self) -> (BTreeMap<ReplicaId, Arc<ReplicaReport>>, (DesiredStateVersion, Generation)) {
-        let replicas = self
-            .replicas
-            .iter()
-            .map(|(id, replica)| (*id, Arc::new(ReplicaReport { runs: self.runs.reports(*id), ..replica.report() })))
-            .collect();
-        let acknowledged = if self.is_predecessor_routing() { Default::default() } else { self.applied_tables };
-        (replicas, acknowledged)
+    ///
+    /// The result shares the unchanged reports with the previous one, and the map if none has changed.
+    pub fn report(&mut self) -> (ReplicaReports, (DesiredStateVersion, Generation)) {
+        let mut stale = self.replicas.take_unreported();
+        // A run is removed only with a change of its replica.
+        stale.extend(self.runs.replicas());
+
+        for id in stale {
+            let report = self.replicas.get(&id).map(|replica| self.replica_report(replica));
+            if report.as_ref() == self.reports.get(&id).map(|previous| &**previous) {
+                continue;
+            }
+            match report {
+                Some(report) => self.reports.insert(id, Arc::new(report)),
+                None => self.reports.remove(&id),
+            };
+        }
+
+        (self.reports.clone(), self.acknowledged())
+    }
+
+    /// The same as [`report`](Reconciler::report), computed from every replica. Used by tests and the simulator.
+    pub fn observed(&self) -> (ReplicaReports, (DesiredStateVersion, Generation)) {
+        let replicas = self.replicas.iter().map(|(id, replica)| (*id, Arc::new(self.replica_report(replica))));
+        (replicas.collect(), self.acknowledged())
+    }
+
+    fn replica_report(&self, replica: &Replica) -> ReplicaReport {
+        ReplicaReport { runs: self.runs.reports(replica.id), ..replica.report() }
+    }
+
+    fn acknowledged(&self) -> (DesiredStateVersion, Generation) {
+        if self.is_predecessor_routing() { Default::default() } else { self.applied_tables }
     }
 
     /// The predecessor's counters, which count for this node in addition to those of the current proxy.
@@ -351,10 +388,20 @@ impl Reconciler {
     /// How often to report although nothing has changed: more often while a replica drains, since the leader waits
     /// for its last request to end.
     pub fn report_interval(&self) -> Duration {
-        let is_draining = self.replicas.values().any(|replica| {
-            replica.phase() == Phase::Ready && replica.is_routable() && !self.serving.contains(&replica.id)
-        });
+        let is_draining = self.replicas.active().any(|replica| self.is_draining(replica));
         if is_draining || self.is_shutting_down() { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
+    }
+
+    fn is_draining(&self, replica: &Replica) -> bool {
+        replica.phase() == Phase::Ready && replica.is_routable() && !self.serving.contains(&replica.id)
+    }
+
+    /// Whether a replica needs no attention until it is changed or its deadline is reached.
+    fn is_idle(&self, replica: &Replica, now: Timestamp) -> bool {
+        !self.is_shutting_down()
+            && replica.phase() == Phase::Ready
+            && !self.is_draining(replica)
+            && replica.next_operation(now).is_none()
     }
 
     pub fn desired(&self) -> &DesiredState {
@@ -363,7 +410,11 @@ impl Reconciler {
 
     /// Asserts the invariants that hold after every call. Used by the simulator.
     pub fn assert_invariants(&self) {
-        for (id, replica) in &self.replicas {
+        for replica in self.replicas.idle() {
+            assert!(self.is_idle(replica, self.reconciled_at), "{} is skipped, although it is not idle", replica.id);
+        }
+
+        for (id, replica) in self.replicas.iter() {
             let is_busy = matches!(replica.stage, Stage::Busy(..));
             let action_count = self.pending_actions.values().filter(|owner| *owner == id).count();
             assert!(!is_busy || action_count > 0, "{id} is busy with nothing");
@@ -385,9 +436,14 @@ impl Reconciler {
     fn set_desired_state(&mut self, desired: DesiredState, now: Timestamp) {
         let is_first = !self.has_desired_state;
         self.has_desired_state = true;
-        self.secrets = Arc::new(desired.secrets.clone());
+        // A new password of a registry affects replicas that have not changed.
+        let mut changed = changed_keys(&self.desired.replicas, &desired.replicas);
+        if *self.secrets != desired.secrets {
+            self.secrets = Arc::new(desired.secrets.clone());
+            changed = desired.replicas.keys().collect();
+        }
 
-        for (id, desired_replica) in &desired.replicas {
+        for (id, desired_replica) in changed.into_iter().filter_map(|id| desired.replicas.get_key_value(id)) {
             let stage = match (&desired_replica.workload, desired_replica.phase) {
                 // A replica in the checkpoint may be running, so discover its state before acting.
                 (Workload::Container(_), _) if is_first && !self.has_replica_list => Stage::Unknown,
@@ -400,7 +456,7 @@ impl Reconciler {
             if matches!(stage, Stage::Unknown) {
                 self.scans.invalidate(*id);
             }
-            let replica = self.replicas.entry(*id).or_insert_with(|| {
+            let replica = self.replicas.get_or_insert_with(*id, || {
                 Replica::new(*id, desired_replica.service.clone(), desired_replica.revision, stage, now)
             });
             let login = desired_replica.cluster_login();
@@ -416,25 +472,28 @@ impl Reconciler {
             }
         }
 
-        for (id, replica) in &mut self.replicas {
-            if !desired.replicas.contains_key(id) {
-                replica.retire();
+        let undesired: Vec<ReplicaId> =
+            self.replicas.keys().filter(|id| !desired.replicas.contains_key(*id)).copied().collect();
+        for id in undesired {
+            let Some(replica) = self.replicas.get_mut(&id) else { continue };
+            replica.retire();
+            if replica.is_gone() {
+                self.replicas.remove(id);
             }
         }
 
-        self.replicas.retain(|id, replica| desired.replicas.contains_key(id) || !replica.is_gone());
         self.runs.set_desired_state(&desired, &self.clock, now);
         self.scans.set_desired_state(&desired.volumes);
         let backends = desired.tables.services.values().flat_map(|upstream| upstream.replicas());
         let addresses = backends.filter_map(|backend| Some((backend.replica, backend.location.address()?)));
         self.table_addresses = addresses.filter(|(id, _)| desired.replicas.contains_key(id)).collect();
-        self.serving = desired
-            .tables
-            .services
-            .values()
-            .flat_map(|upstream| &upstream.backends)
-            .map(|backend| backend.replica)
-            .collect();
+
+        let backends = desired.tables.services.values().flat_map(|upstream| &upstream.backends);
+        let serving: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
+        for id in self.serving.difference(&serving) {
+            self.replicas.activate(*id);
+        }
+        self.serving = serving;
 
         self.desired = desired;
         self.changed = true;
@@ -467,8 +526,7 @@ impl Reconciler {
         let discovered = self.with_monotonic_time(discovered, now);
         let DiscoveredReplica { replica: id, service, revision, digest, condition } = discovered;
         self.scans.invalidate(id);
-        let replica =
-            self.replicas.entry(id).or_insert_with(|| Replica::new(id, service, revision, Stage::Unknown, now));
+        let replica = self.replicas.get_or_insert_with(id, || Replica::new(id, service, revision, Stage::Unknown, now));
         let is_from_checkpoint = matches!(replica.stage, Stage::Unknown);
         replica.handle_discovery(digest, condition, now);
 
@@ -537,7 +595,7 @@ impl Reconciler {
         };
 
         if replica.is_gone() && !self.desired.replicas.contains_key(&id) {
-            self.replicas.remove(&id);
+            self.replicas.remove(id);
         }
     }
 
@@ -549,7 +607,9 @@ impl Reconciler {
         }
 
         self.apply_tables(now);
-        let ids: Vec<ReplicaId> = self.replicas.keys().copied().collect();
+        self.reconciled_at = now;
+        self.replicas.activate_due(now);
+        let ids: Vec<ReplicaId> = self.replicas.active().map(|replica| replica.id).collect();
         for id in ids {
             if self.replicas.get(&id).is_some_and(|replica| self.is_suspended(replica)) {
                 self.advance_shutdown(id, now);
@@ -561,6 +621,10 @@ impl Reconciler {
                 if !self.dispatch(id, operation, now) {
                     break;
                 }
+            }
+
+            if self.replicas.get(&id).is_some_and(|replica| self.is_idle(replica, now)) {
+                self.replicas.mark_idle(id);
             }
         }
 

@@ -1,6 +1,7 @@
 //! A combined view of the replicated state and the latest reports: acknowledged routing tables, requests in flight, and
 //! traffic over an interval. Plans, diagnoses and statuses are all computed from it.
 
+mod recent;
 mod routing;
 
 use std::collections::BTreeMap;
@@ -12,9 +13,10 @@ use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::NodeReport;
 use orca_model::report::traffic::{Counters, InFlight, ProxyCount, Traffic, TrafficBaseline, TrafficDelta};
 use orca_model::spec::ExposedPort;
-use orca_model::state::{Availability, Node, NodeRole, State, Window};
+use orca_model::state::{Availability, Node, NodeRole, State};
 use orca_model::time::Timestamp;
 
+pub use self::recent::{RecentTraffic, TrafficSample};
 use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory, LATE_AFTER};
 
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +26,7 @@ pub struct View<'a> {
     /// The desired state last sent to each node, and the generation it came from.
     pub sent_versions: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// Each service's traffic in the last minute.
-    pub recent_traffic: &'a BTreeMap<ServiceName, Window>,
+    pub recent_traffic: &'a dyn RecentTraffic,
     pub now: Timestamp,
 }
 
@@ -342,7 +344,7 @@ mod tests {
             let counters = Counters { requests, ..Counters::default() };
             let service = ServiceTraffic { revisions: BTreeMap::from([(Revision(1), counters)]), ..Default::default() };
             let started = START + Duration::from_secs(started);
-            let services = BTreeMap::from([(web(), Arc::new(service))]);
+            let services = [(web(), Arc::new(service))].into();
             let traffic = Traffic { at: self.now, started, gaps, services, ..Traffic::default() };
             self.inventory.record(node, NodeReport { at: self.now, traffic, ..NodeReport::default() }, self.now);
             self

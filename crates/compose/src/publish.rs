@@ -31,7 +31,7 @@ use crate::yaml::{Entry, Node};
 /// The keys of `x-orca` with which the user decides how TLS is handled.
 const TLS_KEYS: [&str; 3] = ["protocol", "tls", "tls_passthrough"];
 /// The keys of `x-orca` for which the proxy must read the requests.
-const HTTP_RULE_KEYS: [&str; 15] = [
+const HTTP_RULE_KEYS: [&str; 16] = [
     "allow",
     "basic_auth",
     "compress",
@@ -44,6 +44,7 @@ const HTTP_RULE_KEYS: [&str; 15] = [
     "port_routes",
     "rate_limit",
     "redirects",
+    "request_buffering",
     "routes",
     "sticky",
     "strip_prefix",

@@ -28,10 +28,17 @@ use crate::{autoscale, why};
 
 /// The full status as of `view.now`, with wall-clock times. `waiting` comes from the leader's last plan.
 pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<WaitReason>>) -> Status {
-    let services = view
-        .state
-        .services
-        .iter()
+    status_of(view, waiting, |_| true)
+}
+
+/// The status of the cluster with only the selected services.
+pub fn status_of(
+    view: View<'_>,
+    waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+    is_selected: impl Fn(&ServiceName) -> bool,
+) -> Status {
+    let selected = view.state.services.iter().filter(|(name, _)| is_selected(name));
+    let services = selected
         .map(|(name, deployed)| service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice)))
         .collect();
     let cluster = view.state.cluster.as_ref();
@@ -175,7 +182,7 @@ pub fn service(
         rollout,
         waiting: waiting.iter().cloned().chain(awaits_proxies.then_some(WaitReason::ForProxies)).collect(),
         diagnosis: why::why(view, name, waiting),
-        recent_traffic: view.recent_traffic.get(name).cloned().unwrap_or_default(),
+        recent_traffic: view.recent_window(name).unwrap_or_default(),
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }

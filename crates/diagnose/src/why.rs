@@ -492,7 +492,7 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
 
 /// All replicas are ready, but most responses are errors.
 fn high_error_rate(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let window = view.recent_traffic.get(name)?;
+    let window = view.recent_window(name)?;
     let spec = view.state.services.get(name)?.spec();
     // Requests that never reached a replica are not the service's errors.
     let requests = window.requests.saturating_sub(window.unserved);

@@ -1,4 +1,4 @@
-//! The routing tables of a node, which map requests to replicas. They are always computed in full, and [`Tables`] is
+//! The routing tables of a node, which map requests to replicas. They are always complete, and [`Tables`] is
 //! the data plane's only input.
 //!
 //! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
@@ -86,42 +86,6 @@ pub struct Ingress {
 }
 
 impl Tables {
-    /// Whether the tables have the same content, ignoring their version.
-    pub fn has_same_content(&self, other: &Tables) -> bool {
-        // The pattern lists every field, because changes to a field that is not compared would not be sent to nodes.
-        let Tables {
-            number: _,
-            generation: _,
-            routes,
-            services,
-            certificates,
-            mesh_peers,
-            nat_peers,
-            service_cidr,
-            xdp,
-            exposed,
-            overlay,
-            aliases,
-            http_connections_per_second,
-            ingress,
-            dead_nodes,
-        } = other;
-
-        self.routes == *routes
-            && self.services == *services
-            && self.certificates == *certificates
-            && self.mesh_peers == *mesh_peers
-            && self.nat_peers == *nat_peers
-            && self.service_cidr == *service_cidr
-            && self.xdp == *xdp
-            && self.exposed == *exposed
-            && self.overlay == *overlay
-            && self.aliases == *aliases
-            && self.http_connections_per_second == *http_connections_per_second
-            && self.ingress == *ingress
-            && self.dead_nodes == *dead_nodes
-    }
-
     /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
     /// is not exposed.
     pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
@@ -171,7 +135,7 @@ pub struct Certificates {
     pub authority: Option<String>,
     /// Client-trusted chains from the ACME CA, by host, in PEM with the leaf certificate first.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub chains: BTreeMap<String, String>,
+    pub chains: CowMap<String, String>,
     /// The pending ACME challenges, by host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub challenges: BTreeMap<String, Challenge>,

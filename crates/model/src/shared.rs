@@ -6,6 +6,7 @@
 
 pub mod chunked;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, btree_map};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -44,6 +45,12 @@ impl<K, V> From<BTreeMap<K, V>> for CowMap<K, V> {
     }
 }
 
+impl<K: Ord, V, const N: usize> From<[(K, V); N]> for CowMap<K, V> {
+    fn from(entries: [(K, V); N]) -> CowMap<K, V> {
+        BTreeMap::from(entries).into()
+    }
+}
+
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> CowMap<K, V> {
         BTreeMap::from_iter(entries).into()
@@ -77,6 +84,34 @@ impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for C
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CowMap<K, V>, D::Error> {
         Ok(CowMap(Arc::new(BTreeMap::deserialize(deserializer)?)))
     }
+}
+
+/// The keys that only one map has or whose values differ, in order. A shared [`CowMap`] is not scanned.
+pub fn changed_keys<'a, K: Ord, V: PartialEq>(before: &'a BTreeMap<K, V>, after: &'a BTreeMap<K, V>) -> Vec<&'a K> {
+    let mut changed = Vec::new();
+    if std::ptr::eq(before, after) {
+        return changed;
+    }
+
+    let mut before = before.iter().peekable();
+    for (key, value) in after {
+        loop {
+            match before.peek().map_or(Ordering::Greater, |(old_key, _)| (*old_key).cmp(key)) {
+                Ordering::Less => changed.extend(before.next().map(|(removed, _)| removed)),
+                Ordering::Equal => {
+                    changed.extend(before.next().filter(|(_, old_value)| *old_value != value).map(|_| key));
+                    break;
+                }
+                Ordering::Greater => {
+                    changed.push(key);
+                    break;
+                }
+            }
+        }
+    }
+
+    changed.extend(before.map(|(removed, _)| removed));
+    changed
 }
 
 #[cfg(test)]

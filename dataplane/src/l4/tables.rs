@@ -13,7 +13,7 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValue
 use aya::sys::SyscallError;
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::spread::Shares;
-use orca_ebpf::steady::{self, LocalPort};
+use orca_ebpf::steady::{self, Generation, LocalPort};
 use orca_ebpf::{
     ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, BackendFlow, Counts, DefaultFrontend, EXPOSED_WORDS,
     EXTERNAL_BLOCK_WORDS, Endpoint, Family, Flow, FlowTuple, Frontend, Plain, Port, Protocol, RELAYED_MAX, RINGS_MAX,
@@ -36,9 +36,10 @@ pub struct Raw<T>(pub T);
 unsafe impl<T: Plain> aya::Pod for Raw<T> {}
 
 pub struct Tables {
-    services: HashMap<MapData, Raw<Port>, Raw<Service>>,
+    pub(super) services: HashMap<MapData, Raw<Port>, Raw<Service>>,
     exposed: Array<MapData, u64>,
     local_ports: Array<MapData, Raw<LocalPort>>,
+    generation: Array<MapData, Raw<Generation>>,
     /// The Maglev tables, whose slots map flow hashes to backends.
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
@@ -66,10 +67,11 @@ impl fmt::Debug for Tables {
 /// The name, key size, value size and capacity of a pinned map. aya does not check them when it reuses a pin.
 pub type Layout = (&'static str, usize, usize, u32);
 
-pub const LAYOUTS: [Layout; 21] = [
+pub const LAYOUTS: [Layout; 22] = [
     ("SERVICES", size_of::<Port>(), size_of::<Service>(), SERVICES_MAX),
     ("EXPOSED", 4, 8, EXPOSED_WORDS),
     ("LOCAL_PORTS", 4, size_of::<LocalPort>(), steady::PORTS_MAX),
+    ("GENERATION", 4, size_of::<Generation>(), 1),
     ("RINGS", 4, size_of::<[Slot; SLOTS]>(), RINGS_MAX),
     ("BACKENDS", 4, size_of::<Backend>(), BACKENDS_MAX),
     // The default frontend (the node's address and port) of each container.
@@ -117,12 +119,23 @@ pub fn clear_services(directory: &Path) -> Result<(), MapError> {
     let map = Map::from_map_data(MapData::from_pin(directory.join("SERVICES"))?)?;
     let mut services: HashMap<MapData, Raw<Port>, Raw<Service>> = map.try_into()?;
     let ports = services.keys().collect::<Result<Vec<_>, _>>()?;
-    // Earlier layouts do not have this map.
+    // Earlier releases may lack these maps.
+    if let Ok(map) = MapData::from_pin(directory.join("GENERATION")) {
+        update_generation(&mut Map::from_map_data(map)?.try_into()?, Generation::changing)?;
+    }
     if let Ok(map) = MapData::from_pin(directory.join("LOCAL_PORTS")) {
         let mut local_ports = Map::from_map_data(map)?.try_into()?;
         ports.iter().try_for_each(|Raw(port)| set_local_port(&mut local_ports, *port, LocalPort::default()))?;
     }
     ports.iter().try_for_each(|port| services.remove(port))
+}
+
+fn update_generation(
+    map: &mut Array<MapData, Raw<Generation>>,
+    next: fn(Generation) -> Generation,
+) -> Result<(), MapError> {
+    let Raw(current) = map.get(&0, 0)?;
+    map.set(0, Raw(next(current)), 0)
 }
 
 /// Sets a port's entry. The array has only IPv4 TCP ports, so other ports are ignored.
@@ -134,13 +147,14 @@ fn set_local_port(array: &mut Array<MapData, Raw<LocalPort>>, port: Port, entry:
 }
 
 impl Tables {
-    /// Takes the maps out of the object. The programs must be loaded first, so that they hold references to the maps.
+    /// Takes the maps out of the object. A program that is loaded later requires that the result still exists.
     pub fn take(programs: &mut Ebpf) -> Result<Tables, MapError> {
         let mut map = |name| programs.take_map(name).expect("the object has all tables");
-        Ok(Tables {
+        let mut tables = Tables {
             services: map("SERVICES").try_into()?,
             exposed: map("EXPOSED").try_into()?,
             local_ports: map("LOCAL_PORTS").try_into()?,
+            generation: map("GENERATION").try_into()?,
             rings: map("RINGS").try_into()?,
             backends: map("BACKENDS").try_into()?,
             frontends: map("FRONTS").try_into()?,
@@ -155,7 +169,23 @@ impl Tables {
             shares: map("SHARES").try_into()?,
             passed_syns: map("PASSED_SYNS").try_into()?,
             retired_rings: BTreeSet::new(),
-        })
+        };
+
+        // The map may be new, or the previous process may have exited during a change.
+        tables.update_generation(Generation::stable)?;
+        Ok(tables)
+    }
+
+    pub(super) fn update_generation(&mut self, next: fn(Generation) -> Generation) -> Result<(), MapError> {
+        update_generation(&mut self.generation, next)
+    }
+
+    /// Runs `work` while the programs use no caches, and invalidates them. Every change of a [`MapContents`] needs that.
+    fn without_caches(&mut self, work: impl FnOnce(&mut Tables) -> Result<(), MapError>) -> Result<(), MapError> {
+        self.update_generation(Generation::changing)?;
+        let result = work(self);
+        self.update_generation(Generation::stable)?;
+        result
     }
 
     pub fn read(&self) -> Result<MapContents, MapError> {
@@ -268,7 +298,7 @@ impl Tables {
     pub fn set_host_flows(&mut self, port: Port, service: &mut Service, is_set: bool) -> Result<(), MapError> {
         let flags = if is_set { service.flags | Service::HOST_FLOWS } else { service.flags & !Service::HOST_FLOWS };
         if flags != service.flags {
-            self.set_service(port, Some(Service { flags, ..*service }))?;
+            self.without_caches(|tables| tables.set_service(port, Some(Service { flags, ..*service })))?;
             service.flags = flags;
         }
         Ok(())
@@ -288,7 +318,10 @@ impl Tables {
         if old == new {
             return Ok(());
         }
+        self.without_caches(|tables| tables.write_changes(old, new))
+    }
 
+    fn write_changes(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         // These entries come first, because they take effect only when later writes refer to them.
         for (word, updated) in (0_u32..).zip(&new.external_blocks) {
             if old.external_blocks.get(word as usize) != Some(updated) {

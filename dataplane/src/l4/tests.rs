@@ -13,9 +13,9 @@ use ipnet::IpNet;
 use orca_ebpf::{Counts, Service};
 
 use super::network::{Device, DeviceAddress, Network};
-use super::plan::{HostNetwork, MapContents, NextHop, plan};
+use super::plan::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
 use super::tables::Tables;
-use super::{Backend, ExposedPortConfig, Node, OBJECT, Protocol, TC_PROGRAMS, classifier, guard_program};
+use super::{Backend, ExposedPortConfig, Node, OBJECT, Protocol, classifier, guard_program};
 
 mod flows;
 mod fragments;
@@ -23,6 +23,7 @@ mod golden;
 mod loading;
 mod packet;
 mod relay;
+mod short_path;
 #[path = "../../tests/l4/skip.rs"]
 mod skip;
 
@@ -35,7 +36,7 @@ const VETH: u32 = 7;
 /// The IPv4 and IPv6 addresses of another node.
 const NODES: [&str; 2] = ["192.0.2.8", "2001:db8::8"];
 
-/// The loaded programs and their maps. They are not attached to a device.
+/// The programs and their maps. Each program is loaded when it first runs, and is not attached to a device.
 struct Harness {
     /// The ingress device.
     device: u32,
@@ -90,11 +91,6 @@ fn harness_with(device: u32, exposed: &[ExposedPortConfig]) -> Option<Harness> {
         return None;
     }
     let mut programs = EbpfLoader::new().load(OBJECT).unwrap();
-    for name in TC_PROGRAMS {
-        classifier(&mut programs, name).load().unwrap();
-    }
-    guard_program(&mut programs).load().unwrap();
-
     let tables = Tables::take(&mut programs).unwrap();
     let mut harness = Harness { device, programs, tables, contents: MapContents::default(), node_mtu: 1500 };
     harness.apply(exposed);
@@ -103,6 +99,10 @@ fn harness_with(device: u32, exposed: &[ExposedPortConfig]) -> Option<Harness> {
 
 impl Harness {
     fn apply(&mut self, exposed: &[ExposedPortConfig]) {
+        self.apply_with(exposed, None);
+    }
+
+    fn apply_with(&mut self, exposed: &[ExposedPortConfig], tracked: Option<&TrackedConnections>) {
         let device = self.device;
 
         let network = Network {
@@ -127,7 +127,7 @@ impl Harness {
         });
         let host = HostNetwork::new(&network, &[device], veths).with_nodes(&BTreeSet::from(nodes), next_hops.collect());
 
-        let mut new = plan(&self.contents, exposed, &host, None).unwrap();
+        let mut new = plan(&self.contents, exposed, &host, tracked).unwrap();
         self.tables.write(&self.contents, &mut new).unwrap();
         self.contents = new;
     }
@@ -162,12 +162,21 @@ impl Harness {
 
     fn test_run(&mut self, program: &str, options: TestRunOptions<'_>) -> TestRunResult {
         if program != "guard" {
-            return classifier(&mut self.programs, program).test_run(options).unwrap();
+            let program = classifier(&mut self.programs, program);
+            if program.fd().is_err() {
+                program.load().unwrap();
+            }
+            return program.test_run(options).unwrap();
+        }
+
+        let program = guard_program(&mut self.programs);
+        if program.fd().is_err() {
+            program.load().unwrap();
         }
         // `struct xdp_md`: the start and end of the packet, and the ingress device.
         let length = options.data_in.map_or(0, <[u8]>::len) as u32;
         let context = [0, length, 0, self.device, 0, 0].map(u32::to_ne_bytes).concat();
-        guard_program(&mut self.programs).test_run(TestRunOptions { ctx_in: Some(&context), ..options }).unwrap()
+        program.test_run(TestRunOptions { ctx_in: Some(&context), ..options }).unwrap()
     }
 
     /// A program's verdict for a packet, and the resulting packet.

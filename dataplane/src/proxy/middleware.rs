@@ -1,6 +1,7 @@
 //! The rules that a service applies to its requests and responses, and the proxy's error pages.
 
 pub mod basic_auth;
+pub mod buffering;
 pub mod compress;
 pub mod error_page;
 pub mod forward_auth;

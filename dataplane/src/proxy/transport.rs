@@ -1,6 +1,7 @@
 //! Client sockets and the connection state that bypasses hyper.
 
 pub mod activity;
+pub mod h2_buffer;
 pub mod h2_stream;
 pub mod side_channel;
 pub mod socket;

@@ -156,6 +156,7 @@ async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
     let mut second = Client::connect(&dataplane).await;
     let reply = second.get("/").await;
     assert_eq!(reply.status, 503, "it is rejected immediately, because one request is already held");
+    assert_eq!(traffic(&dataplane).refused["hold_limit"], 1);
     let reply = first.read_reply().await.unwrap();
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("is not accepting connections"), "{}", reply.text());

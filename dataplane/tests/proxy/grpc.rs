@@ -487,6 +487,13 @@ async fn a_deadline_overrides_only_the_default_response_timeout() {
             })))
             .await;
         assert_eq!(call_unary(&dataplane, fields).await.1, expected, "{honors_grpc_deadlines} {fields}");
+
+        // Over HTTP/2, a call without a deadline waits for its first message.
+        if fields.is_empty() {
+            let (response, mut body) = start_call(&dataplane, &[]).await;
+            body.send_data(Bytes::from_static(&[0; 5]), true).unwrap();
+            assert_eq!(response.await.unwrap().headers()["grpc-status"], "0");
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
 use orca_model::spec::{Protocol, ProxySettings};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
+use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::TlsAcceptor;
 
 use crate::fixtures::*;
@@ -356,6 +357,80 @@ async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_
     assert_eq!((failed.status, failed.text()), (503, "later"));
     let failed = send_request(&dataplane, "GET /", "").await;
     assert!(failed.text().contains("shop/web did not respond (service_stopped)"), "{}", failed.text());
+}
+
+#[tokio::test]
+async fn every_response_after_an_approval_has_its_cookies_and_is_not_public() {
+    let verifier = spawn_http_server(|request| async move {
+        let mut response = Response::builder();
+        if request.headers().contains_key("x-expired") {
+            response = response.header("set-cookie", "session_0=a").header("set-cookie", "session_1=b");
+        }
+        response.body(Full::new(Bytes::new())).unwrap()
+    })
+    .await;
+    let web = spawn_tcp_server(|mut stream| async move {
+        let response = match read_head(&mut stream).await.unwrap().split(' ').nth(1).unwrap() {
+            "/asset" => {
+                "HTTP/1.1 200 OK\r\nCache-Control: public, max-age=60\r\nCDN-Cache-Control: max-age=600\r\n\
+                 Set-Cookie: own=c\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            }
+            "/socket" => "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
+            _ => "nonsense\r\n\r\n",
+        };
+        stream.write_all(response.as_bytes()).await.unwrap();
+    })
+    .await;
+    let dataplane = proxy_with(with_auth(web, Edge::default(), upstream(&[(2, verifier)]))).await;
+
+    for (line, fields, status, cookies, cache_control) in [
+        ("GET /asset", "", 200, "session_0=a session_1=b own=c", "private, max-age=60"),
+        ("GET /socket", "Connection: upgrade\r\nUpgrade: websocket\r\n", 101, "session_0=a session_1=b", "private"),
+        ("GET /broken", "", 502, "session_0=a session_1=b", "private, no-store"),
+    ] {
+        let reply = send_request(&dataplane, line, &format!("X-Expired: 1\r\n{fields}")).await;
+
+        let received: Vec<&str> = reply.head.lines().filter_map(|line| line.strip_prefix("set-cookie: ")).collect();
+        assert_eq!((reply.status, received.join(" ").as_str()), (status, cookies));
+        assert_eq!((reply.header("cache-control"), reply.header("cdn-cache-control")), (Some(cache_control), None));
+    }
+
+    let unchanged = send_request(&dataplane, "GET /asset", "").await;
+    assert_eq!(unchanged.header("cache-control"), Some("public, max-age=60"));
+}
+
+#[tokio::test]
+async fn the_scheme_comes_from_a_trusted_proxy_or_else_from_the_proxy_header() {
+    const PLAIN: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x08\xc0\0\x02\x01\x0f\xa0\0\x50";
+    const TLS: &[u8] =
+        b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x14\xc0\0\x02\x08\xc0\0\x02\x01\x0f\xa0\x01\xbb\x20\0\x05\x01\0\0\0\0";
+    let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
+    let tables = with_edge(spawn_mirror_server().await, edge);
+
+    for (header, trusted, fields, expected) in [
+        (PLAIN, "198.51.100.1/32", "X-Forwarded-Proto: https\r\n", "http"),
+        (TLS, "198.51.100.1/32", "X-Forwarded-Proto: http\r\n", "https"),
+        (TLS, "192.0.2.8/32", "", "https"),
+        (TLS, "192.0.2.8/32", "X-Forwarded-Proto: http\r\n", "http"),
+        (PLAIN, "192.0.2.8/32", "X-Forwarded-Proto: WSS\r\nX-Forwarded-Proto: http\r\n", "https"),
+    ] {
+        let settings = ProxySettings {
+            proxy_protocol: ["127.0.0.1/32".parse().unwrap()].into(),
+            trusted_proxies: [trusted.parse().unwrap()].into(),
+            ..ProxySettings::default()
+        };
+        let dataplane = proxy_with(with_settings(tables.clone(), settings)).await;
+        let mut client = Client::connect(&dataplane).await;
+        client.send(header).await;
+        client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n")).await;
+
+        let reply = client.read_reply().await.unwrap();
+
+        let schemes: Vec<&str> =
+            reply.text().lines().filter_map(|line| line.strip_prefix("x-forwarded-proto: ")).collect();
+        assert_eq!(schemes, [expected], "{trusted} {fields}");
+        assert_eq!(reply.header("strict-transport-security").is_some(), expected == "https");
+    }
 }
 
 fn port_route(domain: Option<&str>, path: &str, address: SocketAddr) -> PortRoute {

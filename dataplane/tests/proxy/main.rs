@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
 mod bodies;
+mod buffering;
 mod change;
 mod fixtures;
 mod forward;
@@ -10,11 +11,13 @@ mod framing;
 mod grpc;
 mod h2;
 mod intermediaries;
+mod isolation;
 mod limits;
 mod measure;
 mod module;
 mod normalization;
 mod passthrough;
+mod replica_tls;
 mod responses;
 mod routed;
 mod rules;

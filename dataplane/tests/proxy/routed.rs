@@ -22,7 +22,7 @@ const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\ntunnel";
 
 /// A fake mesh that connects every stream to the server at this address.
 #[derive(Debug)]
-struct Peer(SocketAddr);
+pub struct Peer(pub SocketAddr);
 
 impl MeshConnector for Peer {
     fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {

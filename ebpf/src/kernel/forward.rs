@@ -62,13 +62,13 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
     transmit(raw, header, packet, relay, hop)
 }
 
-/// The same for a packet that [`Raw::parse_steady`] has accepted, but only if its next hop is cached.
+/// The same for the short path, which requires that the next hop is cached.
 #[inline(always)]
-pub fn by_cached_hop(raw: &Raw, packet: &Packet, relay: &Relay, now: u32) -> bool {
-    let Some(hop) = next_hop(Family::V4, relay) else { return false };
+pub fn by_cached_hop(raw: &Raw, family: Family, packet: &Packet, relay: &Relay, now: u32) -> bool {
+    let Some(hop) = next_hop(family, relay) else { return false };
     relay.device == raw.device
-        && hop.is_for(Family::V4, relay, now)
-        && transmit(raw, Header::of_steady(raw), packet, relay, hop)
+        && hop.is_for(family, relay, now)
+        && transmit(raw, Header::of_whole(raw, family), packet, relay, hop)
 }
 
 /// The cache entry for the relay's destination, which may hold another destination.

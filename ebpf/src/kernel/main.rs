@@ -5,11 +5,12 @@
 //! of `memset` and `memmove` that the compiler inserts.
 //!
 //! Each program contains separate code for IPv4, IPv6 and ICMP. In the IPv4 code, three of an address's four words are
-//! constants, which the compiler removes. Established IPv4 TCP traffic takes a shorter path before all of them (`fast`).
+//! constants, which the compiler removes. Most packets take the short path (`fast`) and reach none of this code.
 
 #![no_std]
 #![no_main]
 
+mod cache;
 mod error;
 mod fast;
 mod forward;
@@ -20,17 +21,17 @@ mod senders;
 mod tables;
 
 use aya_ebpf::bindings::{TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_action};
-use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use orca_ebpf::decide::{self, Packet, Tables as _};
 use orca_ebpf::maglev::Index;
 use orca_ebpf::{Family, Port, Relay, Service, relay};
 
+use fast::Admission;
 use packet::{HEADERS_MAX, Header, ICMP, ICMP_V6, IPV4, IPV6, Raw};
 use redirect::{deliver, redirect};
 use rewrite::{clamp_mss, decrement_ttl, rewrite};
-use tables::{Maps, now};
+use tables::{Maps, nanoseconds, now};
 
 /// From linux/if_packet.h.
 const PACKET_HOST: u32 = 0;
@@ -40,13 +41,15 @@ const PACKET_HOST: u32 = 0;
 #[xdp(frags)]
 #[inline(always)]
 pub fn guard(context: XdpContext) -> u32 {
-    if let Some(verdict) = fast::guard(&context) {
+    let mut admission = Admission::default();
+    if let Some(verdict) = fast::guard(&context, &mut admission) {
         return verdict;
     }
+
     let raw = Raw::of_frame(&context);
     match raw.ether_type() {
-        IPV4 => guard_family::<false>(&context, &raw),
-        IPV6 => guard_family::<true>(&context, &raw),
+        IPV4 => guard_family::<false>(&context, &raw, &admission),
+        IPV6 => guard_family::<true>(&context, &raw, &admission),
         _ => xdp_action::XDP_PASS,
     }
 }
@@ -115,7 +118,7 @@ const fn family(is_v6: bool) -> Family {
 }
 
 #[inline(always)]
-fn guard_family<const IS_V6: bool>(context: &XdpContext, raw: &Raw) -> u32 {
+fn guard_family<const IS_V6: bool>(context: &XdpContext, raw: &Raw, admission: &Admission) -> u32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return xdp_action::XDP_PASS };
     let maps = Maps::of_frame(raw.end - raw.start);
     let can_forward = header.can_forward();
@@ -124,7 +127,7 @@ fn guard_family<const IS_V6: bool>(context: &XdpContext, raw: &Raw) -> u32 {
         Some(relay) => (None, relay),
         None => {
             let Some(service) = decide::service(&maps, &packet) else { return xdp_action::XDP_PASS };
-            if must_drop(&maps, service, &packet) {
+            if !admission.is_granted() && must_drop(&maps, service, &packet) {
                 return xdp_action::XDP_DROP;
             }
             if !can_forward {
@@ -180,9 +183,7 @@ fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
 
 #[inline(always)]
 fn must_drop(maps: &Maps, service: &Service, packet: &Packet) -> bool {
-    // SAFETY: the helper only reads a clock.
-    let now = || unsafe { bpf_ktime_get_coarse_ns() };
-    decide::guard(maps, service, packet, now).is_some()
+    decide::guard(maps, service, packet, nanoseconds).is_some()
 }
 
 #[inline(always)]
@@ -190,21 +191,22 @@ fn ingress<const LIMITS: bool>(context: &TcContext) -> i32 {
     if !is_addressed_to_host(context) {
         return TC_ACT_UNSPEC;
     }
-    if let Some(verdict) = fast::ingress(context, LIMITS) {
+    let mut admission = Admission::default();
+    if let Some(verdict) = fast::ingress(context, LIMITS.then_some(&mut admission)) {
         return verdict;
     }
 
     let Some(raw) = pull_headers(context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
-        IPV4 if raw.protocol(Family::V4) != ICMP => ingress_family::<LIMITS, false>(context, &raw),
-        IPV6 if raw.protocol(Family::V6) != ICMP_V6 => ingress_family::<LIMITS, true>(context, &raw),
+        IPV4 if raw.protocol(Family::V4) != ICMP => ingress_family::<LIMITS, false>(context, &raw, &admission),
+        IPV6 if raw.protocol(Family::V6) != ICMP_V6 => ingress_family::<LIMITS, true>(context, &raw, &admission),
         IPV4 | IPV6 => ingress_error(context),
         _ => TC_ACT_UNSPEC,
     }
 }
 
 #[inline(always)]
-fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
+fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, raw: &Raw, admission: &Admission) -> i32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
     let can_forward = header.can_forward();
@@ -214,7 +216,7 @@ fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, ra
     }
 
     let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
-    if LIMITS && must_drop(&maps, service, &packet) {
+    if LIMITS && !admission.is_granted() && must_drop(&maps, service, &packet) {
         return TC_ACT_SHOT;
     }
 

@@ -34,10 +34,14 @@ pub struct Header {
 }
 
 impl Header {
-    /// The header of a packet that [`Raw::parse_steady`] has accepted.
+    /// The header of a packet for which [`Raw::is_whole`] is true.
     #[inline(always)]
-    pub fn of_steady(raw: &Raw) -> Header {
-        Header { family: Family::V4, part: Part::Whole, id: 0, checksum: raw.at(24), hops: raw.at(22) }
+    pub fn of_whole(raw: &Raw, family: Family) -> Header {
+        let (checksum, hops) = match family {
+            Family::V4 => (raw.at(24), raw.at(22)),
+            Family::V6 => (0, raw.at(20)),
+        };
+        Header { family, part: Part::Whole, id: 0, checksum, hops }
     }
 
     /// Whether the TTL or hop limit allows another hop.
@@ -159,40 +163,53 @@ impl Raw {
         }
     }
 
-    /// Parses a packet for [`orca_ebpf::steady`]: well-formed, routable IPv4 TCP that neither opens nor closes a connection.
+    /// Whether the short path can handle the packet: it has this IP version and protocol, is not a fragment, has no IP options
+    /// and may take another hop.
     #[inline(always)]
-    pub fn parse_steady(&self) -> Option<Packet> {
-        let transport = payload(Family::V4);
-        if !self.has(transport + 20)
-            || self.at::<u16>(12) != IPV4.to_be()
-            || self.protocol(Family::V4) != Protocol::Tcp.number()
-            || self.at::<u8>(14) != 0x45
-            || self.at::<u16>(20) & 0x3fff_u16.to_be() != 0
-            || self.at::<u8>(22) <= 1
+    pub fn is_whole(&self, family: Family, protocol: Protocol) -> bool {
+        let header_length = match protocol {
+            Protocol::Tcp => 20,
+            Protocol::Udp => 8,
+        };
+        let ether_type = match family {
+            Family::V4 => IPV4,
+            Family::V6 => IPV6,
+        };
+        if !self.has(payload(family) + header_length)
+            || self.at::<u16>(12) != ether_type.to_be()
+            || self.protocol(family) != protocol.number()
         {
-            return None;
+            return false;
         }
 
-        let packet = Packet {
-            source: Address::v4(self.at(26)),
-            destination: Address::v4(self.at(30)),
-            source_port: self.at(transport),
-            port: Port {
-                port: self.at(transport + 2),
-                protocol: Protocol::Tcp.number(),
-                version: Family::V4.version(),
-            },
-            tcp: self.steady_tcp(),
-            device: self.device,
-        };
-        // With constant flags, the compiler removes all later tests of them.
-        if packet.is_steady() { Some(Packet { tcp: Packet::PLAIN_ACK, ..packet }) } else { None }
+        match family {
+            Family::V4 => {
+                self.at::<u8>(14) == 0x45 && self.at::<u16>(20) & 0x3fff_u16.to_be() == 0 && self.at::<u8>(22) > 1
+            }
+            Family::V6 => self.at::<u8>(21) > 1,
+        }
     }
 
-    /// The actual [`Packet::tcp`] of such a packet.
+    /// Parses a packet for which [`Raw::is_whole`] is true.
     #[inline(always)]
-    pub fn steady_tcp(&self) -> u16 {
-        u16::from_be(self.at(payload(Family::V4) + 12))
+    pub fn parse_whole(&self, family: Family, protocol: Protocol) -> Packet {
+        let transport = payload(family);
+        let (source, destination) = match family {
+            Family::V4 => (Address::v4(self.at(26)), Address::v4(self.at(30))),
+            Family::V6 => (self.ipv6_at(22), self.ipv6_at(38)),
+        };
+        let tcp = match protocol {
+            Protocol::Tcp => u16::from_be(self.at(transport + 12)),
+            Protocol::Udp => 0,
+        };
+
+        let port = Port { port: self.at(transport + 2), protocol: protocol.number(), version: family.version() };
+        Packet { source, destination, source_port: self.at(transport), port, tcp, device: self.device }
+    }
+
+    #[inline(always)]
+    fn ipv6_at(&self, offset: usize) -> Address {
+        Address([self.at(offset), self.at(offset + 4), self.at(offset + 8), self.at(offset + 12)])
     }
 
     /// The family must match [`Raw::ether_type`].
@@ -219,11 +236,7 @@ impl Raw {
                     is_fragment,
                 )
             }
-            Family::V6 => {
-                let source = Address([self.at(22), self.at(26), self.at(30), self.at(34)]);
-                let destination = Address([self.at(38), self.at(42), self.at(46), self.at(50)]);
-                (source, destination, 0, self.at::<u16>(20), protocol == FRAGMENT)
-            }
+            Family::V6 => (self.ipv6_at(22), self.ipv6_at(38), 0, self.at::<u16>(20), protocol == FRAGMENT),
         };
 
         let mut header = Header { family, part: Part::Whole, id: 0, checksum, hops };

@@ -14,6 +14,16 @@ use crate::packet::{Header, Raw, fragment_payload, payload};
 /// A write failed, so the packet is only partly rewritten and must be dropped.
 pub struct RewriteError;
 
+/// The fields that [`rewrite_whole`] replaces.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    /// An address and a port.
+    Source(&'a Address, u16),
+    Destination(&'a Address, u16),
+    /// Both addresses and ports. The TTL or hop limit is decremented too.
+    Relay(&'a FlowTuple),
+}
+
 /// Replaces the addresses and ports of a packet.
 #[inline(always)]
 pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &FlowTuple) -> Result<(), RewriteError> {
@@ -54,11 +64,7 @@ pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &FlowTupl
                 [g, h, i, old_source, j, k, l, old_destination],
                 [a, b, c, source, d, e, f, destination],
             );
-            // The next call assumes that the IP header's checksum compensates for the address, but IPv6 has none. This
-            // matters only for devices that report a checksum of the whole packet, and the helper refuses the call for
-            // others.
-            // SAFETY: the context is the one that the program was given.
-            let _ = unsafe { bpf_csum_update(context.skb.skb, difference) };
+            update_packet_checksum(context, difference);
             difference
         }
     };
@@ -84,53 +90,104 @@ pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &FlowTupl
     context.l4_csum_replace(checksum_offset, old_ports.into(), new_ports.into(), flags | 4).map_err(to_error)
 }
 
-/// The same for a packet that [`Raw::parse_steady`] has accepted, with only one helper call. `is_hop` also decrements the TTL.
+/// The same for a packet for which [`Raw::is_whole`] is true, with one checksum helper call instead of two.
 ///
 /// A checksum that the device has yet to complete covers only the addresses, and the helper moves it in the opposite direction.
 /// Its result therefore shows whether the ports count too, unless the addresses add up to the same sum as before.
 #[inline(always)]
-pub fn rewrite_steady(
+pub fn rewrite_whole(
     context: &TcContext,
     raw: &Raw,
-    old: &Packet,
-    new: &FlowTuple,
-    is_hop: bool,
+    family: Family,
+    packet: &Packet,
+    change: Change<'_>,
 ) -> Result<(), RewriteError> {
-    const TRANSPORT: usize = payload(Family::V4);
-    const CHECKSUM: usize = TRANSPORT + 16;
-    let mut header = Header::of_steady(raw);
-    let old_ports = raw.at(TRANSPORT);
-    let ports = u32::from(new.source_port as u16) | u32::from(new.port.port) << 16;
-    let source = new.source.0[3];
-    let destination = new.destination.0[3];
-    let difference = checksum::difference([old.source.0[3], old.destination.0[3]], [source, destination]);
+    let transport = payload(family);
+    let (source, destination) = match family {
+        Family::V4 => (transport - 8, transport - 4),
+        Family::V6 => (transport - 32, transport - 16),
+    };
 
-    if is_hop {
-        header.checksum = checksum::replace(header.checksum, header.hops.into(), header.hops_after().into());
-        raw.put(TRANSPORT - 12, header.hops_after());
+    let old_ports: u32 = raw.at(transport);
+    let (sum, ports) = match change {
+        Change::Source(address, port) => {
+            (put_address(raw, family, source, address), old_ports & 0xffff_0000 | u32::from(port))
+        }
+        Change::Destination(address, port) => {
+            (put_address(raw, family, destination, address), old_ports & 0xffff | u32::from(port) << 16)
+        }
+        Change::Relay(tuple) => (
+            put_address(raw, family, source, &tuple.source) + put_address(raw, family, destination, &tuple.destination),
+            u32::from(tuple.source_port as u16) | u32::from(tuple.port.port) << 16,
+        ),
+    };
+    let difference = checksum::fold(sum);
+    raw.put(transport, ports);
+
+    let mut header = Header::of_whole(raw, family);
+    if matches!(change, Change::Relay(_)) {
+        put_next_hop_limit(raw, &mut header);
     }
-    raw.put(TRANSPORT - 10, checksum::add(header.checksum, difference));
-    raw.put(TRANSPORT - 8, source);
-    raw.put(TRANSPORT - 4, destination);
-    raw.put(TRANSPORT, ports);
 
-    let before: u16 = raw.at(CHECKSUM);
-    context.l4_csum_replace(CHECKSUM, 0, difference.into(), BPF_F_PSEUDO_HDR.into()).map_err(|_| RewriteError)?;
-    if ports == old_ports {
+    let (offset, flags) =
+        if packet.is_tcp() { (transport + 16, 0) } else { (transport + 6, u64::from(BPF_F_MARK_MANGLED_0)) };
+    let before: u16 = raw.at(offset);
+    match family {
+        Family::V4 => raw.put(transport - 10, checksum::add(header.checksum, difference)),
+        Family::V6 => update_packet_checksum(context, difference),
+    }
+
+    context
+        .l4_csum_replace(offset, 0, difference.into(), flags | u64::from(BPF_F_PSEUDO_HDR))
+        .map_err(|_| RewriteError)?;
+    if ports == old_ports || !packet.is_tcp() && before == 0 {
         return Ok(());
     }
 
     let raw = Raw { start: context.data(), end: context.data_end(), device: 0 };
-    if !raw.has(CHECKSUM + 2) {
+    if !raw.has(offset + 2) {
         return Err(RewriteError);
     }
-    let after = raw.at(CHECKSUM);
+    let after = raw.at(offset);
     match checksum::is_complete(before, difference, after) {
-        Some(true) => raw.put(CHECKSUM, checksum::replace(after, old_ports, ports)),
+        Some(true) => {
+            let sum = checksum::replace(after, old_ports, ports);
+            raw.put(offset, if packet.is_tcp() { sum } else { checksum::for_udp(sum) });
+        }
         Some(false) => {}
-        None => context.l4_csum_replace(CHECKSUM, old_ports.into(), ports.into(), 4).map_err(|_| RewriteError)?,
+        None => context.l4_csum_replace(offset, old_ports.into(), ports.into(), flags | 4).map_err(|_| RewriteError)?,
     }
     Ok(())
+}
+
+/// Writes an address, and returns the change of the packet's sum for [`checksum::fold`].
+#[inline(always)]
+fn put_address(raw: &Raw, family: Family, offset: usize, address: &Address) -> u64 {
+    let [a, b, c, d] = &address.0;
+    match family {
+        Family::V4 => put_word(raw, offset, *d),
+        Family::V6 => {
+            put_word(raw, offset, *a)
+                + put_word(raw, offset + 4, *b)
+                + put_word(raw, offset + 8, *c)
+                + put_word(raw, offset + 12, *d)
+        }
+    }
+}
+
+#[inline(always)]
+fn put_word(raw: &Raw, offset: usize, word: u32) -> u64 {
+    let old: u32 = raw.at(offset);
+    raw.put(offset, word);
+    u64::from(!old) + u64::from(word)
+}
+
+/// The checksum helper assumes that the IP header's checksum compensates for an address, but IPv6 has none. This matters only
+/// for devices that report a checksum of the whole packet.
+#[inline(always)]
+fn update_packet_checksum(context: &TcContext, difference: u32) {
+    // SAFETY: the context is the one that the program was given. The helper refuses the call for other devices.
+    let _ = unsafe { bpf_csum_update(context.skb.skb, difference) };
 }
 
 /// Lowers the maximum segment size in a SYN or SYN-ACK that has options, so that segments fit into `mtu`.
@@ -154,7 +211,14 @@ pub fn decrement_ttl(context: &TcContext, header: &mut Header) -> Result<(), Rew
     if !raw.has(transport) {
         return Err(RewriteError);
     }
+    put_next_hop_limit(&raw, header);
+    Ok(())
+}
 
+/// The caller writes the updated checksum of `header`.
+#[inline(always)]
+fn put_next_hop_limit(raw: &Raw, header: &mut Header) {
+    let transport = payload(header.family);
     let hops = header.hops_after();
     match header.family {
         Family::V4 => {
@@ -164,7 +228,6 @@ pub fn decrement_ttl(context: &TcContext, header: &mut Header) -> Result<(), Rew
         Family::V6 => raw.put(transport - 34, hops),
     }
     header.hops = hops;
-    Ok(())
 }
 
 /// Rewrites a packet in XDP, and decrements its TTL. Returns false and writes nothing if the packet is too short.
@@ -211,11 +274,10 @@ pub fn replace_in_driver(raw: &Raw, header: Header, old: &Packet, new: &FlowTupl
 
     let sum = checksum::add(before, difference);
     raw.put(transport, ports);
-    // A UDP checksum of 0 means that there is none, so a computed 0 is written as 0xffff.
     if old.is_tcp() {
         raw.put(checksum_offset, sum);
     } else if before != 0 {
-        raw.put(checksum_offset, if sum == 0 { 0xffff } else { sum });
+        raw.put(checksum_offset, checksum::for_udp(sum));
     }
     true
 }

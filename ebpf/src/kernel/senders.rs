@@ -5,7 +5,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use orca_ebpf::decide::{Packet, Tables};
 use orca_ebpf::maglev::Index;
-use orca_ebpf::{Address, Frontend, hash, steady};
+use orca_ebpf::{Address, Endpoint, Frontend, Port, hash, steady};
 
 #[map]
 static SENDERS: Array<Sender> = Array::with_max_entries(SENDERS_MAX, 0);
@@ -21,22 +21,28 @@ struct Sender {
 }
 
 #[inline(always)]
-fn entry(address: &Address, port: u16) -> Option<*mut Sender> {
-    SENDERS.get_ptr_mut(hash::bucket(address.0[3] ^ u32::from(port), SENDERS_MAX))
+fn entry(address: &Address, port: Port) -> Option<*mut Sender> {
+    let key = hash::fold(address) ^ u32::from(port.port) ^ u32::from(port.protocol) << 16;
+    SENDERS.get_ptr_mut(hash::bucket(key, SENDERS_MAX))
+}
+
+#[inline(always)]
+fn entry_of(reply: &Packet) -> Option<*mut Sender> {
+    entry(&reply.source, Port { port: reply.source_port, ..reply.port })
 }
 
 /// The frontend that all clients of this reply's sender see, if the cache knows it.
 #[inline(always)]
 pub fn frontend<'a>(tables: &'a impl Tables, reply: &Packet) -> Option<&'a Frontend> {
     // SAFETY: an element of an array lives as long as the program, and consists of integers.
-    let sender = unsafe { &*entry(&reply.source, reply.source_port)? };
+    let sender = unsafe { &*entry_of(reply)? };
     if sender.has_other_frontends == 0 { steady::sender_frontend(tables, sender.backend as Index, reply) } else { None }
 }
 
-/// Records the sender of an IPv4 TCP reply. The caller has looked it up in the table of frontends.
+/// Records the sender of a reply. The caller has looked it up in the table of frontends.
 #[inline(always)]
 pub fn learn(tables: &impl Tables, reply: &Packet, frontend: &Frontend) {
-    let Some(sender) = entry(&reply.source, reply.source_port) else { return };
+    let Some(sender) = entry_of(reply) else { return };
     // SAFETY: as for reading. A number of this size is written whole.
     unsafe {
         if (*sender).has_other_frontends == 0
@@ -47,11 +53,31 @@ pub fn learn(tables: &impl Tables, reply: &Packet, frontend: &Frontend) {
     }
 }
 
+/// False only if all clients of a container use its default frontend. A miss records the container.
+#[inline(always)]
+pub fn may_have_other_frontends(tables: &impl Tables, index: Index, endpoint: &Endpoint) -> bool {
+    let Some(sender) = entry(&endpoint.address, endpoint.port) else { return true };
+    // SAFETY: as for `learn`.
+    unsafe {
+        if (*sender).has_other_frontends != 0 {
+            return true;
+        }
+        if (*sender).backend != u32::from(index) {
+            match tables.default_frontend(endpoint) {
+                Some(default_frontend) if default_frontend.has_other_frontends == 0 => {}
+                _ => return true,
+            }
+            (&raw mut (*sender).backend).write_volatile(index.into());
+        }
+    }
+    false
+}
+
 /// Disables the cache for a container that has clients on other frontends. The programs call it when they add such a client,
 /// and whenever they see that another copy of the programs has done so.
 #[inline(always)]
-pub fn exclude(address: &Address, port: u16) {
-    if let Some(sender) = entry(address, port) {
+pub fn exclude(endpoint: &Endpoint) {
+    if let Some(sender) = entry(&endpoint.address, endpoint.port) {
         // SAFETY: as for `learn`. An unconditional write would move the cache line between processors.
         unsafe {
             if (*sender).has_other_frontends == 0 {

@@ -11,18 +11,18 @@ use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray};
 use aya_ebpf::programs::TcContext;
 use orca_ebpf::decide::{Packet, Tables};
 use orca_ebpf::fragment::{DATAGRAMS_MAX, Datagram, Ports};
-use orca_ebpf::gcra::{self, Cells};
+use orca_ebpf::gcra::{self, Cell, Cells};
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::relay::{self, RelayTable, Relays};
 use orca_ebpf::spread::{self, Shares};
-use orca_ebpf::steady::{self, LocalPort, Shortcuts};
+use orca_ebpf::steady::{self, Generation, LocalPort, Shortcuts};
 use orca_ebpf::{
     ALLOWED_MAX, Address, AddressScope, Allowed, BACKENDS_MAX, Backend, BackendFlow, Counts, DefaultFrontend,
     EXPOSED_WORDS, EXTERNAL_BLOCK_WORDS, Endpoint, Flow, FlowTuple, Frontend, Plain, Port, RELAYED_MAX, RINGS_MAX,
     Reason, Relay, SCOPE_PREFIXES_MAX, SERVICES_MAX, Service, TRACKED_MAX, TRANSIENT_MAX, UDP_FLOWS_MAX, UdpFlow,
 };
 
-use crate::senders;
+use crate::{cache, senders};
 
 #[map]
 static SERVICES: HashMap<Port, Service> = HashMap::with_max_entries(SERVICES_MAX, 0);
@@ -84,23 +84,36 @@ static CLOCK: PerCpuArray<[u64; 2]> = PerCpuArray::with_max_entries(1, 0);
 /// The TCP state of a listening socket.
 const LISTEN: u32 = 10;
 
-/// The current time in the unit of [`relay`].
+/// The time of the last timer tick.
 #[inline(always)]
-pub fn now() -> u32 {
+pub fn nanoseconds() -> u64 {
     // SAFETY: the helper only reads a clock.
-    relay::time(unsafe { bpf_ktime_get_coarse_ns() })
+    unsafe { bpf_ktime_get_coarse_ns() }
 }
 
-/// The same, but it calls the helper only once in each tick. The verifier inlines the read of the tick counter.
+/// The same, but it calls the helper only once in each tick, so it may be one tick behind. The verifier inlines the read of the
+/// tick counter.
 #[inline(always)]
-pub fn cached_now() -> u32 {
-    let Some(clock) = CLOCK.get_ptr_mut(0) else { return now() };
+pub fn cached_nanoseconds() -> u64 {
+    let Some(clock) = CLOCK.get_ptr_mut(0) else { return nanoseconds() };
     // SAFETY: the element belongs to this processor and lives as long as the program. The helper only reads a counter.
     let ([last_tick, time], tick) = unsafe { (&mut *clock, bpf_jiffies64()) };
     if *last_tick != tick {
-        (*last_tick, *time) = (tick, now().into());
+        (*last_tick, *time) = (tick, nanoseconds());
     }
-    *time as u32
+    *time
+}
+
+/// The current time in the unit of [`relay`].
+#[inline(always)]
+pub fn now() -> u32 {
+    relay::time(nanoseconds())
+}
+
+/// The same from [`cached_nanoseconds`].
+#[inline(always)]
+pub fn cached_now() -> u32 {
+    relay::time(cached_nanoseconds())
 }
 
 /// Access to the maps, and to the kernel's information about the current packet.
@@ -110,7 +123,12 @@ pub struct Maps {
     /// The length of the packet, and the number of packets that were merged into it.
     length: u32,
     count: u32,
+    /// Set in the short path, whose lookups use the [caches](cache).
+    generation: Option<Generation>,
 }
+
+/// An element of [`CELLS`].
+pub struct SharedCell(*mut u64);
 
 impl Maps {
     #[inline(always)]
@@ -119,12 +137,12 @@ impl Maps {
         // SAFETY: the kernel gives the program a valid context.
         let (length, count) = unsafe { ((*context).len, (*context).gso_segs) };
         if count != 0 {
-            return Maps { context, length, count };
+            return Maps { context, length, count, generation: None };
         }
         // A hypervisor that merges packets reports only their size.
         // SAFETY: as above.
         let size = unsafe { (*context).gso_size };
-        Maps { context, length, count: length.checked_div(size).unwrap_or(1).max(1) }
+        Maps { context, length, count: length.checked_div(size).unwrap_or(1).max(1), generation: None }
     }
 
     /// For lookups only.
@@ -136,24 +154,43 @@ impl Maps {
     /// For a frame in XDP, which has no socket buffer yet.
     #[inline(always)]
     pub fn of_frame(length: usize) -> Maps {
-        Maps { context: core::ptr::null_mut(), length: length as u32, count: 1 }
+        Maps { context: core::ptr::null_mut(), length: length as u32, count: 1, generation: None }
+    }
+
+    /// For the short path. `None` while the loader changes the maps.
+    #[inline(always)]
+    pub fn cached(self) -> Option<Maps> {
+        Some(Maps { generation: Some(cache::generation()?), ..self })
+    }
+
+    /// Adds the information about the packet.
+    #[inline(always)]
+    pub fn with_packet(&self, context: &TcContext) -> Maps {
+        Maps { generation: self.generation, ..Maps::new(context) }
     }
 }
 
 impl Cells for Maps {
+    type Cell<'a> = SharedCell;
+
     #[inline(always)]
-    fn read(&self, cell: u32) -> u64 {
+    fn cell(&self, index: u32) -> Option<SharedCell> {
+        CELLS.get_ptr_mut(index).map(SharedCell)
+    }
+}
+
+impl Cell for SharedCell {
+    #[inline(always)]
+    fn read(&self) -> u64 {
         // SAFETY: an element of an array lives as long as the program. Another processor may write it meanwhile; a number
         // of this size is read whole.
-        CELLS.get_ptr(cell).map_or(0, |cell| unsafe { cell.read_volatile() })
+        unsafe { self.0.read_volatile() }
     }
 
     #[inline(always)]
-    fn write(&self, cell: u32, until: u64) {
-        if let Some(cell) = CELLS.get_ptr_mut(cell) {
-            // SAFETY: as for reading.
-            unsafe { cell.write_volatile(until) }
-        }
+    fn write(&self, until: u64) {
+        // SAFETY: as for reading.
+        unsafe { self.0.write_volatile(until) }
     }
 }
 
@@ -233,6 +270,24 @@ fn store_key<K: Plain, W: Copy, const N: usize>(key: K, buffer: &mut MaybeUninit
     }
 }
 
+#[inline(always)]
+fn look_up_service(port: &Port) -> Option<&'static Service> {
+    // SAFETY: the loader replaces elements whole and never writes into one; the kernel frees an old one only when no
+    // program uses it any more.
+    unsafe { SERVICES.get(store_key::<Port, u32, 1>(*port, &mut MaybeUninit::uninit())) }
+}
+
+/// The value in [`PLACES`], or 0 for an external address.
+#[inline(always)]
+fn look_up_scope(address: &Address) -> u32 {
+    PLACES.get(Key::new(128, *address)).map_or(0, |scope| *scope)
+}
+
+#[inline(always)]
+fn look_up_allowed(key: &Allowed) -> bool {
+    ALLOWED.get(Key::new(32 + 128, *key)).is_some()
+}
+
 impl Shortcuts for Maps {
     #[inline(always)]
     fn local_port(&self, port: u16) -> LocalPort {
@@ -240,9 +295,28 @@ impl Shortcuts for Maps {
     }
 
     #[inline(always)]
-    fn established(&self, tuple: FlowTuple) -> Option<&Relay> {
-        // SAFETY: as in `relay`.
-        unsafe { RELAYED.get(store_key::<FlowTuple, u64, 5>(tuple, &mut MaybeUninit::uninit())) }
+    fn cached_flow(&self, flow: &Flow) -> Option<UdpFlow> {
+        let entry = cache::flow(flow)?;
+        if entry.holds(self.generation?, flow) { Some(entry.value) } else { None }
+    }
+
+    #[inline(always)]
+    fn cache_flow(&self, flow: &Flow, value: &UdpFlow) {
+        if let Some(generation) = self.generation
+            && let Some(entry) = cache::flow(flow)
+        {
+            entry.fill(generation, flow, value);
+        }
+    }
+
+    #[inline(always)]
+    fn relay_of(&self, table: RelayTable, tuple: FlowTuple) -> Option<&Relay> {
+        self.relay(table, store_key::<FlowTuple, u64, 5>(tuple, &mut MaybeUninit::uninit()))
+    }
+
+    #[inline(always)]
+    fn may_have_other_frontends(&self, index: Index, endpoint: &Endpoint) -> bool {
+        senders::may_have_other_frontends(self, index, endpoint)
     }
 }
 
@@ -258,9 +332,13 @@ impl Tables for Maps {
         if !self.is_exposed(port) {
             return None;
         }
-        // SAFETY: the loader replaces elements whole and never writes into one; the kernel frees an old one only when no
-        // program uses it any more.
-        unsafe { SERVICES.get(store_key::<Port, u32, 1>(*port, &mut MaybeUninit::uninit())) }
+        let Some(generation) = self.generation else { return look_up_service(port) };
+
+        let entry = cache::service(port)?;
+        if !entry.holds(generation, port) {
+            entry.fill(generation, port, look_up_service(port)?);
+        }
+        Some(&entry.value)
     }
 
     #[inline(always)]
@@ -274,17 +352,34 @@ impl Tables for Maps {
             }
         }
 
-        match PLACES.get(Key::new(128, *address)) {
-            Some(1) => AddressScope::Host,
-            Some(3) => AddressScope::Node,
-            Some(_) => AddressScope::Containers,
-            None => AddressScope::External,
+        let scope = if let Some(generation) = self.generation
+            && let Some(entry) = cache::scope(address)
+        {
+            if !entry.holds(generation, address) {
+                entry.fill(generation, address, &look_up_scope(address));
+            }
+            entry.value
+        } else {
+            look_up_scope(address)
+        };
+
+        match scope {
+            0 => AddressScope::External,
+            1 => AddressScope::Host,
+            3 => AddressScope::Node,
+            _ => AddressScope::Containers,
         }
     }
 
     #[inline(always)]
     fn is_allowed(&self, key: &Allowed) -> bool {
-        ALLOWED.get(Key::new(32 + 128, *key)).is_some()
+        let Some(generation) = self.generation else { return look_up_allowed(key) };
+        let Some(entry) = cache::allowed(key) else { return look_up_allowed(key) };
+
+        if !entry.holds(generation, key) {
+            entry.fill(generation, key, &look_up_allowed(key).into());
+        }
+        entry.value != 0
     }
 
     #[inline(always)]
@@ -316,7 +411,7 @@ impl Tables for Maps {
     #[inline(always)]
     fn udp_flow(&self, flow: &Flow) -> Option<&UdpFlow> {
         // SAFETY: an evicted element may be reused at once, but it consists of integers, which the caller validates.
-        unsafe { UDP_FLOWS.get(flow) }
+        unsafe { UDP_FLOWS.get(store_key::<Flow, u64, 3>(*flow, &mut MaybeUninit::uninit())) }
     }
 
     #[inline(always)]
@@ -348,7 +443,7 @@ impl Tables for Maps {
     fn set_other_frontend(&self, flow: &BackendFlow, frontend: &Frontend) {
         // If it fails, the next packet tries again.
         let _ = OTHER_FRONTS.insert(flow, frontend, 0);
-        senders::exclude(&flow.backend.address, flow.backend.port.port);
+        senders::exclude(&flow.backend);
         if let Some(default_frontend) = FRONTS.get_ptr_mut(flow.backend) {
             // SAFETY: the element is not freed while the program runs, and this field is only ever set.
             unsafe { (&raw mut (*default_frontend).has_other_frontends).write_volatile(1) }
@@ -366,7 +461,7 @@ impl Tables for Maps {
         // SAFETY: as for services.
         let default_frontend = unsafe { FRONTS.get(*endpoint) }?;
         if default_frontend.has_other_frontends != 0 {
-            senders::exclude(&endpoint.address, endpoint.port.port);
+            senders::exclude(endpoint);
         }
         Some(default_frontend)
     }

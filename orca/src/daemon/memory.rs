@@ -12,7 +12,7 @@ use tracing::debug;
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The growth since the last trim that justifies another. A trim walks all free memory, which takes a few milliseconds.
-const GROWTH_BYTES: u64 = 8 << 20;
+const GROWTH_BYTES: u64 = 2 << 20;
 
 /// Decides when to trim the heap.
 #[derive(Debug, Default)]
@@ -130,11 +130,11 @@ mod tests {
         let mib = |count: u64| count << 20;
         assert!(schedule.is_due(mib(60)));
         schedule.record_trim(mib(40));
-        assert!(!schedule.is_due(mib(47)));
+        assert!(!schedule.is_due(mib(41)));
         assert!(!schedule.is_due(mib(30)));
-        assert!(schedule.is_due(mib(38)), "growth is measured from the minimum");
-        schedule.record_trim(mib(38));
-        assert!(!schedule.is_due(mib(45)));
+        assert!(schedule.is_due(mib(32)), "growth is measured from the minimum");
+        schedule.record_trim(mib(32));
+        assert!(!schedule.is_due(mib(33)));
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
 
         let now = node.local_time(sent);
-        let Some(reconciler) = &node.reconciler else { return };
+        let Some(reconciler) = &mut node.reconciler else { return };
         if node.cut_off {
             return;
         }
@@ -176,8 +176,9 @@ impl World {
             return;
         }
 
-        let (replicas, acknowledged) = reconciler.observed();
-        let services = node.runtime.traffic();
+        let (replicas, acknowledged) = reconciler.report();
+        assert_eq!(replicas, reconciler.observed().0, "the incremental report differs from the full one");
+        let services = node.runtime.traffic().into();
         let in_flight = node.runtime.in_flight();
         let traffic = Traffic { at: now, started: node.started, gaps: 0, services, in_flight, ..Traffic::default() };
         let facts = HostFacts {
@@ -213,7 +214,7 @@ impl World {
             leader.handle_connected(id);
         }
 
-        let mut observed = NodeReport {
+        let observed = NodeReport {
             at: now,
             symptoms: None,
             replicas,
@@ -222,11 +223,6 @@ impl World {
             facts,
             volumes: reconciler.volumes(),
         };
-        if let Some(before) = &node.last_report {
-            observed.share_unchanged_with(before);
-        }
-
-        node.last_report = Some(observed.clone());
         let observed = Some(Box::new(observed));
         let arrival = (sent + Duration::from_millis(self.rng.random_range(1..20))).max(node.last_report_arrival);
         node.last_report_arrival = arrival;

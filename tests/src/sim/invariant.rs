@@ -25,6 +25,7 @@
 //! | 29 two running containers never have the same GPU | [`exclusive_gpu`] |
 //! | 30 a revision that crashes within `min_healthy_secs` never settles | [`min_healthy_time`] |
 //! | 31 to 34 long operations exclude each other, end, and undo their changes | [`operations`] |
+//! | 35 incremental results equal the complete ones | asserted by the leader itself, and by the simulated agent |
 //! | no deadline is in the past, and no failed action is retried immediately | [`no_busy_loop`] |
 
 pub mod address_consistency;

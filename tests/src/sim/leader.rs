@@ -47,6 +47,7 @@ impl World {
         self.record(format!("leader of term {}", self.term));
         let mut leader = Leader::new(self.term, Arc::clone(&self.state), self.now, explain_failure);
         leader.set_default_min_healthy(self.default_min_healthy);
+        leader.compare_with_full_plan();
         leader.handle_clock(self.wall_clock(), self.now);
 
         // Agents stay in contact with every server, so a new leader knows when each was last seen.

@@ -207,6 +207,28 @@ fn build_web_application(root: &Path, output: &Path, name: &str, instructions: &
     import(&image.files, &tag, inputs, &changes)
 }
 
+/// Builds `orca-test/proxy-peers:1`: these static programs, and the applications in `tests/proxy` with their needs.
+pub fn build_proxy_peers(root: &Path, programs: &[PathBuf]) -> Result<()> {
+    const TAG: &str = "orca-test/proxy-peers:1";
+    let changes = ["ENV PATH=/usr/bin HOME=/tmp".to_owned(), "WORKDIR /srv".to_owned()];
+    let source = root.join("tests/proxy/applications.py");
+    let mut inputs = hash_file(&source)?;
+    for program in programs {
+        inputs ^= hash_file(program)?;
+    }
+    if is_current(TAG, inputs, &changes) {
+        return Ok(());
+    }
+
+    let image = unpack_python(&root.join("target/images/proxy-peers"), &["openssl"])?;
+    image.add_program("usr/bin/openssl")?;
+    copy(&source, &image.files.join("srv/applications.py"))?;
+    for program in programs {
+        copy(program, &image.files.join("usr/bin").join(program.file_name().context("a program has a name")?))?;
+    }
+    import(&image.files, TAG, inputs, &changes)
+}
+
 /// Python, gunicorn, psycopg2 and these additional packages.
 fn unpack_python(directory: &Path, packages: &[&str]) -> Result<Image> {
     let python = ["python3.11-minimal", "libpython3.11-minimal", "libpython3.11-stdlib"];

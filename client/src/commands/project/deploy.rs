@@ -199,7 +199,7 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
 
     let sites = urls::Sites::of(&project_files, &options.services);
     let result = deploy(&session, output, project_files, &options).await?;
-    Box::pin(sites.add_urls(&session, result)).await.report(output)
+    Box::pin(sites.add_urls(&session, output, result)).await.report(output)
 }
 
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {

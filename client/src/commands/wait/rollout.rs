@@ -150,6 +150,15 @@ impl RolloutResult {
         }
     }
 
+    /// The services that the command has waited for.
+    pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
+        self.services.iter().map(|result| &result.service)
+    }
+
+    pub fn is_detached(&self) -> bool {
+        matches!(self.outcome, Outcome::Started)
+    }
+
     pub fn has_failed(&self) -> bool {
         self.error.is_some()
     }

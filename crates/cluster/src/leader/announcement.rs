@@ -1,17 +1,19 @@
 //! Turns the exits and recoveries that nodes report into events. Each is announced once, even across a change of leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::command::Announcement;
 use orca_model::event;
 use orca_model::event::EventKind;
 use orca_model::human::age;
-use orca_model::id::ReplicaId;
+use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Exit, Phase, ReplicaReport};
 use orca_model::state::PlacementState;
 use orca_model::time::Timestamp;
 
 use super::{Leader, repairs};
+use crate::plan::ServiceList;
 
 /// The number of recent events searched for those of an applied proposal. It exceeds the number that users cause in the
 /// meantime.
@@ -51,12 +53,22 @@ impl Leader {
         Announced { exit, is_crash_looping: false }
     }
 
-    /// Replica changes and repairs that have not been announced yet, up to the limit for one proposal.
-    pub(super) fn announcements(&mut self, now: Timestamp) -> Vec<Announcement> {
+    /// Whether [`announcements`](Leader::announcements) may yet report a ready replica of this service although no input
+    /// changes. Frequent exits are announced with a delay.
+    pub(super) fn has_unannounced_changes(&self, service: &ServiceName) -> bool {
+        self.state.placements_of(service).any(|(id, placement)| {
+            let exit = self.inventory.replica(placement.node, id).and_then(|report| report.last_exit.as_ref());
+            self.announced.get(&id).is_none_or(|last| last.is_crash_looping || exit.map(|exit| exit.at) > last.exit)
+        })
+    }
+
+    /// Repairs, and changes of these services' replicas, that have not been announced yet, up to the limit for one
+    /// proposal.
+    pub(super) fn announcements(&mut self, services: &ServiceList<'_>, now: Timestamp) -> Vec<Announcement> {
         let mut announcements = Vec::new();
         let mut announced = std::mem::take(&mut self.announced);
-        announced.retain(|replica, _| self.state.placements.contains_key(replica));
-        for (id, placement) in &self.state.placements {
+        let placements: BTreeMap<_, _> = services.iter().flat_map(|(name, _)| self.state.placements_of(name)).collect();
+        for (id, placement) in &placements {
             // A replica can produce two announcements.
             if announcements.len() + 2 > ANNOUNCEMENTS_MAX {
                 break;

@@ -1,14 +1,17 @@
-//! Builds the desired state of each node, and sends it when it has changed.
+//! Updates the desired state of each node, and sends it when it has changed. The last one that was sent is updated in
+//! place, so only the replicas and table entries of changed services are built and compared.
 //!
 //! A *template* is the revision from which containers are created; later revisions that need no new containers share
 //! it.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::Arc;
 
 use orca_model::backup::VolumeName;
 use orca_model::desired::{
-    DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload, copies_on, labels_on,
+    DesiredPhase, DesiredReplica, DesiredState, LogDestinations, ProbeTimeoutPolicy, ShutdownStep, Workload, copies_on,
+    labels_on,
 };
 use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId};
 use orca_model::route::Tables;
@@ -22,94 +25,179 @@ use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
 use orca_model::volume::scan::DesiredVolumes;
 
-use super::{Leader, LeaderAction};
+use super::{Leader, LeaderAction, drains};
 use crate::desired::{add_cluster_login, attach_timeout, desired_attempt, desired_replica};
 use crate::image;
+use crate::plan::changes::Changes;
 use crate::plan::rollout::shutdown;
-use crate::plan::{probe_timeouts, volume};
+use crate::plan::{ServiceList, probe_timeouts, route, volume};
 
-/// A replica's part of its node's desired state, and the inputs it was built from.
+/// The settings of replicas that depend on traffic and acknowledgements, so that every decision computes them.
 #[derive(Debug)]
-pub(super) struct CachedReplica {
-    deployed: Arc<DeployedService>,
-    placement: Placement,
-    desired: Arc<DesiredReplica>,
+pub(super) struct Instructions {
+    timeout_policies: BTreeMap<ReplicaId, ProbeTimeoutPolicy>,
+    shutdown_steps: BTreeMap<ReplicaId, ShutdownStep>,
 }
 
 impl Leader {
-    /// Sends a new desired state to every reachable node whose desired state has changed.
-    pub(super) fn send_desired_states(&mut self, tables: &Tables, now: Timestamp) {
-        let mut changed = Vec::new();
-        self.refresh_replica_cache();
-        let timeout_policies =
-            probe_timeouts::policies(self.view(&self.recent, now), tables, |name| self.latest_traffic(name, now));
-        let shutdown_steps = shutdown::steps(self.view(&self.recent, now), tables, &self.desired_states);
+    /// Sends a new desired state to every node that has reported and whose desired state has changed.
+    pub(super) fn send_desired_states(&mut self, changes: &Changes, active: &ServiceList<'_>, now: Timestamp) {
+        let state = Arc::clone(&self.state);
+        let instructions = self.instructions(active, self.table_cache.tables(), now);
+        let stale_replicas = self.stale_replicas(changes, active, &instructions);
+        let newest_drain = drains(&state, active).into_iter().map(|(_, since)| since).max();
+        // The desired state of a removed node would miss the changes from now on.
+        self.desired_states.retain(|node, _| state.nodes.contains_key(node));
 
-        for node in self.state.nodes.keys() {
-            if self.inventory.last_report_at(*node).is_none() {
+        for &node in state.nodes.keys() {
+            if self.inventory.last_report_at(node).is_none() {
                 continue;
             }
 
-            let mut replicas = self.desired_replicas(*node);
-            for (id, policy) in &timeout_policies {
-                if let Some(replica) = replicas.get_mut(id) {
-                    Arc::make_mut(replica).probe_timeouts = *policy;
+            let (mut desired, mut has_changed) = match self.desired_states.remove(&node) {
+                Some(mut desired) => {
+                    let has_changed = self.update_desired_state(&mut desired, node, changes, now)
+                        | self.update_replicas(&mut desired, node, &stale_replicas, &instructions);
+                    (desired, has_changed)
                 }
-            }
-
-            for (id, step) in &shutdown_steps {
-                if let Some(replica) = replicas.get_mut(id) {
-                    Arc::make_mut(replica).shutdown_step = Some(*step);
-                }
-            }
-
-            let tables = self.table_cache.tables_for_node(self.view(&BTreeMap::new(), now), tables, *node);
-            let forwarding = LogDestinations::of(&self.state, *node);
-            let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
-            let volumes =
-                DesiredVolumes { copies: copies_on(&self.state, *node), labels: labels_on(&self.state, *node), rescan };
-            let allow_outbound = self.state.settings.allow_outbound.clone();
-            let desired = DesiredState {
-                replicas,
-                tables,
-                log_destinations: forwarding,
-                allow_outbound,
-                volumes,
-                ..DesiredState::default()
+                None => (self.full_desired_state(node, self.table_cache.tables(), &instructions, now), true),
             };
-            // A witness receives no routes, certificates or secrets.
-            let desired = if self.state.is_witness(*node) { DesiredState::default() } else { desired };
 
-            let secrets = self.secret_versions(&desired);
-            let is_unchanged = self.desired_states.get(node).is_some_and(|last| {
-                last.replicas == desired.replicas
-                    && last.tables.has_same_content(&desired.tables)
-                    && last.log_destinations == desired.log_destinations
-                    && last.allow_outbound == desired.allow_outbound
-                    && last.volumes == desired.volumes
-                    && self.secrets_sent.get(node) == Some(&secrets)
-                    && !self.needs_newer_generation(*node)
-            });
-            if !is_unchanged {
-                changed.push((*node, desired, secrets));
+            if has_changed || changes.affects_all {
+                let secrets = self.secret_versions(&desired);
+                has_changed |= self.secrets_sent.get(&node) != Some(&secrets);
+                self.secrets_sent.insert(node, secrets);
             }
-        }
 
-        for (node, mut desired, secrets) in changed {
-            self.desired_state_count += 1;
-            desired.number = DesiredStateVersion { term: self.term, count: self.desired_state_count };
-            desired.generation = self.state.generation;
-            desired.tables.number = desired.number;
-            desired.tables.generation = desired.generation;
-            self.sent.insert(node, (desired.number, desired.generation));
-            self.secrets_sent.insert(node, secrets);
-            self.desired_states.insert(node, desired.clone());
-            self.actions.push_back(LeaderAction::SendDesiredState(node, Box::new(desired)));
+            // Even if the tables are unchanged, only an acknowledgement of its generation confirms a drain.
+            if has_changed || newest_drain > self.sent.get(&node).map(|(_, generation)| *generation) {
+                self.desired_state_count += 1;
+                desired.number = DesiredStateVersion { term: self.term, count: self.desired_state_count };
+                desired.generation = state.generation;
+                desired.tables.number = desired.number;
+                desired.tables.generation = desired.generation;
+                self.sent.insert(node, (desired.number, desired.generation));
+                self.actions.push_back(LeaderAction::SendDesiredState(node, Box::new(desired.clone())));
+            }
+            self.desired_states.insert(node, desired);
         }
     }
 
+    pub(super) fn instructions(&self, services: &ServiceList<'_>, tables: &Tables, now: Timestamp) -> Instructions {
+        let view = self.view(now);
+        Instructions {
+            timeout_policies: probe_timeouts::policies(view, services, tables, |name| self.latest_traffic(name, now)),
+            shutdown_steps: shutdown::steps(view, tables, &self.desired_states),
+        }
+    }
+
+    /// The replicas whose part of a desired state may have changed, with their nodes. A removed one has no node.
+    fn stale_replicas(
+        &self,
+        changes: &Changes,
+        active: &ServiceList<'_>,
+        instructions: &Instructions,
+    ) -> BTreeMap<ReplicaId, Option<NodeId>> {
+        let state = &*self.state;
+        let changed = changes.services.iter().flat_map(|name| state.placements_of(name));
+        // The volumes that a replica erases depend on the other services that mount them.
+        let erasing = active.iter().flat_map(|(name, _)| state.placements_of(name));
+        let erasing = erasing.filter(|(_, placement)| placement.state == PlacementState::Stop { erase: true });
+
+        let Instructions { timeout_policies, shutdown_steps } = instructions;
+        let others = changes.placements.iter().chain(timeout_policies.keys()).chain(shutdown_steps.keys());
+        let others = others.map(|id| (*id, state.placements.get(id).map(|placement| placement.node)));
+        changed.chain(erasing).map(|(id, placement)| (id, Some(placement.node))).chain(others).collect()
+    }
+
+    /// Builds a node's desired state without reference to an earlier one. `tables` are the [`route::tables`].
+    pub(super) fn full_desired_state(
+        &self,
+        node: NodeId,
+        tables: &Tables,
+        instructions: &Instructions,
+        now: Timestamp,
+    ) -> DesiredState {
+        // A witness receives no routes, certificates or secrets.
+        if self.state.is_witness(node) {
+            return DesiredState::default();
+        }
+
+        let placements = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
+        let replicas = placements.filter_map(|(id, _)| Some((*id, Arc::new(self.build_replica(*id, instructions)?))));
+        DesiredState {
+            replicas: replicas.collect(),
+            tables: route::tables_for_node(self.view(now), tables, node),
+            ..self.node_settings(node, now)
+        }
+    }
+
+    /// A node's desired state without replicas and tables.
+    fn node_settings(&self, node: NodeId, now: Timestamp) -> DesiredState {
+        let state = &*self.state;
+        let rescan = volume::rescans(self.view(now), node);
+        DesiredState {
+            log_destinations: LogDestinations::of(state, node),
+            allow_outbound: state.settings.allow_outbound.clone(),
+            volumes: DesiredVolumes { copies: copies_on(state, node), labels: labels_on(state, node), rescan },
+            ..DesiredState::default()
+        }
+    }
+
+    /// Updates everything except the replicas. Returns whether it has changed.
+    fn update_desired_state(
+        &self,
+        desired: &mut DesiredState,
+        node: NodeId,
+        changes: &Changes,
+        now: Timestamp,
+    ) -> bool {
+        let view = self.view(now);
+        let tables = self.table_cache.tables();
+        let mut updated = DesiredState::default();
+        let mut has_changed = false;
+
+        let mut replicas = take(&mut desired.replicas);
+        let mut services = take(&mut desired.tables.services);
+        if self.state.is_witness(node) {
+            replicas.clear();
+            services.clear();
+        } else {
+            updated = DesiredState { tables: route::node_fields(view, tables, node), ..self.node_settings(node, now) };
+            for name in &changes.services {
+                let entry = tables.services.get(name).map(|shared| route::upstream_for_node(view, name, shared, node));
+                has_changed |= set_entry(&mut services, name, entry);
+            }
+        }
+
+        copy_versions(desired, &mut updated);
+        has_changed |= updated != *desired;
+        updated.replicas = replicas;
+        updated.tables.services = services;
+        *desired = updated;
+        has_changed
+    }
+
+    /// Returns whether a replica has changed.
+    fn update_replicas(
+        &self,
+        desired: &mut DesiredState,
+        node: NodeId,
+        stale_replicas: &BTreeMap<ReplicaId, Option<NodeId>>,
+        instructions: &Instructions,
+    ) -> bool {
+        let runs_replicas = !self.state.is_witness(node);
+        let mut has_changed = false;
+        for (id, placed_on) in stale_replicas {
+            let is_local = runs_replicas && *placed_on == Some(node);
+            let replica = if is_local { self.build_replica(*id, instructions) } else { None };
+            has_changed |= set_entry(&mut desired.replicas, id, replica.map(Arc::new));
+        }
+        has_changed
+    }
+
     /// The versions of the secrets that a desired state refers to. Resealing does not change a version.
-    fn secret_versions(&self, desired: &DesiredState) -> BTreeMap<SecretName, u32> {
+    pub(super) fn secret_versions(&self, desired: &DesiredState) -> BTreeMap<SecretName, u32> {
         desired
             .secret_names()
             .into_iter()
@@ -117,63 +205,19 @@ impl Leader {
             .collect()
     }
 
-    /// Whether a replica waits for this node to acknowledge a generation that its last desired state was not built
-    /// from. Even if the tables are unchanged, only an acknowledgement of that generation confirms it.
-    fn needs_newer_generation(&self, node: NodeId) -> bool {
-        let Some((_, sent)) = self.sent.get(&node) else { return true };
-        self.state.placements.values().any(|placement| match placement.state {
-            PlacementState::Drain { since, .. } => since > *sent,
-            PlacementState::Serve
-            | PlacementState::Prepare
-            | PlacementState::Stop { .. }
-            | PlacementState::RunOnce { .. } => false,
+    /// A replica's part of its node's desired state. Apart from the instructions, it may depend only on the inputs that
+    /// [`changes`](crate::plan::changes) compares.
+    fn build_replica(&self, id: ReplicaId, instructions: &Instructions) -> Option<DesiredReplica> {
+        let placement = self.state.placements.get(&id)?;
+        let deployed = self.state.services.get(&placement.service)?;
+        let template = deployed.revisions.get(&placement.revision)?;
+        let newest = deployed.revision_for_template(placement.revision).unwrap_or(template);
+
+        Some(DesiredReplica {
+            probe_timeouts: instructions.timeout_policies.get(&id).copied().unwrap_or_default(),
+            shutdown_step: instructions.shutdown_steps.get(&id).copied(),
+            ..self.desired_replica(id, deployed, placement, template, newest)
         })
-    }
-
-    fn desired_replicas(&self, node: NodeId) -> BTreeMap<ReplicaId, Arc<DesiredReplica>> {
-        let on_node = self.replica_cache.iter().filter(|(_, cached)| cached.placement.node == node);
-        on_node.map(|(id, cached)| (*id, Arc::clone(&cached.desired))).collect()
-    }
-
-    /// Builds every replica's part of a desired state. A part is reused if its service and placement are unchanged,
-    /// since most state changes affect one service.
-    fn refresh_replica_cache(&mut self) {
-        let mut before = std::mem::take(&mut self.replica_cache);
-        if !self.state.secrets.keys().eq(&self.cached_secrets) {
-            before.clear();
-            self.cached_secrets = self.state.secrets.keys().cloned().collect();
-        }
-        if self.state.settings.registries != self.cached_registries {
-            before.clear();
-            self.cached_registries.clone_from(&self.state.settings.registries);
-        }
-        let volumes_changed = *self.state.volumes != self.cached_volumes;
-        if volumes_changed {
-            self.cached_volumes.clone_from(&self.state.volumes);
-        }
-
-        for (id, placement) in &self.state.placements {
-            let Some(deployed) = self.state.services.shared(&placement.service) else { continue };
-            let before = before.remove(id);
-            if !volumes_changed
-                && before
-                    .as_ref()
-                    .is_some_and(|cached| Arc::ptr_eq(&cached.deployed, deployed) && cached.placement == *placement)
-            {
-                self.replica_cache.extend(before.map(|cached| (*id, cached)));
-                continue;
-            }
-
-            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let newest = deployed.revision_for_template(placement.revision).unwrap_or(template);
-            let rebuilt = self.desired_replica(*id, deployed, placement, template, newest);
-            let desired = before
-                .map(|cached| cached.desired)
-                .filter(|desired| **desired == rebuilt)
-                .unwrap_or_else(|| Arc::new(rebuilt));
-            self.replica_cache
-                .insert(*id, CachedReplica { deployed: Arc::clone(deployed), placement: placement.clone(), desired });
-        }
     }
 
     fn desired_replica(
@@ -251,4 +295,23 @@ impl Leader {
             }
         }
     }
+}
+
+/// Gives `to` the versions of `from`, so that a comparison of the two covers only their content.
+pub(super) fn copy_versions(from: &DesiredState, to: &mut DesiredState) {
+    (to.number, to.generation) = (from.number, from.generation);
+    (to.tables.number, to.tables.generation) = (from.tables.number, from.tables.generation);
+}
+
+/// Sets or removes an entry, and returns whether it has changed. An equal value keeps its pointer.
+fn set_entry<K: Ord + Clone, V: Eq>(map: &mut BTreeMap<K, Arc<V>>, key: &K, value: Option<Arc<V>>) -> bool {
+    if map.get(key) == value.as_ref() {
+        return false;
+    }
+
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
+    };
+    true
 }

@@ -24,6 +24,7 @@ use orca_model::spec::cron::{last_before, next_after};
 use orca_model::state::{DeployedService, PlacementState, Run, RunOutcome, ScheduleRecord};
 use orca_model::time::Timestamp;
 
+use super::ServiceList;
 use super::cause::{Explain, FailureCause};
 use crate::attempts;
 use crate::view::View;
@@ -197,9 +198,9 @@ impl CronPass<'_> {
 }
 
 /// When the result of [`next`] would change with time alone, and why.
-pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
+pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp, &'static str)> {
     let wall_time = view.wall_time();
-    let records = view.state.services.values().flat_map(|deployed| &deployed.schedules);
+    let records = services.iter().flat_map(|(_, deployed)| &deployed.schedules);
     let deadlines = records.filter_map(|(cron, record)| match record.next? {
         due if due > wall_time => Some(due),
         // The run waits for a replica, at most until the next run is due.

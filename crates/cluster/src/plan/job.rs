@@ -20,6 +20,7 @@ use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult, CancelR
 use orca_model::state::{DeployedService, Direction, Placement, PlacementState};
 use orca_model::time::Timestamp;
 
+use super::ServiceList;
 use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
@@ -351,13 +352,11 @@ fn start_deadline(deployed: &DeployedService, placement: &Placement) -> Timestam
 }
 
 /// When the result of [`next`] would change with time alone, and why.
-pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let deadlines = view
-        .state
-        .services
-        .values()
-        .filter(|deployed| !deployed.attempts.is_empty())
-        .flat_map(|deployed| service_deadlines(view, deployed));
+pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp, &'static str)> {
+    let deadlines = services
+        .iter()
+        .filter(|(_, deployed)| !deployed.attempts.is_empty())
+        .flat_map(|(_, deployed)| service_deadlines(view, deployed));
     deadlines.filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
 }
 

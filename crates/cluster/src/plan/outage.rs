@@ -9,6 +9,7 @@ use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
 
+use super::ServiceList;
 use crate::view::View;
 
 /// Shorter outages and recoveries are not reported, because a crash-looping replica may be briefly ready each time.
@@ -19,10 +20,11 @@ const REPORT_AFTER: Duration = Duration::from_secs(60);
 pub struct Outages(BTreeMap<ServiceName, Timestamp>);
 
 impl Outages {
-    pub fn next(&mut self, view: View<'_>) -> Vec<Step> {
+    /// `services` must include all that are not steady.
+    pub fn next(&mut self, view: View<'_>, services: &ServiceList<'_>) -> Vec<Step> {
         let mut previous = std::mem::take(&mut self.0);
         let mut steps = Vec::new();
-        for (name, deployed) in &view.state.services {
+        for &(name, deployed) in services {
             let has_changed = match deployed.is_down {
                 true => deployed.removal.is_none() && has_serving_replica(view, name),
                 // A rollout has its own notifications.

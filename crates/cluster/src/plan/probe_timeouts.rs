@@ -10,16 +10,20 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::traffic::Counters;
 use orca_model::route::Tables;
 
+use super::ServiceList;
 use crate::view::View;
 
-/// The replicas whose policy is not the default. `latest_traffic` returns a service's counts of the last few seconds.
+/// The replicas of these services whose policy is not the default. `latest_traffic` returns a service's counts of the
+/// last few seconds.
 pub fn policies(
     view: View<'_>,
+    services: &ServiceList<'_>,
     tables: &Tables,
     latest_traffic: impl Fn(&ServiceName) -> Counters,
 ) -> BTreeMap<ReplicaId, ProbeTimeoutPolicy> {
     let mut policies = BTreeMap::new();
-    for (name, upstream) in &tables.services {
+    for &(name, _) in services {
+        let Some(upstream) = tables.services.get(name) else { continue };
         let backends = &upstream.backends;
         if backends.is_empty() || !backends.iter().all(|backend| is_slow(view, backend.replica)) {
             continue;

@@ -54,7 +54,7 @@ use self::replica::PlacedReplica;
 use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
-use super::{job, route, volume};
+use super::{ServiceList, job, route, volume};
 use crate::view::View;
 
 /// The number of exits before first readiness at which a new revision fails. One may be a startup race, and two may be
@@ -529,14 +529,16 @@ fn reported_digest(reports: &[(bool, &ReplicaReport)], is_cached: bool) -> Optio
 }
 
 /// When the result of [`next`] would change with time alone, and why.
-pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
+pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp, &'static str)> {
     let mut deadlines = Vec::new();
-    for (id, placement) in &view.state.placements {
-        let Some(deployed) = view.state.services.get(&placement.service) else { continue };
+    let replicas = services.iter().flat_map(|&(name, deployed)| {
+        view.state.placements_of(name).map(move |(id, placement)| (deployed, id, placement))
+    });
+    for (deployed, id, placement) in replicas {
         let deploy = &deployed.spec().deploy;
         match placement.state {
             PlacementState::Serve | PlacementState::Prepare => {
-                let report = view.inventory.replica(placement.node, *id);
+                let report = view.inventory.replica(placement.node, id);
                 let ready = report.is_some_and(|report| report.phase == Phase::Ready);
                 if deployed.rollout.is_some() && !ready {
                     let from = ready_timeout_start(placement, report, view.now);
@@ -547,14 +549,14 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
                 }
             }
             PlacementState::Drain { .. } => {
-                let unrouted = view.inventory.unrouted_since(*id);
+                let unrouted = view.inventory.unrouted_since(id);
                 deadlines.extend(unrouted.map(|since| (since + deploy.drain_timeout, "a drain ends")));
             }
             PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => {}
         }
     }
 
-    for deployed in view.state.services.values() {
+    for (_, deployed) in services {
         if let Some(rollout) = &deployed.rollout {
             let deploy = &deployed.spec().deploy;
             if let Some(trial) = &rollout.trial

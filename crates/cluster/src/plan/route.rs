@@ -35,16 +35,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::spec::ExposedPort;
-use orca_model::state::{Availability, State};
+use orca_model::state::{Availability, DeployedService, State};
 use orca_model::version::ClusterVersion;
 
 use self::backends::upstream;
 use self::claims::Claims;
 pub use self::claims::{next, pending_handover};
 use crate::nat;
+use crate::plan::ServiceList;
 use crate::plan::certificate::reachability;
 use crate::view::View;
 
@@ -53,49 +54,46 @@ const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// The tables for a node without replicas. Their sequence number is set when they are sent.
 pub fn tables(view: View<'_>) -> Tables {
-    let services = view.state.services.iter();
-    let services =
-        services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, None)))).collect();
+    let all: Vec<_> = view.state.services.iter().collect();
+    let services = all.iter().map(|&(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, None))));
+    let services = services.collect();
     let routes = Claims::new(view).resolve(&services);
-    assemble(view, services, routes)
+    Tables { services, routes, ..cluster_fields(view, &all, certificate_chains(view.state)) }
 }
 
-fn assemble(
-    view: View<'_>,
-    services: BTreeMap<ServiceName, Arc<Upstream>>,
-    routes: CowMap<RouteKey, ServiceName>,
-) -> Tables {
-    let certificates = certificates(view.state);
+/// Whether a service appears in the [`cluster_fields`].
+fn affects_cluster_fields(deployed: &DeployedService) -> bool {
+    deployed.maintenance || !deployed.spec().aliases.is_empty() || !deployed.spec().expose.is_empty()
+}
 
-    let service_cidr = Some(view.state.settings.service_cidr());
-    let exposed = exposed(view);
-    let xdp = view.state.settings.xdp;
+/// Tables without routes and service entries. `services` must include all that [affect them](affects_cluster_fields).
+fn cluster_fields(view: View<'_>, services: &ServiceList<'_>, chains: CowMap<String, String>) -> Tables {
     Tables {
         number: Default::default(),
         generation: Default::default(),
-        routes,
-        services,
-        certificates,
+        routes: Default::default(),
+        services: Default::default(),
+        certificates: certificates(view.state, chains),
         mesh_peers: Default::default(),
         nat_peers: Default::default(),
-        service_cidr,
-        xdp,
-        exposed,
+        service_cidr: Some(view.state.settings.service_cidr()),
+        xdp: view.state.settings.xdp,
+        exposed: exposed(view, services),
         overlay: None,
-        aliases: aliases(view.state),
+        aliases: aliases(view.state, services),
         http_connections_per_second: view.state.settings.connections_per_second,
-        ingress: ingress(view),
+        ingress: ingress(view, services),
         dead_nodes: dead_nodes(view.state),
     }
 }
 
-fn ingress(view: View<'_>) -> Option<Arc<Ingress>> {
+fn ingress(view: View<'_>, services: &ServiceList<'_>) -> Option<Arc<Ingress>> {
     let settings = view.state.settings.proxy.as_deref().cloned().unwrap_or_default();
     let has_three_voters = view.state.version >= ClusterVersion::V3
         && settings.health_path.is_some()
         && view.inventory.voter_count() >= REDUNDANT_VOTERS_MIN;
 
-    let in_maintenance = view.state.services.iter().filter(|(_, deployed)| deployed.maintenance);
+    let in_maintenance = services.iter().copied().filter(|(_, deployed)| deployed.maintenance);
     let maintenance = in_maintenance.map(|(name, _)| name.clone()).collect();
     let ingress = Ingress { settings, has_three_voters, maintenance, ..Ingress::default() };
     (ingress != Ingress::default()).then(|| Arc::new(ingress))
@@ -108,9 +106,9 @@ fn dead_nodes(state: &State) -> BTreeSet<NodeId> {
 
 /// The service that each alias names. A rollback can restore an alias that was taken in the meantime: the name of a
 /// service then has precedence, followed by the alias of the first service.
-fn aliases(state: &State) -> BTreeMap<ServiceName, ServiceName> {
+fn aliases(state: &State, services: &ServiceList<'_>) -> BTreeMap<ServiceName, ServiceName> {
     let mut aliases = BTreeMap::new();
-    for (name, deployed) in state.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
+    for (name, deployed) in services.iter().copied().filter(|(_, deployed)| deployed.removal.is_none()) {
         for alias in &deployed.spec().aliases {
             let alias = ServiceName::new(name.project.clone(), alias.clone());
             if !state.services.contains_key(&alias) {
@@ -123,10 +121,10 @@ fn aliases(state: &State) -> BTreeMap<ServiceName, ServiceName> {
 }
 
 /// The target of each exposed port. A service being removed keeps its ports until another service claims them.
-fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
+fn exposed(view: View<'_>, services: &ServiceList<'_>) -> BTreeMap<ExposedPort, Exposed> {
     let mut exposed = BTreeMap::new();
     let (active, terminating): (Vec<_>, Vec<_>) =
-        view.state.services.iter().partition(|(_, deployed)| deployed.removal.is_none());
+        services.iter().copied().partition(|(_, deployed)| deployed.removal.is_none());
 
     for (name, deployed) in active.into_iter().chain(terminating) {
         for (port, exposure) in &deployed.spec().expose {
@@ -149,11 +147,25 @@ fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
 
 /// The tables for this node, whose local replicas are reached directly.
 pub fn tables_for_node(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
-    let mut node_tables = specialize(view, tables, node);
-    for upstream in node_tables.services.values_mut() {
-        localize(view, upstream, node);
+    let services = tables.services.iter();
+    let services = services.map(|(name, shared)| (name.clone(), upstream_for_node(view, name, shared, node)));
+    Tables { services: services.collect(), ..node_fields(view, tables, node) }
+}
+
+/// A service's entry in the tables of this node, given its entry in the [`tables`].
+pub fn upstream_for_node(view: View<'_>, name: &ServiceName, shared: &Arc<Upstream>, node: NodeId) -> Arc<Upstream> {
+    let is_on_suspect_peer = |backend: &Backend| matches!(backend.location, BackendLocation::Remote(other) if other != node && view.is_suspect(other));
+
+    let mut entry = Arc::clone(shared);
+    if shared.replicas().any(is_on_suspect_peer)
+        && let Some(deployed) = view.state.services.get(name)
+    {
+        // Weights and the choice between revisions depend on the replicas that remain.
+        entry = Arc::new(upstream(view, name, deployed, Some(node)));
     }
-    node_tables
+
+    localize(view, &mut entry, node);
+    entry
 }
 
 /// Gives the backends on this node their local addresses.
@@ -172,20 +184,21 @@ fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
     }
 }
 
-/// The tables for this node, except for the addresses of its local replicas.
-fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
-    let mut node_tables = tables.clone();
-    let suspects: Vec<NodeId> =
-        view.state.nodes.keys().copied().filter(|other| *other != node && view.is_suspect(*other)).collect();
-
-    for (name, shared) in &mut node_tables.services {
-        if shared.replicas().any(|backend| is_on_any_node(backend, &suspects))
-            && let Some(deployed) = view.state.services.get(name)
-        {
-            // Weights and the choice between revisions depend on the replicas that remain.
-            *shared = Arc::new(upstream(view, name, deployed, Some(node)));
-        }
-    }
+/// The tables for this node, without the service entries.
+pub fn node_fields(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+    let mut node_tables = Tables {
+        services: BTreeMap::new(),
+        routes: tables.routes.clone(),
+        certificates: tables.certificates.clone(),
+        mesh_peers: BTreeMap::new(),
+        nat_peers: BTreeMap::new(),
+        exposed: tables.exposed.clone(),
+        overlay: None,
+        aliases: tables.aliases.clone(),
+        ingress: tables.ingress.clone(),
+        dead_nodes: tables.dead_nodes.clone(),
+        ..*tables
+    };
 
     let others =
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
@@ -203,17 +216,18 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     node_tables
 }
 
-fn is_on_any_node(backend: &Backend, nodes: &[NodeId]) -> bool {
-    matches!(backend.location, BackendLocation::Remote(node) if nodes.contains(&node))
-}
-
 /// Whether a dead node remains a peer of the others. While they reach it, its proxy needs their replicas. While it has
 /// replicas, they keep probing it, so that those return to the tables even if its link to the leader stays cut.
 fn stays_in_mesh(view: View<'_>, node: NodeId) -> bool {
     view.is_reached_by_peer(node) || view.state.placements.values().any(|placement| placement.node == node)
 }
 
-fn certificates(state: &State) -> Certificates {
+fn certificate_chains(state: &State) -> CowMap<String, String> {
+    let hosts = state.certificates.hosts.iter();
+    hosts.filter_map(|(host, record)| Some((host.clone(), record.issued.as_ref()?.chain.clone()))).collect()
+}
+
+fn certificates(state: &State, chains: CowMap<String, String>) -> Certificates {
     let hosts = &state.certificates.hosts;
     let challenges = hosts.iter().filter_map(|(host, record)| {
         let (challenge, _) = record.order.as_ref()?.challenge.as_ref()?;
@@ -223,10 +237,7 @@ fn certificates(state: &State) -> Certificates {
     let check = reachability::challenge(state).map(|check| (reachability::CHECK_HOST.to_owned(), check));
     Certificates {
         authority: state.certificates.internal_credentials.as_ref().map(|own| own.authority.clone()),
-        chains: hosts
-            .iter()
-            .filter_map(|(host, record)| Some((host.clone(), record.issued.as_ref()?.chain.clone())))
-            .collect(),
+        chains,
         challenges: challenges.chain(check).collect(),
         api_host: state.settings.domain.clone(),
     }

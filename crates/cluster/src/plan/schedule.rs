@@ -11,7 +11,9 @@
 //! A witness (a server that only votes in Raft) is not a candidate. A placed replica moves only if its node is declared
 //! dead or drained, by `orca rebalance`, or to [spread](super::spread) its service again.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 
 use orca_model::backup::VolumeName;
 use orca_model::command::step::Step;
@@ -39,11 +41,18 @@ const LOAD_SCALE: u128 = 1_000_000;
 #[derive(Debug, Clone)]
 pub struct Capacity<'a> {
     view: View<'a>,
-    nodes: BTreeMap<NodeId, NodeUsage<'a>>,
+    nodes: NodeUsages<'a>,
     /// The nodes to which this plan has assigned new volumes, by project and name.
     volumes: BTreeMap<(Label, Label), NodeId>,
     /// The GPUs of the last reservation.
     assigned: Vec<&'a GpuId>,
+}
+
+/// The usage of every node. It is computed on first use, because that visits every replica and most plans place none.
+#[derive(Debug, Clone)]
+struct NodeUsages<'a> {
+    view: View<'a>,
+    computed: OnceCell<BTreeMap<NodeId, NodeUsage<'a>>>,
 }
 
 /// The reservations and the load of one node.
@@ -108,35 +117,7 @@ impl Rank {
 
 impl<'a> Capacity<'a> {
     pub fn new(view: View<'a>) -> Capacity<'a> {
-        let workers = view.state.nodes.keys().filter(|node| !view.state.is_witness(**node));
-        let mut nodes: BTreeMap<NodeId, NodeUsage<'_>> =
-            workers.map(|node| (*node, NodeUsage::empty(view, *node))).collect();
-
-        for (name, deployed) in &view.state.services {
-            let mut missing = deployed.desired_replicas() as usize;
-            let mut old = Vec::new();
-            for (_, placement) in view.state.placements_of(name) {
-                let Some(usage) = nodes.get_mut(&placement.node) else { continue };
-                let Some((spec, stays)) = spec_of(view, placement) else { continue };
-                usage.reserve(name, spec, stays);
-                usage.gpus.extend(&placement.gpus);
-                match placement.state {
-                    _ if stays => missing = missing.saturating_sub(1),
-                    PlacementState::Serve => old.push((placement.node, usage.load_of(spec))),
-                    PlacementState::RunOnce { .. } => usage.transient_load += usage.load_of(spec),
-                    PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
-                }
-            }
-            // The oldest are replaced first.
-            for (node, load) in old.into_iter().rev().take(missing) {
-                let Some(usage) = nodes.get_mut(&node) else { continue };
-                usage.load += load;
-                let count = usage.replicas.entry(name).or_default();
-                count.outgoing += 1;
-                count.outgoing_load += load;
-            }
-        }
-
+        let nodes = NodeUsages { view, computed: OnceCell::new() };
         Capacity { view, nodes, volumes: BTreeMap::new(), assigned: Vec::new() }
     }
 
@@ -375,7 +356,7 @@ impl<'a> Capacity<'a> {
     fn spread(&self, name: &ServiceName, spec: &Service) -> BTreeMap<Option<&'a str>, u32> {
         let mut label_counts = BTreeMap::new();
         let Some(key) = &spec.placement.spread else { return label_counts };
-        for (node, usage) in &self.nodes {
+        for (node, usage) in self.nodes.iter() {
             let value = self.view.inventory.node_report(*node).and_then(|node_report| label(node_report, key));
             *label_counts.entry(value).or_default() += usage.replicas.get(name).map_or(0, |count| count.staying);
         }
@@ -503,6 +484,56 @@ fn label<'a>(node_report: &'a NodeReport, key: &str) -> Option<&'a str> {
     let architecture = node_report.facts.architecture.as_str();
     let implicit = (key == ARCHITECTURE && !architecture.is_empty()).then_some(architecture);
     node_report.facts.labels.get(key).map(String::as_str).or(implicit)
+}
+
+impl<'a> NodeUsages<'a> {
+    fn compute(view: View<'a>) -> BTreeMap<NodeId, NodeUsage<'a>> {
+        let workers = view.state.nodes.keys().filter(|node| !view.state.is_witness(**node));
+        let mut nodes: BTreeMap<NodeId, NodeUsage<'_>> =
+            workers.map(|node| (*node, NodeUsage::empty(view, *node))).collect();
+
+        for (name, deployed) in &view.state.services {
+            let mut missing = deployed.desired_replicas() as usize;
+            let mut old = Vec::new();
+            for (_, placement) in view.state.placements_of(name) {
+                let Some(usage) = nodes.get_mut(&placement.node) else { continue };
+                let Some((spec, stays)) = spec_of(view, placement) else { continue };
+                usage.reserve(name, spec, stays);
+                usage.gpus.extend(&placement.gpus);
+                match placement.state {
+                    _ if stays => missing = missing.saturating_sub(1),
+                    PlacementState::Serve => old.push((placement.node, usage.load_of(spec))),
+                    PlacementState::RunOnce { .. } => usage.transient_load += usage.load_of(spec),
+                    PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
+                }
+            }
+            // The oldest are replaced first.
+            for (node, load) in old.into_iter().rev().take(missing) {
+                let Some(usage) = nodes.get_mut(&node) else { continue };
+                usage.load += load;
+                let count = usage.replicas.entry(name).or_default();
+                count.outgoing += 1;
+                count.outgoing_load += load;
+            }
+        }
+
+        nodes
+    }
+}
+
+impl<'a> Deref for NodeUsages<'a> {
+    type Target = BTreeMap<NodeId, NodeUsage<'a>>;
+
+    fn deref(&self) -> &Self::Target {
+        self.computed.get_or_init(|| NodeUsages::compute(self.view))
+    }
+}
+
+impl DerefMut for NodeUsages<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self.computed.get_or_init(|| NodeUsages::compute(self.view));
+        self.computed.get_mut().expect("it was just initialized")
+    }
 }
 
 impl<'a> NodeUsage<'a> {

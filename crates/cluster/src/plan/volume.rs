@@ -4,7 +4,7 @@
 //!
 //! An *image volume* is an anonymous volume that the image declares with `VOLUME`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::backup::VolumeName;
 use orca_model::command::step::Step;
@@ -30,8 +30,13 @@ pub fn next(view: View<'_>) -> Vec<Step> {
     let record_steps = view.state.volumes.iter().filter_map(|(name, record)| {
         Some((name.clone(), status_step(view, name, record).or_else(|| retained_copy_step(view, record))?))
     });
-    let adoption_steps = view.state.services.iter().flat_map(|(name, deployed)| adoptions(view, name, deployed));
     let reports = view.state.nodes.keys().filter_map(|node| Some((*node, current_report(view, *node)?)));
+    // Only a service with a reported path can have data to adopt.
+    let scanned = reports.clone().flat_map(|(_, report)| report.paths.keys());
+    let scanned: BTreeSet<&ServiceName> =
+        scanned.filter_map(|replica| Some(&view.state.placements.get(replica)?.service)).collect();
+    let adoption_steps =
+        scanned.into_iter().filter_map(|name| Some(adoptions(view, name, view.state.services.get(name)?))).flatten();
     let leftover_steps = reports.clone().flat_map(|(node, report)| {
         report.leftovers.iter().filter_map(move |leftover| leftover_step(view.state, node, leftover))
     });

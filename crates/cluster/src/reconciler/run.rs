@@ -90,6 +90,11 @@ impl Runs {
         runs.map(|((_, cron), run)| (cron.clone(), RunReport { due: run.due, state: run.state.clone() })).collect()
     }
 
+    /// The replicas that have runs.
+    pub fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
+        self.all.keys().map(|(replica, _)| *replica)
+    }
+
     pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
         let waiting = self.all.values().filter(|run| run.state == RunState::Waiting);
         waiting.map(|run| run.until).min().map(|at| (at, "a scheduled run misses its start deadline"))

@@ -54,6 +54,7 @@ impl Reconciler {
             idle_replicas: BTreeSet::new(),
             job_stops: BTreeMap::new(),
         });
+        self.replicas.activate_all();
         self.changed = true;
         self.reconcile(now);
     }

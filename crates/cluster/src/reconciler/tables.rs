@@ -14,7 +14,7 @@ impl Reconciler {
     pub(super) fn apply_tables(&mut self, now: Timestamp) {
         self.apply_after = self.apply_after.filter(|at| now < *at);
         let may_apply = self.apply_action.is_none() && self.apply_after.is_none();
-        let may_route = now >= self.tables_deadline() || !(self.waits_for_modules() || self.waits_for_addresses());
+        let may_route = !(self.waits_for_modules() || self.waits_for_addresses()) || now >= self.tables_deadline();
         if !may_apply || !may_route {
             return;
         }

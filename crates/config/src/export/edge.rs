@@ -33,6 +33,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
         error_pages,
         port_routes,
         tls_passthrough,
+        request_buffering,
     } = edge;
 
     match tls {
@@ -69,6 +70,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
     table.set_strings("allow", allow);
     table.set_strings("deny", deny);
     table.set_optional("max_body", max_body.map(size));
+    table.set_optional("request_buffering", request_buffering.map(size));
 
     let affinity = match sticky {
         Sticky::Off => None,

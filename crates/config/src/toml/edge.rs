@@ -50,7 +50,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         basic_auth,
         allow: networks(table, "allow"),
         deny: networks(table, "deny"),
-        max_body: table.get("max_body").and_then(|item| max_body(&item)),
+        max_body: table.get("max_body").and_then(|item| body_size(&item)),
         sticky: sticky(table),
         rate_limit,
         rewrite_location: table.flag("rewrite_location").unwrap_or_default(),
@@ -59,6 +59,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         error_pages: table.table("error_pages", error_pages),
         port_routes: port_routes(table),
         tls_passthrough,
+        request_buffering: table.get("request_buffering").and_then(|item| request_buffering(&item)),
     };
 
     ParsedEdge { edge, redirects: redirect_paths, users, port_limits, port_limit_path }
@@ -393,7 +394,16 @@ fn reject_empty_list(table: &mut Table<'_>, key: &'static str, hint: &str) {
     }
 }
 
-fn max_body(item: &Item<'_>) -> Option<Memory> {
+/// Reads `true`, `false` or a size.
+fn request_buffering(item: &Item<'_>) -> Option<Memory> {
+    let is_size = match item.value.as_str() {
+        Some(text) => text.starts_with(|character: char| character.is_ascii_digit()),
+        None => item.value.as_integer().is_some(),
+    };
+    if is_size { body_size(item) } else { item.flag()?.then_some(Edge::REQUEST_BUFFER) }
+}
+
+fn body_size(item: &Item<'_>) -> Option<Memory> {
     if let DeValue::Integer(number) = item.value
         && let Ok(bytes) = number.as_str().parse::<u64>()
     {

@@ -107,6 +107,7 @@ fn key() -> impl Strategy<Value = &'static str> {
         "basic_auth",
         "allow",
         "max_body",
+        "request_buffering",
         "rate_limit.requests_per_second",
         "env",
         "env.A",

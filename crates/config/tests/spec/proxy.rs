@@ -70,12 +70,25 @@ fn forward_auth_and_port_routes_are_read() {
 }
 
 #[test]
+fn request_buffering_is_a_flag_or_a_size() {
+    for (value, expected) in [("true", Some(8 << 20)), ("false", None), ("\"64Ki\"", Some(64 << 10))] {
+        let services = project(&format!("{WEB}request_buffering = {value}\n")).unwrap().services;
+        let edge = services.into_values().next().unwrap().edge;
+        assert_eq!(edge.request_buffering.map(|size| size.0), expected, "{value}");
+    }
+}
+
+#[test]
 fn invalid_service_keys_are_reported_at_their_line() {
     for (line, cause) in [
         ("rewrite_location = true", "without `strip_prefix`"),
         ("allow_preflight = true", "without `basic_auth`"),
         ("rewrite_location = \"yes\"", "true or false"),
         ("allow_preflight = 1", "true or false"),
+        ("request_buffering = \"on\"", "true or false"),
+        ("request_buffering = 4096", "an amount of memory"),
+        ("request_buffering = \"0Mi\"", "out of range"),
+        ("request_buffering = \"33Mi\"", "at most 32Mi"),
         ("protocol = \"h2\"", "is not one of"),
         ("port_routes = [{ path = \"/ws\", port = 81, protocol = \"grpc\" }]", "is not one of"),
         ("port_routes = [{ domain = \"*.example.com\", port = 81 }]", "cannot contain `*`"),

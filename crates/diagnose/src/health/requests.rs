@@ -1,4 +1,4 @@
-//! Failed requests and connections that no other finding explains.
+//! Failed TLS handshakes with replicas, and failed requests and connections that no other finding explains.
 
 use std::time::Duration;
 
@@ -13,6 +13,31 @@ const FAILURES_MIN: u64 = 10;
 const PERCENT_MIN: u64 = 5;
 /// The one-minute window, and the delay until a sample is reported.
 const COUNTING_PERIOD: Duration = Duration::from_secs(70);
+/// The fewest failed handshakes per minute that are reported. Any client of a wildcard domain can cause one.
+const HANDSHAKE_FAILURES_MIN: u64 = 3;
+/// The reason for a failed handshake, its cause and its fix.
+const HANDSHAKE_FAILURES: [(Rejection, &str, &str); 4] = [
+    (
+        Rejection::TlsNameRejected,
+        "it rejects the server name, which is the host of the request",
+        "give it a certificate for each of its domains; a self-signed one suffices",
+    ),
+    (
+        Rejection::TlsNotSpoken,
+        "it does not speak TLS on that port",
+        "correct the port, or remove `protocol = \"https\"`",
+    ),
+    (
+        Rejection::TlsCertificateRequired,
+        "it requires a client certificate, which the proxy does not have",
+        "turn client authentication off, or use `tls_passthrough`",
+    ),
+    (
+        Rejection::TlsHandshakeFailed,
+        "its TLS settings or its certificate are not supported",
+        "enable TLS 1.2 or 1.3 with ECDHE, and HTTP/1.1; the log of Orca on that node has the exact error",
+    ),
+];
 
 pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     let view = inputs.view;
@@ -21,6 +46,8 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
 
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0) {
+        check.findings.extend(handshake_finding(inputs, name));
+
         let has_served_whole_window = has_served_for_the_window(inputs, name);
         let mut failed = 0;
         let mut total = 0;
@@ -63,6 +90,33 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     check
 }
 
+/// The most frequent reason for failed handshakes.
+fn handshake_finding(inputs: &Inputs<'_>, name: &ServiceName) -> Option<HealthFinding> {
+    let nodes = inputs.symptoms();
+    let per_node: Vec<_> =
+        nodes.iter().filter_map(|(node, symptoms)| Some((*node, symptoms.services.get(name)?))).collect();
+    let requests: u64 = per_node.iter().map(|(_, service)| service.requests.last_minute).sum();
+
+    let count = |reason: Rejection| per_node.iter().map(|(_, service)| rejection_count(service, reason)).sum::<u64>();
+    let (reason, cause, fix) = HANDSHAKE_FAILURES.into_iter().max_by_key(|(reason, ..)| count(*reason))?;
+    let failed = count(reason);
+    if failed < HANDSHAKE_FAILURES_MIN {
+        return None;
+    }
+
+    let failing = per_node.iter().filter(|(_, service)| rejection_count(service, reason) > 0);
+    let nodes: Vec<_> = failing.map(|(node, _)| inputs.view.state.node_name(*node)).collect();
+    let evidence = format!("{failed} of {requests} requests failed in the last minute, through {}", nodes.join(", "));
+    let cause = service_cause(name, &format!("the TLS handshake with its replicas fails: {cause}"));
+    Some(HealthFinding {
+        severity: severity(failed >= FAILURES_MIN && failed * 2 >= requests),
+        services: vec![name.clone()],
+        nodes,
+        evidence: vec![evidence],
+        ..warning(Code::BadResponse, format!("{name}:tls"), cause, fix.to_owned())
+    })
+}
+
 fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
     let view = inputs.view;
     let mut serving = view.state.placements_of(name).filter_map(|(id, placement)| view.serving_report(id, placement));
@@ -72,7 +126,9 @@ fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
 /// Until a replica has served for the whole window, failures to reach one belong to an outage that has ended or has its
 /// own finding.
 fn count_failures(symptoms: &ServiceSymptoms, has_served_whole_window: bool) -> u64 {
-    let requests = symptoms.failures.last_minute.saturating_sub(rejection_count(symptoms, Rejection::Stopped));
+    let explained = HANDSHAKE_FAILURES.into_iter().map(|(reason, ..)| reason).chain([Rejection::Stopped]);
+    let explained: u64 = explained.map(|reason| rejection_count(symptoms, reason)).sum();
+    let requests = symptoms.failures.last_minute.saturating_sub(explained);
     if has_served_whole_window {
         return requests + count_connections(symptoms, is_connect_failure);
     }

@@ -456,10 +456,16 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
 }
 
 #[test]
-fn refusals_at_a_connection_limit_are_a_finding_for_routed_services() {
-    for (reason, severity) in
-        [("node_connection_limit", HealthSeverity::Critical), ("address_connection_limit", HealthSeverity::Warning)]
-    {
+fn refusals_at_a_proxy_limit_are_a_finding_for_routed_services() {
+    for (reason, severity) in [
+        ("node_connection_limit", HealthSeverity::Critical),
+        ("address_connection_limit", HealthSeverity::Warning),
+        ("http2_cancellation_limit", HealthSeverity::Warning),
+        ("http2_flood_limit", HealthSeverity::Warning),
+        ("http2_upload_buffer_limit", HealthSeverity::Warning),
+        ("replica_stream_limit", HealthSeverity::Warning),
+        ("hold_limit", HealthSeverity::Warning),
+    ] {
         let mut cluster = TestCluster::new();
         cluster.deploy_with(&name("site/web"), ReplicaId(3), N2, "domain = 'site.test'");
         cluster.symptoms(N1).refused.insert(reason.to_owned(), count(1));
@@ -468,10 +474,28 @@ fn refusals_at_a_connection_limit_are_a_finding_for_routed_services() {
         let health = cluster.health();
         assert_eq!(health.findings[0].severity, severity);
         assert_eq!(health.findings[0].services, [name("site/web")]);
-        assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains("connection limit"));
+        assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains(" limit"));
 
         cluster.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
         cluster.assert_findings(&[]);
+    }
+}
+
+#[test]
+fn failed_handshakes_with_replicas_are_named() {
+    for (reason, cause) in [
+        (Rejection::TlsNameRejected, "rejects the server name"),
+        (Rejection::TlsNotSpoken, "does not speak TLS"),
+        (Rejection::TlsCertificateRequired, "client certificate"),
+        (Rejection::TlsHandshakeFailed, "not supported"),
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.traffic(100, 1).rejections.insert(reason, count(1));
+        cluster.assert_findings(&[]);
+
+        cluster.traffic(100, 20).rejections.insert(reason, count(20));
+        cluster.assert_findings(&["bad-response:shop/db:tls"]);
+        assert!(cluster.why().cause.contains(cause), "{}", cluster.why().cause);
     }
 }
 

@@ -370,7 +370,7 @@ impl World {
             state: &self.state,
             inventory: self.leader.inventory(),
             sent_versions: self.leader.sent_versions(),
-            recent_traffic: self.leader.recent_traffic(),
+            recent_traffic: self.leader.recent_traffic().as_ref(),
             now: self.now,
         };
         let mut facts = Facts::of(view, self.leader.waiting(), |_| true);

@@ -24,6 +24,7 @@ use crate::report::port_traffic::PortsTraffic;
 use crate::report::symptoms::Symptoms;
 use crate::report::traffic::Traffic;
 use crate::resource::{Cpu, Memory};
+use crate::shared::{CowMap, changed_keys};
 use crate::spec::ExposedPort;
 use crate::spec::size::TooLong;
 use crate::time::Timestamp;
@@ -35,8 +36,8 @@ use crate::volume::scan::VolumeReport;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeReport {
     pub at: Timestamp,
-    /// Consecutive reports share the entries that did not change.
-    pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
+    /// Consecutive reports share the entries that did not change, and the map if none did.
+    pub replicas: CowMap<ReplicaId, Arc<ReplicaReport>>,
     /// The newest desired state whose tables every part of the data plane uses, and its generation.
     pub acknowledged: (DesiredStateVersion, Generation),
     pub traffic: Traffic,
@@ -49,12 +50,6 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Shares the unchanged entries with the previous report, so that they are stored once and compared by pointer.
-    pub fn share_unchanged_with(&mut self, before: &NodeReport) {
-        share(&mut self.replicas, &before.replicas);
-        share(&mut self.traffic.services, &before.traffic.services);
-    }
-
     /// The report as it would be on a clock that is `millis` behind. Only `at` and the proxy's start time, which
     /// identifies the proxy, are unchanged, because they are never compared with other times.
     #[must_use]
@@ -82,18 +77,22 @@ impl NodeReport {
 
     /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
     pub fn differs_for_planning(&self, before: &NodeReport) -> bool {
-        let NodeReport { at: _, symptoms: _, replicas, acknowledged, traffic, facts, volumes } = self;
+        let NodeReport { at: _, symptoms: _, replicas: _, acknowledged, traffic, facts, volumes } = self;
         *acknowledged != before.acknowledged
             || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
             || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
-            || replicas.len() != before.replicas.len()
-            || !replicas.iter().all(|(id, report)| {
-                before
-                    .replicas
-                    .get(id)
-                    .is_some_and(|before| Arc::ptr_eq(report, before) || !report.differs_for_planning(before))
-            })
+            || !self.replicas_changed_for_planning(before).is_empty()
+    }
+
+    /// The replicas that only one report has, or whose reports differ in more than continuous measurements.
+    pub fn replicas_changed_for_planning(&self, before: &NodeReport) -> Vec<ReplicaId> {
+        let changed = changed_keys(&before.replicas, &self.replicas).into_iter().copied();
+        let relevant = changed.filter(|id| {
+            let reports = self.replicas.get(id).zip(before.replicas.get(id));
+            reports.is_none_or(|(report, before)| report.differs_for_planning(before))
+        });
+        relevant.collect()
     }
 }
 
@@ -101,20 +100,9 @@ fn shift_back(at: &mut Timestamp, millis: i64) {
     at.0 = at.0.saturating_add_signed(millis.saturating_neg());
 }
 
-/// Replaces each value that equals the one in `before` with a pointer to that one.
-pub fn share<K: Ord, V: PartialEq>(current: &mut BTreeMap<K, Arc<V>>, before: &BTreeMap<K, Arc<V>>) {
-    // Both maps are sorted, so one pass replaces a lookup for each key.
-    let mut before = before.iter().peekable();
-    for (key, value) in current {
-        while before.next_if(|&(other, _)| other < key).is_some() {}
-        if let Some((_, previous)) = before.next_if(|&(other, previous)| other == key && *previous == *value) {
-            *value = Arc::clone(previous);
-        }
-    }
-}
-
 impl HostFacts {
-    fn differs_for_planning(&self, before: &HostFacts) -> bool {
+    /// Whether they differ in more than continuous measurements.
+    pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
         // Of the network, only the key and the paths to peers affect the tables.
         let network =
             NetworkReport { key: self.network.key, peers: self.network.peers.clone(), ..before.network.clone() };

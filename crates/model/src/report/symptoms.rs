@@ -98,6 +98,14 @@ pub enum Rejection {
     NodeMemory,
     /// A proxy that is not trusted forwarded an HTTPS request over HTTP, so a redirect to HTTPS would never end.
     RedirectLoop,
+    /// An HTTPS replica ended the handshake with an alert that servers send for an unknown server name.
+    TlsNameRejected,
+    /// An HTTPS replica responded to the handshake in another protocol.
+    TlsNotSpoken,
+    /// An HTTPS replica requires a client certificate, which the proxy does not have.
+    TlsCertificateRequired,
+    /// The handshake with an HTTPS replica failed for another reason, such as no common version or cipher.
+    TlsHandshakeFailed,
     /// A reason of a newer release.
     #[serde(other)]
     Other,

@@ -12,12 +12,28 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ReplicaId, Revision, ServiceName};
+use crate::shared::CowMap;
 use crate::time::Timestamp;
+
+/// The reason in [`Traffic::refused`] for a body that exceeded `request_buffering`. The rest of it was streamed.
+pub const REQUEST_BUFFER_SIZE_LIMIT: &str = "request_buffer_size_limit";
+/// The same for a body for which the node had no buffer memory left.
+pub const REQUEST_BUFFER_MEMORY_LIMIT: &str = "request_buffer_memory_limit";
 
 /// The reason in [`Traffic::refused`] for a connection or HTTP/2 stream beyond the node's limit.
 pub const NODE_CONNECTION_LIMIT: &str = "node_connection_limit";
 /// The same for the limit of one client address.
 pub const ADDRESS_CONNECTION_LIMIT: &str = "address_connection_limit";
+/// An HTTP/2 client has cancelled so many requests that it was asked to use a new connection.
+pub const HTTP2_CANCELLATION_LIMIT: &str = "http2_cancellation_limit";
+/// An HTTP/2 connection was closed for a flood of cancellations, malformed requests or useless frames.
+pub const HTTP2_FLOOD_LIMIT: &str = "http2_flood_limit";
+/// Unread request bodies have filled the window of an HTTP/2 connection, and the windows of its streams were reduced.
+pub const HTTP2_UPLOAD_BUFFER_LIMIT: &str = "http2_upload_buffer_limit";
+/// An attempt found all HTTP/2 connections to a replica in full use.
+pub const REPLICA_STREAM_LIMIT: &str = "replica_stream_limit";
+/// A request could not wait for a replica, because too many others were waiting.
+pub const HOLD_LIMIT: &str = "hold_limit";
 
 /// One proxy's counters at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -30,8 +46,8 @@ pub struct Traffic {
     /// The number of times that counts were lost because a process in this chain was killed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gaps: u64,
-    /// Consecutive reports share the entries that did not change.
-    pub services: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
+    /// Consecutive reports share the entries that did not change, and the map if none did.
+    pub services: CowMap<ServiceName, Arc<ServiceTraffic>>,
     /// The requests in flight to each serving or draining replica. Idle replicas are omitted.
     pub in_flight: BTreeMap<ReplicaId, InFlight>,
     /// The responses of each replica that could not be forwarded, or only in part.
@@ -361,12 +377,7 @@ impl Traffic {
         self.gaps = self.gaps.saturating_add(predecessor.gaps);
 
         for (name, inherited) in &predecessor.services {
-            let service = Arc::make_mut(self.services.entry(name.clone()).or_default());
-            service.unserved.add(&inherited.unserved);
-            service.retired.add(&inherited.retired);
-            for (revision, inherited) in &inherited.revisions {
-                service.revisions.entry(*revision).or_default().add(inherited);
-            }
+            Arc::make_mut(self.services.entry(name.clone()).or_default()).add(inherited);
         }
 
         for (replica, inherited) in &predecessor.in_flight {
@@ -416,6 +427,14 @@ impl Counters {
 }
 
 impl ServiceTraffic {
+    pub fn add(&mut self, other: &ServiceTraffic) {
+        self.unserved.add(&other.unserved);
+        self.retired.add(&other.retired);
+        for (revision, counters) in &other.revisions {
+            self.revisions.entry(*revision).or_default().add(counters);
+        }
+    }
+
     pub fn total(&self) -> Counters {
         let mut total = Counters { unserved: self.unserved.server_errors(), ..self.unserved.clone() };
         for counters in self.revisions.values().chain([&self.retired]) {
@@ -491,7 +510,7 @@ mod tests {
 
         Traffic {
             started: Timestamp(started),
-            services: BTreeMap::from([(web(), Arc::new(service))]),
+            services: [(web(), Arc::new(service))].into(),
             in_flight: in_flight.collect(),
             ..Traffic::default()
         }

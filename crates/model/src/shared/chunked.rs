@@ -4,6 +4,7 @@
 //! The division into chunks depends on the order of the changes, so it differs between servers. It is not stored, and
 //! must not affect the result of a command.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::Map;
@@ -116,6 +117,34 @@ impl<K: Ord, V> ChunkedMap<K, V> {
             && (chunk_pairs.all(|(left, right)| have_same_keys(left, right)) || self.keys().eq(other.keys()))
     }
 
+    /// The keys that only one map has or whose values are not shared, in order. Shared chunks are not scanned.
+    pub fn unshared_keys<'a>(&'a self, other: &'a ChunkedMap<K, V>) -> Vec<&'a K> {
+        let mut keys = Vec::new();
+        let mut left = self.entries();
+        let mut right = other.entries();
+
+        loop {
+            left.skip_shared_chunks(&mut right);
+            let (Some(own), Some(others)) = (left.clone().next(), right.clone().next()) else {
+                keys.extend(left.chain(right).map(|(key, _)| key));
+                return keys;
+            };
+
+            let order = own.0.cmp(&others.0);
+            if order.is_le() {
+                left.next();
+            }
+            if order.is_ge() {
+                right.next();
+            }
+            match order {
+                Ordering::Equal if Arc::ptr_eq(&own.1, &others.1) => {}
+                Ordering::Equal | Ordering::Less => keys.push(&own.0),
+                Ordering::Greater => keys.push(&others.0),
+            }
+        }
+    }
+
     fn find(&self, key: &K) -> Option<Position> {
         let (chunk, index) = self.partition_point(|other| other < key);
         (self.chunks.get(chunk)?[index].0 == *key).then_some((chunk, index))
@@ -209,6 +238,19 @@ fn merge_if_small<K: Clone, V>(chunks: &mut Vec<Chunk<K, V>>, chunk_index: usize
     {
         let merged = chunks.remove(chunk_index);
         Arc::make_mut(&mut chunks[chunk_index - 1]).extend(merged.iter().cloned());
+    }
+}
+
+impl<K, V> Entries<'_, K, V> {
+    /// Advances both iterators while they are at the start of the same chunk. Both must end at the end of their maps.
+    fn skip_shared_chunks(&mut self, other: &mut Self) {
+        while let ((own_index, 0), (other_index, 0)) = (self.start, other.start)
+            && let (Some(own), Some(others)) = (self.chunks.get(own_index), other.chunks.get(other_index))
+            && Arc::ptr_eq(own, others)
+        {
+            self.start.0 += 1;
+            other.start.0 += 1;
+        }
     }
 }
 
@@ -326,9 +368,12 @@ impl<'de, K: Deserialize<'de> + Ord + Clone, V: Deserialize<'de> + Clone> Deseri
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
+    use crate::shared::changed_keys;
 
     fn numbers(count: u32) -> ChunkedMap<u32, u32> {
         (0..count).map(|key| (key, 0)).collect()
@@ -363,6 +408,15 @@ mod tests {
                 prop_assert!(copy.iter().rev().eq(model_before.iter().rev()));
                 prop_assert_eq!(map.has_keys_of(&copy), model.keys().eq(model_before.keys()));
                 prop_assert_eq!(map == copy, model == model_before);
+
+                let keys: BTreeSet<&u32> = model.keys().chain(model_before.keys()).collect();
+                let changed = keys.iter().copied().filter(|key| model.get(*key) != model_before.get(*key));
+                prop_assert_eq!(changed_keys(&model_before, &model), changed.collect::<Vec<_>>());
+
+                let unshared = keys.iter().copied().filter(|key| {
+                    map.shared(key).map(Arc::as_ptr) != copy.shared(key).map(Arc::as_ptr)
+                });
+                prop_assert_eq!(copy.unshared_keys(&map), unshared.collect::<Vec<_>>());
             }
 
             let start = bounds.0;

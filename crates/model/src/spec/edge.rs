@@ -68,6 +68,9 @@ pub struct Edge {
     /// proxy itself then serves only plain HTTP, so `tls` is [`Tls::Off`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_passthrough: Option<u16>,
+    /// The proxy receives up to this much of a request body before it contacts a replica. The rest is streamed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_buffering: Option<Memory>,
 }
 
 /// A service that authorizes each request before it is forwarded.
@@ -220,6 +223,10 @@ impl Protocol {
 impl Edge {
     /// The key in `error_pages` of the page for `orca maintenance on`.
     pub const MAINTENANCE_PAGE: &str = "maintenance";
+    /// The size for `request_buffering = true`. It holds a form with a photo.
+    pub const REQUEST_BUFFER: Memory = Memory(8 << 20);
+    /// The largest size for `request_buffering`: a quarter of the memory that a node uses for all buffered bodies.
+    pub const REQUEST_BUFFER_MAX: Memory = Memory(32 << 20);
 
     /// Whether every request for this host is redirected.
     pub fn redirects_host(&self, host: &str) -> bool {

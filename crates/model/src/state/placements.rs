@@ -49,6 +49,11 @@ impl Placements {
         self.0.all.values()
     }
 
+    /// The replicas whose placements were added, removed or written to between the two. Most others are not visited.
+    pub fn changed_since<'a>(&'a self, before: &'a Placements) -> Vec<&'a ReplicaId> {
+        self.0.all.unshared_keys(&before.0.all)
+    }
+
     pub fn len(&self) -> usize {
         self.0.all.len()
     }

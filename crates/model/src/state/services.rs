@@ -73,6 +73,11 @@ impl Services {
         self.0.has_keys_of(&other.0)
     }
 
+    /// The services that were added, removed or written to between the two. Most others are not visited.
+    pub fn changed_since<'a>(&'a self, before: &'a Services) -> Vec<&'a ServiceName> {
+        self.0.unshared_keys(&before.0)
+    }
+
     pub fn len(&self) -> usize {
         self.0.len()
     }

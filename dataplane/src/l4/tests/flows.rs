@@ -4,17 +4,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use aya::maps::HashMap;
 use aya::programs::TestRunOptions;
-use orca_ebpf::{Flow, Service, UdpFlow, relay};
+use orca_ebpf::Service;
 
 use super::packet::Packet;
+use super::short_path::age_flows;
 use super::{
     ACK, Backend, ExposedPortConfig, Harness, LOOPBACK, Node, Protocol, SYN, addresses, exposed, harness, harness_with,
     tcp, udp,
 };
 use crate::l4::host_flows::HostFlows;
-use crate::l4::tables::Raw;
 
 const CLIENT: &str = "198.51.100.7:1234";
 const FRONTEND: &str = "192.0.2.1:443";
@@ -81,6 +80,19 @@ fn the_cached_reply_source_is_updated_when_frontends_or_containers_change() {
 }
 
 #[test]
+fn a_client_keeps_its_frontend_when_a_container_is_replaced_at_the_same_address() {
+    let ports = [exposed(443, Protocol::Udp)];
+    let Some(mut harness) = harness_with(LOOPBACK, &[]) else { return };
+    for _ in 0..2 {
+        harness.apply(&ports);
+        harness.forward("enter", &udp(CLIENT, "192.0.2.4:443")).unwrap();
+        let [source, _] = harness.forward("leave", &udp("10.9.0.2:8080", CLIENT)).unwrap();
+        assert_eq!(source.to_string(), "192.0.2.4:443");
+        harness.apply(&[]);
+    }
+}
+
+#[test]
 fn established_connections_reach_the_container_of_their_syn_on_the_fast_path() {
     let ports = [port(Protocol::Tcp, vec![container(2, 1), container(3, 1)], None)];
     let Some(mut harness) = harness_with(LOOPBACK, &ports) else { return };
@@ -127,12 +139,7 @@ fn udp_flows_survive_scaling_until_they_are_idle_or_their_container_leaves() {
     harness.apply(&udp_port(vec![container(2, 1), container(3, 1)]));
     assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
 
-    let flows = harness.programs.map_mut("UDP_FLOWS").unwrap();
-    let mut flows: HashMap<_, Raw<Flow>, Raw<UdpFlow>> = flows.try_into().unwrap();
-    let entries: Vec<_> = flows.iter().map(Result::unwrap).collect();
-    for (flow, Raw(entry)) in entries {
-        flows.insert(flow, Raw(UdpFlow { seen: entry.seen.wrapping_sub(2 * relay::IDLE), ..entry }), 0).unwrap();
-    }
+    age_flows(&mut harness);
     let moved = count(&udp_destinations(&mut harness), [10, 9, 0, 3]);
     assert!((150..250).contains(&moved), "{moved} of 400");
 

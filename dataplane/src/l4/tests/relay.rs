@@ -13,9 +13,9 @@ use super::{ACK, Harness, Protocol, SYN, exposed_on_other_node, harness_with, tc
 use crate::l4::tables::Raw;
 
 /// The ingress device of these tests.
-const DEVICE: u32 = 9;
-const FIN: u8 = 1;
-const RST: u8 = 4;
+pub const DEVICE: u32 = 9;
+pub const FIN: u8 = 1;
+pub const RST: u8 = 4;
 
 /// A node without containers, which relays port 443 to another node.
 fn harness() -> Option<Harness> {

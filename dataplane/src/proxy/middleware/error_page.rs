@@ -18,6 +18,7 @@ use crate::proxy::protocol::body::Body;
 use crate::proxy::protocol::framing::Violation;
 use crate::proxy::protocol::grpc::{Call, Code};
 use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::proxy::upstream::tls::HandshakeFailure;
 use crate::proxy::upstream::wasm::ModuleError;
 
 /// Why the proxy responds with an error instead of a replica's response.
@@ -71,6 +72,8 @@ pub enum Refusal {
     Replacing,
     /// The service has replicas, but none accepts a connection.
     ConnectionRefused,
+    /// The replicas reject the TLS handshake.
+    Handshake(HandshakeFailure),
     /// The connection broke before a response came.
     ConnectionLost,
     /// The response cannot be forwarded.
@@ -105,7 +108,7 @@ impl Refusal {
             Refusal::LoginBusy => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Refusal::NoBackend(_) | Refusal::Replacing | Refusal::ConnectionRefused => StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::ConnectionLost | Refusal::InvalidResponse(_) => StatusCode::BAD_GATEWAY,
+            Refusal::Handshake(_) | Refusal::ConnectionLost | Refusal::InvalidResponse(_) => StatusCode::BAD_GATEWAY,
             Refusal::ResponseTimeout(_) | Refusal::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             Refusal::Module(ModuleError::Trapped) => StatusCode::INTERNAL_SERVER_ERROR,
             Refusal::Module(ModuleError::TooMuchMemory) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -145,6 +148,7 @@ impl Refusal {
             Refusal::NoBackend(NoBackendReason::Failing) => "service_failing",
             Refusal::Replacing => "service_replacing",
             Refusal::ConnectionRefused => "replica_refuses",
+            Refusal::Handshake(_) => "replica_tls_failed",
             Refusal::ConnectionLost => "replica_broke_off",
             Refusal::InvalidResponse(_) => "bad_response",
             Refusal::ResponseTimeout(_) => "replica_timed_out",
@@ -186,6 +190,7 @@ impl Refusal {
             | Refusal::Replacing
             | Refusal::Module(ModuleError::Unavailable) => Rejection::NoReplica,
             Refusal::ConnectionRefused => Rejection::ConnectFailed,
+            Refusal::Handshake(failure) => failure.rejection(),
             Refusal::ConnectionLost | Refusal::InvalidResponse(_) => Rejection::BadResponse,
             Refusal::ResponseTimeout(_) => Rejection::ResponseTimeout,
             Refusal::DeadlineExceeded => Rejection::ClientDeadline,
@@ -254,6 +259,7 @@ impl Refusal {
                 format!("{service} is being replaced, and its new replica is not ready yet; try again soon")
             }
             Refusal::ConnectionRefused => format!("{service} is not accepting connections; try again soon"),
+            Refusal::Handshake(failure) => format!("the TLS handshake with {service} failed: {failure}"),
             Refusal::ConnectionLost => format!("{service} closed the connection before it responded"),
             Refusal::InvalidResponse(defect) => format!("{service} sent a response that cannot be forwarded: {defect}"),
             Refusal::ResponseTimeout(limit) => {

@@ -35,6 +35,15 @@ static WITHHELD_HEADERS: [HeaderName; 15] = [
     HeaderName::from_static("x-real-ip"),
 ];
 
+/// The response headers that override `Cache-Control` in CDNs and caching proxies.
+static SHARED_CACHE_HEADERS: [HeaderName; 5] = [
+    HeaderName::from_static("cdn-cache-control"),
+    HeaderName::from_static("cloudflare-cdn-cache-control"),
+    HeaderName::from_static("edge-control"),
+    HeaderName::from_static("surrogate-control"),
+    HeaderName::from_static("x-accel-expires"),
+];
+
 /// The `forward_auth` rule of a service.
 #[derive(Debug)]
 pub struct ForwardAuth {
@@ -111,4 +120,78 @@ pub fn set_auth_request_headers(headers: &mut HeaderMap, original_request: Origi
     let host = headers.get(header::HOST)?.clone();
     headers.insert(&X_FORWARDED_HOST, host);
     Some(())
+}
+
+/// Adds the cookies of an approval to the response for the client, and forbids shared caches to store it: the replica
+/// did not know that it would contain a user's session. The replica's cookies come last, so that a logout takes effect.
+pub fn add_auth_cookies(cookies: Vec<HeaderValue>, response: &mut HeaderMap) {
+    let replica_cookies: Vec<HeaderValue> = response.get_all(header::SET_COOKIE).iter().cloned().collect();
+    response.remove(header::SET_COOKIE);
+    for cookie in cookies.into_iter().chain(replica_cookies) {
+        response.append(header::SET_COOKIE, cookie);
+    }
+
+    for name in &SHARED_CACHE_HEADERS {
+        response.remove(name);
+    }
+    let cache_control = private_cache_control(response);
+    response.insert(header::CACHE_CONTROL, cache_control);
+}
+
+/// `private`, and the directives of the response that concern a browser's cache. Quoted arguments are never copied, so
+/// no cache can misread the result.
+fn private_cache_control(response: &HeaderMap) -> HeaderValue {
+    const KEPT: [&str; 8] = [
+        "immutable",
+        "max-age",
+        "must-revalidate",
+        "no-cache",
+        "no-store",
+        "no-transform",
+        "stale-if-error",
+        "stale-while-revalidate",
+    ];
+
+    let fields = response.get_all(header::CACHE_CONTROL).iter();
+    let directives = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b','));
+    let mut text = "private".to_owned();
+    for directive in directives.filter_map(|directive| str::from_utf8(directive.trim_ascii()).ok()) {
+        let (name, argument) = directive.split_once('=').unwrap_or((directive, ""));
+        if KEPT.iter().any(|kept| name.eq_ignore_ascii_case(kept)) {
+            text.push_str(", ");
+            text.push_str(if argument.bytes().all(|byte| byte.is_ascii_digit()) { directive } else { name });
+        }
+    }
+    HeaderValue::try_from(text).expect("known directives and digits are visible ASCII")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    fn made_private(cache_control: &str) -> String {
+        let response = HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_str(cache_control).unwrap())]);
+        private_cache_control(&response).to_str().unwrap().to_owned()
+    }
+
+    #[test]
+    fn only_the_directives_for_browsers_are_kept() {
+        assert_eq!(made_private("Public, max-age=60,s-maxage=600, immutable"), "private, max-age=60, immutable");
+        assert_eq!(made_private("private=\"x-a, x-b\", no-cache=\"x-c\""), "private, no-cache");
+        assert_eq!(made_private("no-store"), "private, no-store");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn no_directive_makes_a_response_public_again(text in "(public|s-maxage|max-age|no-cache|[=,\" 1é]){0,12}") {
+            let private = made_private(&text);
+            prop_assert!(private.split(", ").next() == Some("private"), "{}", private);
+            prop_assert!(!["public", "s-maxage", "\""].iter().any(|word| private.contains(word)), "{}", private);
+        }
+    }
 }

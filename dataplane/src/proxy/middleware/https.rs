@@ -99,9 +99,16 @@ pub fn url(host: &str, port: u16, target: Option<&PathAndQuery>) -> String {
     }
 }
 
+/// The scheme in `X-Forwarded-Proto`: `http` or `https`. In a list, the first entry is from the proxy nearest the client.
+pub fn forwarded_scheme(request: &HeaderMap) -> Option<&'static str> {
+    let first = request.get(&X_FORWARDED_PROTO)?.as_bytes().split(|byte| *byte == b',').next()?.trim_ascii();
+    let spellings = [("https", "https"), ("http", "http"), ("wss", "https"), ("ws", "http")];
+    spellings.into_iter().find(|(text, _)| first.eq_ignore_ascii_case(text.as_bytes())).map(|(_, scheme)| scheme)
+}
+
 /// Whether the peer reports that its client already uses HTTPS, so that a redirect to HTTPS would repeat the request.
 pub fn would_loop(request: &HeaderMap) -> bool {
-    request.get(&X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
+    forwarded_scheme(request) == Some("https")
 }
 
 /// A permanent redirect that preserves the method.
@@ -167,6 +174,21 @@ mod tests {
             api.decide(TransportSecurity { has_trusted_certificate: false, is_secure: true, ..PLAIN_HTTP }),
             HttpsDecision::Pass
         );
+    }
+
+    #[test]
+    fn the_forwarded_scheme_is_read_in_every_spelling() {
+        for (values, expected) in [
+            (&["https", "HTTPS", "wss", "WSS", "https, https", "https,http", "https\t, http"][..], Some("https")),
+            (&["http", "Http", "ws", "http, https"], Some("http")),
+            (&["", ", https", "httpss", "ftp", "https http"], None),
+        ] {
+            for value in values.iter().copied() {
+                let request = HeaderMap::from_iter([(X_FORWARDED_PROTO.clone(), HeaderValue::from_static(value))]);
+                assert_eq!(forwarded_scheme(&request), expected, "{value}");
+                assert_eq!(would_loop(&request), expected == Some("https"), "{value}");
+            }
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! rules has no per-request overhead.
 //!
 //! Rules apply in this order: redirects, address filters, rate limit, basic authentication, body size, forward
-//! authentication.
+//! authentication, request buffering.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -19,6 +19,7 @@ use orca_model::spec::edge;
 use orca_model::spec::edge::{Edge, RateLimit};
 
 use super::basic_auth::{AuthError, Authenticator, Users, credentials};
+use super::buffering::{BufferBudget, Buffering};
 use super::compress::{self, Coding, Encoder, Encoders};
 use super::error_page::{Refusal, apply_custom_page};
 use super::forward_auth::ForwardAuth;
@@ -27,7 +28,7 @@ use super::rate_limit::{Limiter, Quota};
 use super::redirect::{RedirectResponse, Redirects};
 use super::rewrite::{Rewrite, with_prefix};
 use super::sticky::{Affinity, Sessions, is_publicly_cacheable};
-use crate::config::DecryptedSecrets;
+use crate::config::{DecryptedSecrets, Limits};
 use crate::proxy::protocol::body::{Body, BodyRules};
 
 /// The name of the user who passed `basic_auth`.
@@ -39,6 +40,7 @@ pub struct RuleCompiler {
     limiter: Arc<Limiter>,
     authenticator: Arc<Authenticator>,
     encoders: Encoders,
+    buffer_budget: Arc<BufferBudget>,
 }
 
 /// The compiled rules of one service.
@@ -56,6 +58,7 @@ pub struct Rules {
     error_pages: BTreeMap<String, String>,
     /// Maximum size of a request body in bytes.
     pub body_max: Option<u64>,
+    pub buffering: Option<Buffering>,
     /// The request rewrite for all revisions that have no entry in `rewrites`.
     rewrite: Option<Rewrite>,
     revision_overrides: BTreeMap<Revision, Option<Rewrite>>,
@@ -96,12 +99,13 @@ pub struct ClientInfo {
 }
 
 impl RuleCompiler {
-    pub fn new() -> RuleCompiler {
+    pub fn new(limits: &Limits) -> RuleCompiler {
         let limiter = Arc::new(Limiter::new());
         RuleCompiler {
             authenticator: Arc::new(Authenticator::new(Arc::clone(&limiter))),
             limiter,
             encoders: Encoders::new(),
+            buffer_budget: Arc::new(BufferBudget::new(limits.buffered_bytes_max)),
         }
     }
 
@@ -127,6 +131,7 @@ impl RuleCompiler {
             allow_preflight,
             forward_auth,
             error_pages,
+            request_buffering,
             ..
         } = &upstream.edge;
 
@@ -160,6 +165,10 @@ impl RuleCompiler {
             rewrites_location: *rewrite_location,
             error_pages: error_pages.clone(),
             body_max: max_body.map(|size| size.0),
+            buffering: request_buffering.map(|size| Buffering {
+                bytes_max: usize::try_from(size.0).unwrap_or(usize::MAX),
+                budget: Arc::clone(&self.buffer_budget),
+            }),
             rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
             revision_overrides: upstream
                 .revision_overrides

@@ -1,5 +1,5 @@
 //! The body of a request to a replica, or of a response from an error page or a module. Bodies are streamed; only those
-//! that the proxy generates are held in memory.
+//! that the proxy generates, and requests to a service with `request_buffering`, are held in memory.
 
 use std::fmt;
 use std::pin::Pin;

@@ -88,6 +88,8 @@ pub enum Violation {
     Version,
     #[error("the request target is neither a path nor a URL")]
     Target,
+    #[error("the request target contains a fragment; remove it, or write # as %23")]
+    Fragment,
     #[error("a header field has no name, or its name contains a space or another invalid character")]
     FieldName,
     #[error("the value of a header field contains a control character")]
@@ -110,7 +112,7 @@ impl Violation {
             Violation::Chunk => "bad_chunk",
             Violation::RequestLine => "bad_request_line",
             Violation::Version => "bad_version",
-            Violation::Target => "bad_target",
+            Violation::Target | Violation::Fragment => "bad_target",
             Violation::FieldName => "bad_field_name",
             Violation::FieldValue => "bad_field_value",
             Violation::ChunkedInHttp10 => "encoding_too_early",
@@ -128,6 +130,7 @@ impl Violation {
             | Violation::LengthAndEncoding
             | Violation::RequestLine
             | Violation::Target
+            | Violation::Fragment
             | Violation::FieldName
             | Violation::FieldValue
             | Violation::ChunkedInHttp10
@@ -436,6 +439,11 @@ impl Framing {
             _ => return Err(Violation::RequestLine),
         }
 
+        // hyper would drop the fragment, and `DELETE /x/#y` would delete `/x/`.
+        if memchr::memchr(b'#', target).is_some() {
+            return Err(Violation::Fragment);
+        }
+
         let has_raw_bytes = target.iter().fold(false, |found, byte| found | is_rejected_by_hyper(*byte));
         if target[0] != b'/' {
             let mut sanitized = target.to_vec();
@@ -665,6 +673,8 @@ mod tests {
             ("GET foo/bar HTTP/1.1\r\n", Target),
             ("GET http:///x HTTP/1.1\r\n", Target),
             ("GET ?x HTTP/1.1\r\n", Target),
+            ("DELETE /x/#y HTTP/1.1\r\n", Fragment),
+            ("GET http://a/?x#y HTTP/1.1\r\n", Fragment),
             ("GET / HTTP/1.1\r\nA : b\r\n", FieldName),
             ("GET / HTTP/1.1\r\n: b\r\n", FieldName),
             ("GET / HTTP/1.1\r\nA b: b\r\n", FieldName),

@@ -8,8 +8,6 @@ use percent_encoding::{AsciiSet, percent_encode};
 /// Converts the raw bytes of a request target to origin form: its path and query. The target's syntax must already have
 /// been validated.
 pub fn raw_origin_form(target: &[u8]) -> Vec<u8> {
-    let end = target.iter().position(|byte| *byte == b'#').unwrap_or(target.len());
-    let target = &target[..end];
     let Some(scheme) = target.windows(3).position(|bytes| bytes == b"://").filter(|_| target[0] != b'/') else {
         return target.to_vec();
     };

@@ -386,9 +386,12 @@ impl Service {
     }
 
     /// The response timeout of a gRPC call. Its deadline, which is enforced separately, overrides the default timeout.
-    pub fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
+    /// A call without one may wait indefinitely for its first message, unless its client uses HTTP/1.1, where a cancelled
+    /// call looks like a half-closed connection.
+    pub fn call_timeout(&self, deadline: Option<Duration>, is_http2: bool) -> Duration {
         match deadline {
             Some(deadline) if self.honors_grpc_deadlines => deadline.saturating_add(self.response_timeout),
+            None if self.honors_grpc_deadlines && is_http2 => Duration::MAX,
             Some(_) | None => self.response_timeout,
         }
     }
@@ -654,9 +657,11 @@ mod tests {
         let mut service = api_service(None);
         let deadline = Duration::from_secs(600);
         (service.response_timeout, service.honors_grpc_deadlines) = (spec::Service::RESPONSE_TIMEOUT, true);
-        assert!(service.call_timeout(Some(deadline)) > deadline);
-        assert_eq!(service.call_timeout(None), spec::Service::RESPONSE_TIMEOUT);
+        assert!(service.call_timeout(Some(deadline), true) > deadline);
+        assert_eq!(service.call_timeout(None, true), Duration::MAX);
+        assert_eq!(service.call_timeout(None, false), spec::Service::RESPONSE_TIMEOUT);
         service.honors_grpc_deadlines = false;
-        assert_eq!(service.call_timeout(Some(deadline)), spec::Service::RESPONSE_TIMEOUT);
+        assert_eq!(service.call_timeout(Some(deadline), true), spec::Service::RESPONSE_TIMEOUT);
+        assert_eq!(service.call_timeout(None, true), spec::Service::RESPONSE_TIMEOUT);
     }
 }

@@ -226,7 +226,7 @@ fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Schem
     if worker.table().ingress.settings.accepts_proxy_header(peer.ip().to_canonical()) {
         admit_proxied(worker, stream, peer, scheme);
     } else {
-        admit_client(worker, stream, peer, scheme);
+        admit_client(worker, stream, peer, scheme, false);
     }
 }
 
@@ -247,7 +247,7 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
 
         drop(permit);
         match client {
-            Ok(client) => admit_client(&worker, stream, client.unwrap_or(peer), scheme),
+            Ok(client) => admit_client(&worker, stream, client.address.unwrap_or(peer), scheme, client.uses_tls),
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
                     worker.metrics.record_refusal("bad_proxy_header");
@@ -260,10 +260,12 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
     });
 }
 
-fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme, is_tls_offloaded: bool) {
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
-    spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
+    let mut connection = Connection::new(Rc::clone(worker), peer, permit);
+    connection.is_tls_offloaded = is_tls_offloaded;
+    spawn(connection, stream, scheme);
 }
 
 /// `None` if the connection is declined. Nothing has been read from it then.

@@ -30,6 +30,8 @@ pub struct Connection {
     /// The peer is a proxy whose client information is trusted.
     pub is_trusted: bool,
     pub security: Security,
+    /// A load balancer has reported in a PROXY header that it terminates the client's TLS.
+    pub is_tls_offloaded: bool,
     /// Set if the client is another service that connected to this service's DNS name. Such requests bypass routes and
     /// rules.
     pub called_service: Option<Box<ServiceName>>,
@@ -53,6 +55,7 @@ impl Connection {
             forwarded_for: address_value(peer),
             is_trusted: worker.trusts(peer),
             security: Security::None,
+            is_tls_offloaded: false,
             called_service: None,
             accepted_at: worker.now(),
             awaits_first_request: Cell::new(worker.is_closing()),

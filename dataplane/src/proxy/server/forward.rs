@@ -1,10 +1,12 @@
-//! Forwards a request to a replica and returns the response. Both bodies are streamed and never buffered.
+//! Forwards a request to a replica and returns the response. Both bodies are streamed, unless the service has
+//! `request_buffering`.
 //!
 //! A request passes through `prepare` (routing, rules, headers), `deliver` (replica selection and retries) and `attempt`
 //! (one try at one replica). While its service has no replica that accepts connections, it waits in `hold`.
 
 mod attempt;
 mod authorize;
+mod buffer;
 mod deliver;
 mod forwarded;
 mod hold;
@@ -43,6 +45,8 @@ struct ProxyRequest<'a> {
     hold: Hold<'a>,
     /// The HSTS header, which restricts the client to HTTPS.
     hsts: Option<HeaderValue>,
+    /// The `Set-Cookie` headers with which the authorization service approved the request.
+    auth_cookies: Vec<HeaderValue>,
 }
 
 /// The successful result of forwarding a request.
@@ -88,6 +92,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
         is_body_withheld: false,
         hold,
         hsts: None,
+        auth_cookies: Vec::new(),
     };
 
     let result = {
@@ -106,6 +111,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
                 response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, hsts);
             }
 
+            proxy_request.add_auth_cookies(response.headers_mut());
             exchange.record_response(response.status());
             if page_format.call.is_none() {
                 return response.map(|content| CountedBody::new(content, exchange));
@@ -121,6 +127,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
             let mut response = Response::new(CountedBody::uncounted());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
             *response.headers_mut() = headers;
+            proxy_request.add_auth_cookies(response.headers_mut());
             exchange.record_response(response.status());
             exchange.record_upgrade();
             request_context.set_upgraded();
@@ -145,6 +152,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
                 rules.apply_to_page(&refusal, &page_format.method, &mut page);
             }
 
+            proxy_request.add_auth_cookies(page.headers_mut());
             if refusal.is_caused_by_rule() {
                 request_context.worker().metrics.record_refusal(refusal.reason());
             }

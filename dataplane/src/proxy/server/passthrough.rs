@@ -130,7 +130,7 @@ async fn connect_to_backend(worker: &Worker, service: &Service, backend: &Backen
         replica: replica.id,
         target: backend.target,
         port: Some(service.passthrough_port(backend.revision).ok_or(io::ErrorKind::NotFound)?),
-        is_tls: false,
+        tls: None,
         mesh: Arc::clone(&worker.mesh),
         routed: worker.routed.clone(),
     };

@@ -1,5 +1,5 @@
 //! The PROXY protocol, versions 1 and 2, with which a TCP load balancer reports its client's address before any other
-//! data.
+//! data. Version 2 also reports whether the load balancer has terminated TLS.
 //!
 //! Only connections from the sources in `[proxy] proxy_protocol` are inspected. The header is optional for them, so a
 //! load balancer can be reconfigured without downtime. The socket is peeked, and only the header is consumed.
@@ -14,10 +14,28 @@ use tokio::net::TcpStream;
 
 const V1_SIGNATURE: &[u8] = b"PROXY ";
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-/// The longest header of version 1. The addresses of version 2 also fit, and its extensions are skipped.
+/// The longest header of version 1. The addresses of version 2 also fit, and its extensions are read afterwards.
 const PEEK_BYTES: usize = 107;
 /// The signature, the command, the address family and the length.
 const V2_FIXED_BYTES: usize = 16;
+/// The commands of version 2.
+const LOCAL: u8 = 0x20;
+const PROXY: u8 = 0x21;
+/// Its address families for streams.
+const TCP4: u8 = 0x11;
+const TCP6: u8 = 0x21;
+const UNIX: u8 = 0x31;
+/// The extension that describes the client's TLS connection, and the flag in its first byte for any use of TLS.
+const TYPE_SSL: u8 = 0x20;
+const CLIENT_SSL: u8 = 0x01;
+
+/// The contents of a header. Without one, all fields have their default.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ProxiedClient {
+    pub address: Option<SocketAddr>,
+    /// The client connected to the load balancer with TLS.
+    pub uses_tls: bool,
+}
 
 /// The meaning of the first bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,12 +50,12 @@ enum Parsed {
     },
 }
 
-/// Consumes the header, if there is one, and returns the client's address. A malformed header is `InvalidData`.
-pub async fn read_client(stream: &mut TcpStream, time_max: Duration) -> io::Result<Option<SocketAddr>> {
+/// Consumes the header, if there is one. A malformed header is `InvalidData`.
+pub async fn read_client(stream: &mut TcpStream, time_max: Duration) -> io::Result<ProxiedClient> {
     tokio::time::timeout(time_max, read(stream)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
+async fn read(stream: &mut TcpStream) -> io::Result<ProxiedClient> {
     loop {
         let is_closed = stream.ready(Interest::READABLE).await?.is_read_closed();
         let peeked = stream.try_io(Interest::READABLE, || {
@@ -57,7 +75,7 @@ async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
             Ok((length, client)) => {
                 let mut header = vec![0; length];
                 stream.read_exact(&mut header).await?;
-                return Ok(client);
+                return Ok(ProxiedClient { address: client, uses_tls: reports_tls(&header) });
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
@@ -105,10 +123,6 @@ fn endpoint(family: &str, address: &str, port: &str) -> Option<SocketAddr> {
 }
 
 fn parse_v2(bytes: &[u8]) -> Parsed {
-    const LOCAL: u8 = 0x20;
-    const PROXY: u8 = 0x21;
-    const TCP4: u8 = 0x11;
-    const TCP6: u8 = 0x21;
     let Some((fixed, rest)) = bytes.split_first_chunk::<V2_FIXED_BYTES>() else { return Parsed::Incomplete };
     let [.., command, family, high, low] = *fixed;
     let announced = usize::from(u16::from_be_bytes([high, low]));
@@ -117,7 +131,7 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
         (PROXY, TCP4) => 4,
         (PROXY, TCP6) => 16,
         // No address, UDP or a Unix socket: the peer's own address applies.
-        (LOCAL, _) | (PROXY, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => return Parsed::Header { length, client: None },
+        (LOCAL, _) | (PROXY, 0x00 | 0x12 | 0x22 | UNIX | 0x32) => return Parsed::Header { length, client: None },
         _ => return Parsed::Invalid,
     };
 
@@ -136,6 +150,28 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
 
     let port = u16::from_be_bytes([block[needed - 4], block[needed - 3]]);
     Parsed::Header { length, client: Some(SocketAddr::new(address, port)) }
+}
+
+/// Whether a complete header says that the client uses TLS. A truncated extension and those after it are ignored.
+fn reports_tls(header: &[u8]) -> bool {
+    let Some([PROXY, family, _, _, rest @ ..]) = header.strip_prefix(V2_SIGNATURE) else { return false };
+    let address_bytes: usize = match *family {
+        TCP4 => 12,
+        TCP6 => 36,
+        UNIX => 216,
+        _ => return false,
+    };
+
+    let mut extensions = rest.get(address_bytes..).unwrap_or_default();
+    while let [kind, high, low, rest @ ..] = extensions
+        && let Some((value, following)) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))
+    {
+        if *kind == TYPE_SSL {
+            return value.first().is_some_and(|flags| flags & CLIENT_SSL != 0);
+        }
+        extensions = following;
+    }
+    false
 }
 
 #[cfg(test)]
@@ -210,6 +246,29 @@ mod tests {
                     let parsed = parse(&bytes[..end]);
                     prop_assert!(parsed == Parsed::Incomplete || parsed == expected);
                 }
+            }
+        }
+
+        #[test]
+        fn the_tls_flag_is_found_among_other_extensions(
+            address in any::<IpAddr>(),
+            others in vec((0..TYPE_SSL, vec(any::<u8>(), 0..300)), 0..4),
+            flags in any::<u8>(),
+        ) {
+            let client = SocketAddr::new(address, 4000);
+            let mut extensions = Vec::new();
+            for (kind, value) in others {
+                extensions.push(kind);
+                extensions.extend(u16::try_from(value.len()).unwrap().to_be_bytes());
+                extensions.extend(value);
+            }
+            prop_assert!(!reports_tls(&v2(client, &extensions)) && !reports_tls(&v1(client)));
+
+            extensions.extend([TYPE_SSL, 0, 5, flags, 0, 0, 0, 0]);
+            let header = v2(client, &extensions);
+            prop_assert_eq!(reports_tls(&header), flags & 1 == 1);
+            for end in 0..header.len() {
+                prop_assert!(!reports_tls(&header[..end]));
             }
         }
 

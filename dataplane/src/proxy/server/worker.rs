@@ -20,7 +20,7 @@ use orca_model::spec::ProxySettings;
 use rustls::ServerConfig;
 use tokio::sync::Notify;
 
-use super::admission::{Admission, LimitReached, Permit};
+use super::admission::{Admission, Permit};
 use super::idle_deadline::IdleDeadline;
 use super::pacing::Pacing;
 use crate::config::Limits;
@@ -442,12 +442,11 @@ impl Worker {
     /// A permit for a client connection, unless the limit is reached.
     pub fn admit(&self, peer: SocketAddr) -> Option<Permit> {
         let peer = peer.ip().to_canonical();
-        self.admission.admit(peer).inspect_err(|limit| self.record_refusal(peer, *limit)).ok()
+        self.admission.admit(peer).inspect_err(|limit| self.record_refusal(peer, limit.reason())).ok()
     }
 
     /// Counts a refused connection or stream. It is logged once a minute at most: an attack must not fill the log too.
-    pub fn record_refusal(&self, peer: IpAddr, limit: LimitReached) {
-        let reason = limit.reason();
+    pub fn record_refusal(&self, peer: IpAddr, reason: &'static str) {
         self.metrics.record_refusal(reason);
 
         let refused_count = self.refused_count.get() + 1;
@@ -456,7 +455,7 @@ impl Worker {
         if self.refusal_logged_at.get().is_none_or(|logged_at| now.saturating_sub(logged_at) >= REFUSAL_LOG_INTERVAL_MS)
         {
             self.refusal_logged_at.set(Some(now));
-            tracing::warn!(%peer, refused = refused_count, reason, "refusing connections: a connection limit is reached");
+            tracing::warn!(%peer, refused = refused_count, reason, "refusing connections: a limit is reached");
         }
     }
 }

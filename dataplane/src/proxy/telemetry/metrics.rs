@@ -1,11 +1,12 @@
 //! Traffic metrics. Each worker has its own counters for each service and revision, which avoids cache line contention;
 //! a reader sums them. A worker locks a set of counters once for each finished request, so the lock is contended only
-//! during a read, and each read is consistent.
+//! during a read, and each read is consistent. The first count after a read also lists the service as changed, and a
+//! reader sums only the listed services.
 //!
 //! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight,
 //! each worker alone would see only idle replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,8 +14,10 @@ use std::time::Duration;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::symptoms::{Observation, Observations, Rejection};
 use orca_model::report::traffic::{
-    Counters, HISTOGRAM_BUCKETS, Histogram, InFlight, ResponseDefect, ResponseDefects, Traffic, bucket_of,
+    Counters, HISTOGRAM_BUCKETS, HOLD_LIMIT, Histogram, InFlight, ResponseDefect, ResponseDefects, ServiceTraffic,
+    Traffic, bucket_of,
 };
+use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 
@@ -41,6 +44,23 @@ struct CounterValues {
     defects: BTreeMap<ResponseDefect, u64>,
     /// Rejections since they were last collected.
     rejections: BTreeMap<Rejection, u64>,
+    /// The counters have changed since they were last read.
+    is_changed: bool,
+    /// The service and its registry's list. `None` for counters that are not reported.
+    owner: Option<(ServiceName, ChangedServices)>,
+}
+
+/// The services whose counters in one registry have changed since the last snapshot.
+type ChangedServices = Arc<Mutex<BTreeSet<ServiceName>>>;
+
+impl CounterValues {
+    fn mark_changed(&mut self) {
+        if !std::mem::replace(&mut self.is_changed, true)
+            && let Some((service, changed)) = &self.owner
+        {
+            changed.lock().insert(service.clone());
+        }
+    }
 }
 
 impl Default for CounterValues {
@@ -54,6 +74,8 @@ impl Default for CounterValues {
             latency_total_us: 0,
             defects: BTreeMap::new(),
             rejections: BTreeMap::new(),
+            is_changed: false,
+            owner: None,
         }
     }
 }
@@ -71,8 +93,17 @@ pub struct FinishedRequest {
 }
 
 impl CounterSet {
+    /// Creates counters that are reported from the next snapshot on.
+    fn for_service(service: &ServiceName, changed: &ChangedServices) -> Arc<CounterSet> {
+        let owner = Some((service.clone(), Arc::clone(changed)));
+        let mut values = CounterValues { owner, ..CounterValues::default() };
+        values.mark_changed();
+        Arc::new(CounterSet(Mutex::new(values)))
+    }
+
     pub fn count(&self, request: FinishedRequest) {
         let mut values = self.0.lock();
+        values.mark_changed();
         values.requests += 1;
         values.interrupted += u64::from(request.is_interrupted);
         values.drained_websockets += u64::from(request.is_drained_websocket);
@@ -87,6 +118,7 @@ impl CounterSet {
 
     pub fn record_defect(&self, defect: ResponseDefect) {
         let mut values = self.0.lock();
+        values.mark_changed();
         *values.defects.entry(defect).or_default() += 1;
     }
 
@@ -96,8 +128,8 @@ impl CounterSet {
     }
 
     fn read(&self) -> Counters {
-        let values = self.0.lock();
-        // Most services on a node are usually idle, and every report reads all of them.
+        let mut values = self.0.lock();
+        values.is_changed = false;
         if values.requests == 0 && values.defects.is_empty() {
             return Counters::default();
         }
@@ -218,9 +250,10 @@ impl Drop for InFlightGuard {
 pub struct MetricsRegistry {
     pub activity: Arc<Activity>,
     state: Mutex<RegistryState>,
+    changed: ChangedServices,
     held: AtomicUsize,
     held_bytes: AtomicUsize,
-    /// Requests refused before routing or by a service's rules, by reason. All reasons are fixed strings.
+    /// Requests refused before routing, by a service's rules or at a limit, by reason. All reasons are fixed strings.
     refused: Mutex<BTreeMap<&'static str, u64>>,
     request_sources: AtomicUsize,
     /// Each replica's load counter, shared by the registries of one node. Locked when tables change.
@@ -260,7 +293,7 @@ struct RegistryState {
     prunes: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ServiceCounters {
     revisions: BTreeMap<Revision, Arc<CounterSet>>,
     /// All other revisions together.
@@ -272,6 +305,16 @@ struct ServiceCounters {
 }
 
 impl ServiceCounters {
+    fn new(service: &ServiceName, changed: &ChangedServices) -> ServiceCounters {
+        let unserved = CounterSet::for_service(service, changed);
+        ServiceCounters { revisions: BTreeMap::new(), retired: Counters::default(), unserved, idle: None }
+    }
+
+    fn read(&self) -> ServiceTraffic {
+        let revisions = self.revisions.iter().map(|(revision, counter_set)| (*revision, counter_set.read()));
+        ServiceTraffic { revisions: revisions.collect(), retired: self.retired.clone(), unserved: self.unserved.read() }
+    }
+
     /// Merges the counters of unused revisions except the newest ones, or all of them if the service was removed.
     /// Returns whether it was removed.
     fn retire(&mut self) -> bool {
@@ -281,6 +324,7 @@ impl ServiceCounters {
             self.revisions.iter().rev().filter(|(_, counter_set)| is_idle(counter_set)).map(|(revision, _)| *revision);
         for revision in idle.skip(kept).collect::<Vec<_>>() {
             if let Some(counter_set) = self.revisions.remove(&revision) {
+                counter_set.0.lock().mark_changed();
                 self.retired.add(&counter_set.read());
             }
         }
@@ -304,6 +348,7 @@ impl MetricsRegistry {
     pub fn hold(self: &Arc<MetricsRegistry>, bytes: usize, held_max: usize, held_bytes_max: usize) -> Option<HoldSlot> {
         let held_bytes = self.held_bytes.load(Ordering::Relaxed);
         if self.held() >= held_max || held_bytes.saturating_add(bytes) > held_bytes_max {
+            self.record_refusal(HOLD_LIMIT);
             return None;
         }
         self.held.fetch_add(1, Ordering::Relaxed);
@@ -331,13 +376,17 @@ impl MetricsRegistry {
 
     pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<CounterSet> {
         let mut state = self.state.lock();
-        let service_counters = state.services.entry(service.clone()).or_default();
-        Arc::clone(service_counters.revisions.entry(revision).or_default())
+        let revisions = &mut self.counters_of(&mut state, service).revisions;
+        Arc::clone(revisions.entry(revision).or_insert_with(|| CounterSet::for_service(service, &self.changed)))
     }
 
     pub fn unserved(&self, service: &ServiceName) -> Arc<CounterSet> {
         let mut state = self.state.lock();
-        Arc::clone(&state.services.entry(service.clone()).or_default().unserved)
+        Arc::clone(&self.counters_of(&mut state, service).unserved)
+    }
+
+    fn counters_of<'a>(&self, state: &'a mut RegistryState, service: &ServiceName) -> &'a mut ServiceCounters {
+        state.services.entry(service.clone()).or_insert_with(|| ServiceCounters::new(service, &self.changed))
     }
 
     pub fn replica_traffic(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
@@ -370,6 +419,7 @@ impl MetricsRegistry {
 
         for (_, name) in removed.iter().rev().skip(REMOVED_SERVICES_MAX) {
             services.remove(name);
+            self.changed.lock().insert(name.clone());
         }
     }
 
@@ -386,21 +436,13 @@ impl MetricsRegistry {
         }
     }
 
-    pub fn add_to(&self, traffic: &mut Traffic) {
+    /// Adds everything except the counters of services.
+    pub(crate) fn add_to(&self, traffic: &mut Traffic) {
         for (reason, count) in &*self.refused.lock() {
             *traffic.refused.entry((*reason).to_owned()).or_default() += count;
         }
 
         let state = self.state.lock();
-
-        for (name, service_counters) in &state.services {
-            let service = Arc::make_mut(traffic.services.entry(name.clone()).or_default());
-            service.unserved.add(&service_counters.unserved.read());
-            service.retired.add(&service_counters.retired);
-            for (revision, counter_set) in &service_counters.revisions {
-                service.revisions.entry(*revision).or_default().add(&counter_set.read());
-            }
-        }
 
         for (replica, replica_traffic) in &state.replicas {
             // The order matters: a request moves from the first counter to the second, so reading the second last may
@@ -422,10 +464,44 @@ impl MetricsRegistry {
     }
 }
 
+/// The sums of a node's registries. Consecutive readings share the entries of unchanged services. It consumes the
+/// registries' lists of changes, so each registry must have only one.
+#[derive(Debug, Default)]
+pub struct TrafficSnapshot(Mutex<CowMap<ServiceName, Arc<ServiceTraffic>>>);
+
+impl TrafficSnapshot {
+    /// Writes the current values to `traffic`. Every call must pass the same registries.
+    pub fn read(&self, registries: &[&MetricsRegistry], traffic: &mut Traffic) {
+        let mut services = self.0.lock();
+        // The lists are taken first. A later count is either read below, or lists its service again.
+        let mut changed = BTreeSet::new();
+        for registry in registries {
+            changed.append(&mut registry.changed.lock());
+        }
+
+        for name in changed {
+            let counted = registries
+                .iter()
+                .filter_map(|registry| registry.state.lock().services.get(&name).map(ServiceCounters::read));
+            let sum = counted.reduce(|mut sum, other| {
+                sum.add(&other);
+                sum
+            });
+            match sum {
+                Some(sum) => services.insert(name, Arc::new(sum)),
+                None => services.remove(&name),
+            };
+        }
+
+        traffic.services = services.clone();
+        for registry in registries {
+            registry.add_to(traffic);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use orca_model::report::traffic::ServiceTraffic;
-
     use super::*;
 
     #[test]
@@ -451,15 +527,41 @@ mod tests {
         latency: Duration::ZERO,
     };
 
-    fn reported(registry: &MetricsRegistry) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
+    fn reported(
+        snapshot: &TrafficSnapshot,
+        registries: &[&MetricsRegistry],
+    ) -> CowMap<ServiceName, Arc<ServiceTraffic>> {
         let mut traffic = Traffic::default();
-        registry.add_to(&mut traffic);
+        snapshot.read(registries, &mut traffic);
         traffic.services
+    }
+
+    #[test]
+    fn a_snapshot_sums_all_workers_and_shares_the_services_without_new_counts() {
+        let snapshot = TrafficSnapshot::default();
+        let workers = [&MetricsRegistry::default(), &MetricsRegistry::default()];
+        let [busy, idle] = [numbered_service(1), numbered_service(2)];
+        let counter_sets = workers.map(|worker| worker.revision(&busy, Revision(1)));
+        let idle_set = workers[0].unserved(&idle);
+
+        let first = reported(&snapshot, &workers);
+        assert!(first.is_shared_with(&reported(&snapshot, &workers)));
+
+        for (total, worker) in (1..).zip([0, 1, 1, 0]) {
+            counter_sets[worker].count(OK);
+            let current = reported(&snapshot, &workers);
+            assert_eq!(current[&busy].total().requests, total);
+            assert!(Arc::ptr_eq(&current[&idle], &first[&idle]));
+        }
+
+        idle_set.record_defect(ResponseDefect::Late);
+        assert_eq!(reported(&snapshot, &workers)[&idle].total().defects.len(), 1);
     }
 
     #[test]
     fn counters_of_removed_revisions_are_merged_without_loss() {
         let registry = MetricsRegistry::default();
+        let snapshot = TrafficSnapshot::default();
         let name: ServiceName = "shop/web".parse().unwrap();
         let unserved = registry.unserved(&name);
         let first = registry.revision(&name, Revision(1));
@@ -467,19 +569,22 @@ mod tests {
         for revision in 1..=100 {
             registry.revision(&name, Revision(revision)).count(OK);
             registry.prune();
-            let reported = reported(&registry);
+            let reported = reported(&snapshot, &[&registry]);
             assert_eq!(reported[&name].total().requests, revision);
             assert!(reported[&name].revisions.len() <= 1 + IDLE_REVISIONS_MAX);
         }
 
         first.count(OK);
-        let separate: Vec<_> =
-            reported(&registry)[&name].revisions.iter().map(|(r, counted)| (r.0, counted.requests)).collect();
+        let separate: Vec<_> = reported(&snapshot, &[&registry])[&name]
+            .revisions
+            .iter()
+            .map(|(r, counted)| (r.0, counted.requests))
+            .collect();
         assert_eq!(separate, [(1, 2), (97, 1), (98, 1), (99, 1), (100, 1)]);
         drop(first);
         drop(unserved);
         registry.prune();
-        let reported = reported(&registry);
+        let reported = reported(&snapshot, &[&registry]);
         assert_eq!((reported[&name].revisions.len(), reported[&name].total().requests), (0, 101));
     }
 
@@ -490,14 +595,16 @@ mod tests {
     #[test]
     fn only_the_most_recently_removed_services_are_reported() {
         let registry = MetricsRegistry::default();
+        let snapshot = TrafficSnapshot::default();
         let kept = registry.unserved(&numbered_service(0));
 
         for number in (1..=REMOVED_SERVICES_MAX + 50).rev() {
             registry.revision(&numbered_service(number), Revision(1)).count(OK);
+            reported(&snapshot, &[&registry]);
             registry.prune();
         }
 
-        let reported = reported(&registry);
+        let reported = reported(&snapshot, &[&registry]);
         assert_eq!(reported.len(), 1 + REMOVED_SERVICES_MAX);
         assert!((1..=REMOVED_SERVICES_MAX).all(|number| reported[&numbered_service(number)].total().requests == 1));
         assert!(reported.contains_key(&numbered_service(0)));

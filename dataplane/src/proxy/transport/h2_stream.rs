@@ -83,8 +83,8 @@ impl Drop for H2Stream {
     }
 }
 
-/// Waits until the client's window and the stream's buffer have room for another chunk. Call it only with a chunk in
-/// hand, because the reservation takes window from the other streams.
+/// Waits until the peer's window and the stream's buffer have room for another chunk. The reservation takes one byte of
+/// window from the other streams, so with a client's window, which may be tiny, call it only with a chunk in hand.
 pub fn poll_capacity(send: &mut SendStream<Bytes>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
     send.reserve_capacity(1);
     while send.capacity() == 0 {

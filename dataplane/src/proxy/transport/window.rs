@@ -4,19 +4,29 @@
 //!
 //! An advertised window cannot be revoked, so it counts against the budget until the client has used it. A body of known
 //! length is never granted more than its remainder, and leaves nothing reserved when it ends.
+//!
+//! Unread data occupies the connection's window, so a few stalled bodies could block all others. When that happens, the
+//! connection is restricted: every stream gets the smallest window, and that much of each body is buffered outside the
+//! budget, as it would be on a connection of its own.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use h2::{FlowControl, RecvStream};
+use h2::RecvStream;
 use http::HeaderMap;
 use parking_lot::Mutex;
+
+use super::h2_buffer::ReceiveBuffer;
 
 /// The initial window of a connection (RFC 9113, section 6.9.2). It does not count against the budget.
 const CONNECTION_BYTES_MIN: u32 = 65_535;
 /// The window of one stream, which limits an upload to 40 MiB/s at a round-trip time of 50 ms.
 pub const STREAM_BYTES_MAX: u32 = 2 << 20;
+/// The window of one stream of a restricted connection.
+const STREAM_BYTES_MIN: u32 = CONNECTION_BYTES_MIN;
+/// A restriction ends when the bodies together have at most this many unread bytes.
+const UNRESTRICTED_UNREAD_MAX: u64 = 16 << 10;
 /// The total for all connections of the process.
 const BUDGET_BYTES: u32 = 32 << 20;
 /// A connection gets at most this fraction of the budget that the others leave, so a new upload always gets a part.
@@ -38,6 +48,9 @@ pub struct ReceiveWindow {
     bodies: Arc<Mutex<Bodies>>,
     /// When the counts were last halved, by the worker's clock.
     halved_at: u64,
+    /// The size that was last applied.
+    target: u32,
+    is_restricted: bool,
 }
 
 /// A connection's part of the budget. Both sizes exclude [`CONNECTION_BYTES_MIN`].
@@ -60,8 +73,22 @@ struct Bodies {
 #[derive(Debug)]
 struct OpenBody {
     id: u32,
-    flow: FlowControl,
+    buffer: ReceiveBuffer,
     demand: Demand,
+    /// The connection was restricted, and the client has not acknowledged the smaller window.
+    awaits_smaller_window: bool,
+}
+
+/// The needs of all bodies of a connection, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    unread: u64,
+    /// The part of `unread` that is buffered outside the budget.
+    exempt: u64,
+    /// The part of `unread` for which the window is extended from the budget.
+    held: u64,
+    /// The window from the budget, including `held`.
+    desired: u64,
 }
 
 /// The progress of one request body.
@@ -76,7 +103,6 @@ struct Demand {
 /// The receiving half of a stream. Consuming its data replenishes and grows the connection's window.
 #[derive(Debug)]
 pub struct ReceiveStream {
-    stream: RecvStream,
     id: u32,
     remaining: Option<u64>,
     bodies: Arc<Mutex<Bodies>>,
@@ -84,46 +110,128 @@ pub struct ReceiveStream {
 
 impl ReceiveWindow {
     pub fn new(budget: Arc<WindowBudget>) -> ReceiveWindow {
-        ReceiveWindow { reservation: Reservation::new(budget), bodies: Arc::default(), halved_at: 0 }
+        ReceiveWindow {
+            reservation: Reservation::new(budget),
+            bodies: Arc::default(),
+            halved_at: 0,
+            target: CONNECTION_BYTES_MIN,
+            is_restricted: false,
+        }
     }
 
     /// Registers a request body and its declared length.
-    pub fn open(&self, mut stream: RecvStream, length: Option<u64>) -> ReceiveStream {
+    pub fn open(&self, stream: RecvStream, length: Option<u64>) -> ReceiveStream {
         let id = stream.stream_id().as_u32();
-        let flow = stream.flow_control().clone();
-        self.bodies.lock().open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent_bytes: 0 } });
-        ReceiveStream { stream, id, remaining: length, bodies: Arc::clone(&self.bodies) }
+        let buffer = ReceiveBuffer::new(stream);
+        let demand = Demand { remaining: length, recent_bytes: 0 };
+        self.bodies.lock().open.push(OpenBody { id, buffer, demand, awaits_smaller_window: self.is_restricted });
+
+        ReceiveStream { id, remaining: length, bodies: Arc::clone(&self.bodies) }
+    }
+
+    /// Moves the unread frames of all bodies out of `h2`.
+    pub fn collect_frames(&self) {
+        for body in &mut self.bodies.lock().open {
+            body.buffer.collect_frames();
+        }
     }
 
     /// Returns the new target size of the window if it has changed. Apply it before the connection writes again.
-    pub fn adjust(&mut self, now: u64) -> Option<u32> {
+    ///
+    /// `resize_streams` sets the window of all streams, and returns whether that is possible now.
+    pub fn adjust(&mut self, now: u64, resize_streams: impl FnOnce(u32) -> bool) -> Option<u32> {
         let halvings = u32::try_from(now.saturating_sub(self.halved_at) / HALF_LIFE_MS).unwrap_or(u32::MAX);
         if halvings > 0 {
             self.halved_at = now;
         }
 
         let mut bodies = self.bodies.lock();
-        let is_shared = bodies.open.len() > 1;
-        let mut desired = 0;
-
-        for OpenBody { flow, demand, .. } in &mut bodies.open {
-            demand.recent_bytes = demand.recent_bytes.checked_shr(halvings).unwrap_or(0);
-            // A body that is not being consumed must not take the window that the other bodies need.
-            let unread = if is_shared { flow.used_capacity() as u64 } else { 0 };
-            desired += demand.bytes(unread);
+        for body in &mut bodies.open {
+            body.demand.recent_bytes = body.demand.recent_bytes.checked_shr(halvings).unwrap_or(0);
+            body.update_smaller_window();
         }
 
-        let consumed = std::mem::take(&mut bodies.consumed);
+        let consumed = saturating_u32(std::mem::take(&mut bodies.consumed));
+        let mut usage = bodies.usage(self.is_restricted);
+        self.reservation.resize(saturating_u32(usage.desired), saturating_u32(usage.held), consumed);
+
+        // Windows shrink only while the client can send nothing. Some clients reserve window for a frame, acknowledge
+        // the setting and then send the frame, for which `h2` would reset the stream.
+        let should_restrict = if self.is_restricted {
+            usage.unread > UNRESTRICTED_UNREAD_MAX
+        } else {
+            usage.held >= u64::from(CONNECTION_BYTES_MIN + self.reservation.reserved)
+        };
+
+        let stream_bytes = if should_restrict { STREAM_BYTES_MIN } else { STREAM_BYTES_MAX };
+        if should_restrict != self.is_restricted && resize_streams(stream_bytes) {
+            self.is_restricted = should_restrict;
+            for body in &mut bodies.open {
+                body.awaits_smaller_window = should_restrict;
+            }
+
+            usage = bodies.usage(should_restrict);
+            self.reservation.resize(saturating_u32(usage.desired), saturating_u32(usage.held), 0);
+        }
         drop(bodies);
 
-        let before = self.reservation.target;
-        self.reservation.resize(saturating_u32(desired), saturating_u32(consumed));
-        (self.reservation.target != before).then_some(CONNECTION_BYTES_MIN + self.reservation.target)
+        let target = CONNECTION_BYTES_MIN + self.reservation.target + saturating_u32(usage.exempt);
+        (std::mem::replace(&mut self.target, target) != target).then_some(target)
+    }
+
+    /// Whether the streams have the smallest window, because unread bodies have filled that of the connection.
+    pub fn is_restricted(&self) -> bool {
+        self.is_restricted
     }
 
     /// Whether the connection holds an unused window while the budget is scarce. Only closing it frees that window.
     pub fn is_wasteful(&self) -> bool {
         self.reservation.is_wasteful()
+    }
+}
+
+impl Bodies {
+    fn usage(&mut self, is_restricted: bool) -> Usage {
+        // A body that is not being consumed must not take the window that the other bodies need.
+        let is_shared = is_restricted || self.open.len() > 1;
+        let mut usage = Usage::default();
+
+        for body in &mut self.open {
+            let unread = if is_shared { body.buffer.unread_bytes() as u64 } else { 0 };
+            let exempt = if is_restricted { unread.min(u64::from(STREAM_BYTES_MIN)) } else { 0 };
+            usage.unread += unread;
+            usage.exempt += exempt;
+            usage.held += unread - exempt;
+            usage.desired += body.demand.bytes(unread - exempt);
+        }
+
+        usage
+    }
+
+    fn position(&self, id: u32) -> usize {
+        self.open.iter().position(|body| body.id == id).expect("a body is listed until its stream is dropped")
+    }
+
+    fn find(&mut self, id: u32) -> &mut OpenBody {
+        let index = self.position(id);
+        &mut self.open[index]
+    }
+}
+
+impl OpenBody {
+    /// `h2` sends no WINDOW_UPDATE for an amount that is small relative to the window, and does not reconsider that when
+    /// the window shrinks. A body whose data has all been read would never receive more.
+    fn update_smaller_window(&mut self) {
+        if !self.awaits_smaller_window {
+            return;
+        }
+
+        let flow = self.buffer.flow_control();
+        let window = flow.available_capacity().saturating_add_unsigned(flow.used_capacity());
+        if window <= STREAM_BYTES_MIN as isize {
+            self.awaits_smaller_window = false;
+            self.buffer.release(0);
+        }
     }
 }
 
@@ -133,13 +241,14 @@ impl Reservation {
     }
 
     /// Moves the target as close to `desired` as the budget allows, after `consumed` bytes of the window were used.
-    fn resize(&mut self, desired: u32, consumed: u32) {
+    /// The `held` bytes are buffered already, so they keep their reservation when other connections reduce the share.
+    fn resize(&mut self, desired: u32, held: u32, consumed: u32) {
         if desired == self.target && (consumed == 0 || self.reserved == 0) {
             return;
         }
         let mut total = self.budget.0.lock();
         let others = *total - self.reserved;
-        self.target = desired.min((BUDGET_BYTES - others) / BUDGET_DIVISOR);
+        self.target = desired.min((BUDGET_BYTES - others) / BUDGET_DIVISOR).max(held.min(self.reserved));
         self.reserved = self.target.max(self.reserved.saturating_sub(consumed));
         *total = others + self.reserved;
     }
@@ -166,44 +275,42 @@ impl Demand {
 impl ReceiveStream {
     /// The next chunk, or `None` after the last one. Trailers may follow.
     pub fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
-        let data = ready!(self.stream.poll_data(context));
+        let mut bodies = self.bodies.lock();
+        let body = bodies.find(self.id);
+        let data = ready!(body.buffer.poll_data(context));
+
         if let Some(Ok(data)) = &data {
-            self.consume(data.len());
+            let bytes = data.len() as u64;
+            self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(bytes));
+            body.demand = Demand { remaining: self.remaining, recent_bytes: body.demand.recent_bytes + bytes };
+            bodies.consumed += bytes;
         }
+
         Poll::Ready(data)
     }
 
     pub fn poll_trailers(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<HeaderMap>, h2::Error>> {
-        self.stream.poll_trailers(context)
+        self.bodies.lock().find(self.id).buffer.poll_trailers(context)
     }
 
     pub fn is_end_stream(&self) -> bool {
-        self.stream.is_end_stream()
+        self.bodies.lock().find(self.id).buffer.is_end_stream()
     }
 
     /// The unconsumed bytes, if the length is known.
     pub fn remaining(&self) -> Option<u64> {
         self.remaining
     }
-
-    fn consume(&mut self, count: usize) {
-        let bytes = count as u64;
-        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(bytes));
-
-        let mut bodies = self.bodies.lock();
-        bodies.consumed += bytes;
-        if let Some(OpenBody { demand, .. }) = bodies.open.iter_mut().find(|body| body.id == self.id) {
-            *demand = Demand { remaining: self.remaining, recent_bytes: demand.recent_bytes + bytes };
-        }
-        drop(bodies);
-        // This fails only if the stream's capacity has already been released.
-        let _ = self.stream.flow_control().release_capacity(count);
-    }
 }
 
 impl Drop for ReceiveStream {
     fn drop(&mut self) {
-        self.bodies.lock().open.retain(|body| body.id != self.id);
+        let mut bodies = self.bodies.lock();
+        let index = bodies.position(self.id);
+        let mut body = bodies.open.swap_remove(index);
+
+        // The client has used this part of the window, and the data is discarded.
+        bodies.consumed += body.buffer.unread_bytes() as u64;
     }
 }
 
@@ -225,7 +332,7 @@ mod tests {
 
     fn uploading_reservation(budget: &Arc<WindowBudget>) -> Reservation {
         let mut reservation = Reservation::new(Arc::clone(budget));
-        reservation.resize(STREAM_BYTES_MAX, 0);
+        reservation.resize(STREAM_BYTES_MAX, 0, 0);
         reservation
     }
 
@@ -233,7 +340,7 @@ mod tests {
     fn idle_connections_reserve_nothing() {
         let budget = Arc::<WindowBudget>::default();
         let mut idle: Vec<ReceiveWindow> = (0..1000).map(|_| ReceiveWindow::new(Arc::clone(&budget))).collect();
-        assert!(idle.iter_mut().all(|window| window.adjust(1000).is_none()));
+        assert!(idle.iter_mut().all(|window| window.adjust(1000, |_| true).is_none()));
         assert_eq!(total(&budget), 0);
         assert_eq!(uploading_reservation(&budget).target, STREAM_BYTES_MAX);
     }
@@ -255,7 +362,7 @@ mod tests {
         for done in 1..=frames {
             let demand =
                 Demand { remaining: Some(u64::from((frames - done) * FRAME)), recent_bytes: u64::from(done * FRAME) };
-            reservation.resize(saturating_u32(demand.bytes(0)), FRAME);
+            reservation.resize(saturating_u32(demand.bytes(0)), 0, FRAME);
             peak = peak.max(total(&budget));
         }
 
@@ -266,9 +373,9 @@ mod tests {
     fn an_advertised_window_stays_reserved_until_it_is_used_or_the_connection_closes() {
         let budget = Arc::<WindowBudget>::default();
         let mut reservation = uploading_reservation(&budget);
-        reservation.resize(0, 0);
+        reservation.resize(0, 0, 0);
         assert_eq!(total(&budget), STREAM_BYTES_MAX);
-        reservation.resize(0, FRAME);
+        reservation.resize(0, 0, FRAME);
         assert_eq!(total(&budget), STREAM_BYTES_MAX - FRAME);
         drop(reservation);
         assert_eq!(total(&budget), 0);
@@ -278,11 +385,23 @@ mod tests {
     fn an_unused_window_is_wasteful_only_while_the_budget_is_scarce() {
         let budget = Arc::<WindowBudget>::default();
         let mut finished = uploading_reservation(&budget);
-        finished.resize(0, 0);
+        finished.resize(0, 0, 0);
         assert!(!finished.is_wasteful());
         let others: Vec<Reservation> = (0..20).map(|_| uploading_reservation(&budget)).collect();
         assert!(finished.is_wasteful());
         assert!(!others.iter().any(Reservation::is_wasteful));
+    }
+
+    #[test]
+    fn buffered_bytes_keep_their_reservation_when_the_share_shrinks() {
+        let budget = Arc::<WindowBudget>::default();
+        let mut stalled = uploading_reservation(&budget);
+        let _others: Vec<Reservation> = (0..20).map(|_| uploading_reservation(&budget)).collect();
+
+        stalled.resize(2 * STREAM_BYTES_MAX, 2 * STREAM_BYTES_MAX, FRAME);
+        assert_eq!(stalled.target, STREAM_BYTES_MAX);
+        stalled.resize(2 * STREAM_BYTES_MAX, 0, FRAME);
+        assert!(stalled.target < STREAM_BYTES_MAX / 2);
     }
 
     #[test]
@@ -291,7 +410,7 @@ mod tests {
         let mut reservations: Vec<Reservation> = (0..100).map(|_| uploading_reservation(&budget)).collect();
         for _ in 0..200 {
             for reservation in &mut reservations {
-                reservation.resize(STREAM_BYTES_MAX, FRAME);
+                reservation.resize(STREAM_BYTES_MAX, 0, FRAME);
             }
         }
         assert!(reservations.iter().all(|reservation| reservation.target > BUDGET_BYTES / 200));
@@ -300,12 +419,12 @@ mod tests {
     proptest! {
         #[test]
         fn reservations_never_exceed_the_budget(
-            steps in proptest::collection::vec((0..64_usize, 0..=BUDGET_BYTES, 0..=STREAM_BYTES_MAX), 0..300),
+            steps in proptest::collection::vec((0..64_usize, 0..=BUDGET_BYTES, 0..=BUDGET_BYTES, 0..=STREAM_BYTES_MAX), 0..300),
         ) {
             let budget = Arc::<WindowBudget>::default();
             let mut reservations: Vec<Reservation> = (0..64).map(|_| Reservation::new(Arc::clone(&budget))).collect();
-            for (index, desired, consumed) in steps {
-                reservations[index].resize(desired, consumed);
+            for (index, desired, held, consumed) in steps {
+                reservations[index].resize(desired, held.min(desired), consumed);
                 prop_assert!(total(&budget) <= BUDGET_BYTES);
                 prop_assert_eq!(total(&budget), reservations.iter().map(|reservation| reservation.reserved).sum::<u32>());
             }

@@ -24,6 +24,7 @@ use super::request::Upload;
 use super::response::{BodyLength, Chunks, Head, Piece, take_head};
 use super::stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
 use super::target::Target;
+use super::tls::ReplicaTls;
 use crate::mesh::Lease;
 use crate::proxy::protocol::body::BodyError;
 use crate::proxy::protocol::header::strip_hop_fields;
@@ -45,6 +46,7 @@ const FIRST_READ_BYTES_MAX: usize = 60 << 10;
 pub struct H1Connection {
     /// The connection's destination.
     pub target: Target,
+    pub tls: Option<ReplicaTls>,
     lease: Option<Lease>,
     reader: ReadHalf,
     writer: WriteHalf,
@@ -100,6 +102,7 @@ impl H1Connection {
         let (reader, writer) = stream.into_split();
         Ok(H1Connection {
             target,
+            tls: destination.tls.clone(),
             lease,
             reader,
             writer,
@@ -223,7 +226,7 @@ impl H1Connection {
         splicer: Option<&Arc<Splicer>>,
     ) -> Result<UpstreamResponse, H1Error> {
         let Head { status, reason, headers, body_length, keeps_alive } = head;
-        let H1Connection { target, lease, reader, writer, read_buffer, .. } = self;
+        let H1Connection { target, tls, lease, reader, writer, read_buffer, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let stream = reunite(reader, writer).map_err(H1Error::Broken)?;
             return Ok(UpstreamResponse::Switched(headers, stream, read_buffer.freeze()));
@@ -247,6 +250,7 @@ impl H1Connection {
             if is_upload_over { Request::Sent(writer) } else { Request::Sending(PendingUpload::new(upload, writer)) };
         let incoming = Incoming {
             target,
+            tls,
             lease,
             reader,
             read_buffer,
@@ -310,6 +314,7 @@ impl PendingUpload {
 #[derive(Debug)]
 pub struct Incoming {
     target: Target,
+    tls: Option<ReplicaTls>,
     lease: Option<Lease>,
     reader: ReadHalf,
     /// Bytes that were read but not consumed yet.
@@ -377,6 +382,7 @@ impl Incoming {
 
         Some(H1Connection {
             target: self.target,
+            tls: self.tls,
             lease: self.lease,
             reader: self.reader,
             writer,
@@ -529,6 +535,7 @@ mod tests {
         let read_buffer = BytesMut::new();
         let mut connection = H1Connection {
             target,
+            tls: None,
             lease: None,
             reader,
             writer,

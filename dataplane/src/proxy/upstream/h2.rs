@@ -5,6 +5,12 @@
 //! As in gRPC clients, a connection is used only after the replica's SETTINGS frame arrives, so no request is sent to a
 //! server that uses another protocol or has just stopped. A request that the replica reports as unprocessed (RFC 9113,
 //! sections 6.8 and 8.7) is returned for a retry, including its body if that is short.
+//!
+//! A connection carries the requests of many clients, and none of them may disturb the others. A response that is not
+//! read is limited only by its own window. New requests avoid a connection on which the replica accepts no more of an
+//! upload, and one on which so many requests were cancelled that the replica could close it.
+
+mod socket;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::{self, SendRequest};
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, SendStream};
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, header};
 use http_body::{Body as _, Frame, SizeHint};
@@ -26,10 +32,12 @@ use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 
+use self::socket::{ReplicaSocket, ResponseBuffers, SharedBuffer};
 use super::stream::{Destination, Stream};
 use crate::mesh::Lease;
 use crate::proxy::protocol::body::{Body, BodyError};
 use crate::proxy::protocol::header::strip_hop_fields;
+use crate::proxy::transport::h2_stream::poll_capacity;
 use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::upstream::target::Target;
 
@@ -39,6 +47,11 @@ const STREAMS_MAX: usize = 100;
 /// The maximum number of connections from one worker to one replica. Beyond it, requests wait as if the replica
 /// accepted no connection.
 const CONNECTIONS_MAX: usize = 64;
+/// A connection gets no new requests after this many of its streams were reset, so it sees at most [`STREAMS_MAX`] more.
+/// Servers close a connection with many resets: Netty after 200 in 30 seconds, and nghttp2 after 1,000.
+const RESETS_MAX: usize = 100;
+/// How long frames that were in transit for a reset stream are ignored. Each later one causes another reset.
+const REMEMBERED_RESET_TIME: Duration = Duration::from_secs(10);
 /// The receive window of one response, comparable to a socket buffer.
 const WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of a connection, large enough that stalled clients do not block other responses.
@@ -86,6 +99,11 @@ struct H2Connection {
     requests: SendRequest<Bytes>,
     /// The number of requests that hold a stream slot.
     streams: Cell<usize>,
+    /// The number of streams that ended before their response was complete.
+    resets: Cell<usize>,
+    /// Held by each upload that waits for the replica. Such an upload may have used up the connection's window.
+    blocked_token: Rc<()>,
+    responses: Rc<ResponseBuffers>,
     /// Whether the connection has delivered a response.
     has_responded: Cell<bool>,
     /// When it was first seen without a request, in milliseconds of the worker's clock.
@@ -97,6 +115,8 @@ struct H2Connection {
 pub struct StreamSlot {
     connection: Rc<H2Connection>,
     pool: Rc<State>,
+    /// The request was sent, and its response is not complete.
+    is_unfinished: bool,
 }
 
 /// Why there was no response.
@@ -127,7 +147,7 @@ impl H2Pool {
         head_bytes_max: usize,
         time_max: Duration,
     ) -> io::Result<StreamSlot> {
-        if let Some(slot) = self.free_slot(destination.target) {
+        if let Some(slot) = self.free_slot(destination.target, false) {
             return Ok(slot);
         }
 
@@ -143,25 +163,36 @@ impl H2Pool {
                 }
 
                 // Other waiting requests may have taken all slots.
-                if let Some(slot) = self.free_slot(destination.target) {
+                if let Some(slot) = self.free_slot(destination.target, false) {
                     return Ok(slot);
                 }
             }
         };
 
-        tokio::time::timeout(time_max, reserving).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        let reserved = tokio::time::timeout(time_max, reserving).await;
+        let reserved = reserved.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        reserved.or_else(|error| self.free_slot(destination.target, true).ok_or(error))
     }
 
-    /// A slot on the first connection that has one, so that surplus connections become idle and expire.
-    fn free_slot(&self, target: Target) -> Option<StreamSlot> {
+    /// A slot on the first connection that has one, so that surplus connections become idle and expire. One with a blocked
+    /// upload is used only if no other can be opened.
+    fn free_slot(&self, target: Target, has_connect_failed: bool) -> Option<StreamSlot> {
         let mut connections = self.0.connections.borrow_mut();
         loop {
-            let index = connections.iter().position(|connection| connection.has_capacity())?;
+            let accepts_blocked = has_connect_failed || connections.len() >= CONNECTIONS_MAX;
+            let index = connections
+                .iter()
+                .position(|connection| connection.has_capacity() && !connection.has_blocked_upload())
+                .or_else(|| connections.iter().position(|connection| accepts_blocked && connection.has_capacity()))?;
             let connection = &connections[index];
             if connection.target == target && connection.is_open() {
                 connection.streams.set(connection.streams.get() + 1);
                 connection.idle_since.set(None);
-                return Some(StreamSlot { connection: Rc::clone(connection), pool: Rc::clone(&self.0) });
+                return Some(StreamSlot {
+                    connection: Rc::clone(connection),
+                    pool: Rc::clone(&self.0),
+                    is_unfinished: false,
+                });
             }
             // The connection closes when its requests have finished.
             connections.remove(index);
@@ -249,15 +280,19 @@ impl H2Connection {
         streams < STREAMS_MAX && streams < self.requests.current_max_send_streams()
     }
 
+    fn has_blocked_upload(&self) -> bool {
+        Rc::strong_count(&self.blocked_token) > 1
+    }
+
     /// Whether the connection accepts requests. The replica may have closed it or sent GOAWAY, or its stream IDs may be
     /// exhausted.
     fn is_open(&self) -> bool {
         let mut context = Context::from_waker(Waker::noop());
-        matches!(self.requests.clone().poll_ready(&mut context), Poll::Ready(Ok(())))
+        self.resets.get() < RESETS_MAX && matches!(self.requests.clone().poll_ready(&mut context), Poll::Ready(Ok(())))
     }
 }
 
-type Driver = client::Connection<Stream, Bytes>;
+type Driver = client::Connection<ReplicaSocket, Bytes>;
 
 async fn open(destination: &Destination, head_bytes_max: usize) -> io::Result<(H2Connection, Driver)> {
     let target = destination.target;
@@ -273,10 +308,17 @@ async fn open(destination: &Destination, head_bytes_max: usize) -> io::Result<(H
         .max_header_list_size(u32::try_from(head_bytes_max).unwrap_or(u32::MAX))
         // In addition to the most recently read body chunk.
         .max_send_buffer_size(WINDOW_BYTES as usize)
+        // The socket collects unread frames, which bounds their overhead without closing the connection.
+        .data_frame_budget(usize::MAX)
+        .max_concurrent_reset_streams(RESETS_MAX + STREAMS_MAX)
+        .reset_stream_duration(REMEMBERED_RESET_TIME)
         .enable_push(false)
         // Open no streams until the replica's settings specify the limit.
         .initial_max_send_streams(0);
-    let (requests, mut driver) = builder.handshake(stream).await.map_err(io_error)?;
+
+    let responses = Rc::<ResponseBuffers>::default();
+    let socket = ReplicaSocket::new(stream, Rc::clone(&responses));
+    let (requests, mut driver) = builder.handshake(socket).await.map_err(io_error)?;
     poll_fn(|context| match Pin::new(&mut driver).poll(context) {
         Poll::Ready(Ok(())) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
         // The replica's reply is not HTTP/2.
@@ -293,6 +335,9 @@ async fn open(destination: &Destination, head_bytes_max: usize) -> io::Result<(H
         lease,
         requests,
         streams: Cell::new(0),
+        resets: Cell::new(0),
+        blocked_token: Rc::default(),
+        responses,
         has_responded: Cell::new(false),
         idle_since: Cell::new(None),
     };
@@ -310,6 +355,7 @@ fn io_error(error: h2::Error) -> io::Error {
 impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.connection.streams.set(self.connection.streams.get() - 1);
+        self.connection.resets.set(self.connection.resets.get() + usize::from(self.is_unfinished));
     }
 }
 
@@ -321,7 +367,7 @@ impl StreamSlot {
 
     /// Sends a request and waits for the response head. Interim responses go to the client through `channel`, if given.
     pub async fn exchange(
-        self,
+        mut self,
         head: Request<()>,
         body: Body,
         channel: Option<&SideChannel>,
@@ -338,8 +384,16 @@ impl StreamSlot {
                 Err(error) => return Err(H2Error::Broken(io_error(error))),
             };
 
-        let mut upload =
-            Some(Upload { body: ReplayBuffer::new(body, &self.pool), send_stream }).filter(|_| !is_body_empty);
+        self.is_unfinished = true;
+        let upload = Upload {
+            body: ReplayBuffer::new(body, &self.pool),
+            send_stream,
+            connection: Rc::clone(&self.connection),
+            has_sent: false,
+            blocked_token: None,
+        };
+
+        let mut upload = Some(upload).filter(|_| !is_body_empty);
         let mut interim_mark = None;
         let result = poll_fn(|context| {
             let sent = upload.as_mut().map_or(Poll::Pending, |upload| upload.poll(context));
@@ -383,8 +437,8 @@ impl StreamSlot {
         });
 
         Ok(response.map(|receive_stream| {
-            let slot = self;
-            Incoming { receive_stream, is_head, has_data: true, _upload_task: rest, _slot: slot }
+            let buffer = self.connection.responses.add(receive_stream);
+            Incoming { buffer, is_head, has_data: true, _upload_task: rest, slot: self }
         }))
     }
 
@@ -444,6 +498,10 @@ pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
 struct Upload {
     body: ReplayBuffer,
     send_stream: SendStream<Bytes>,
+    connection: Rc<H2Connection>,
+    /// Before the first chunk, the stream may have no capacity only because it is not open yet.
+    has_sent: bool,
+    blocked_token: Option<Rc<()>>,
 }
 
 impl Upload {
@@ -454,19 +512,17 @@ impl Upload {
     /// Ready when the whole body is sent or the replica wants no more. Fails if the client aborts the body.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         while !self.body.is_finished {
-            self.send_stream.reserve_capacity(1);
-            while self.send_stream.capacity() == 0 {
-                match ready!(self.send_stream.poll_capacity(context)) {
-                    Some(Ok(_)) => {}
-                    // The response reports the reason.
-                    Some(Err(_)) | None => {
-                        self.body.is_finished = true;
-                        return Poll::Ready(Ok(()));
-                    }
-                }
+            let capacity = poll_capacity(&mut self.send_stream, context);
+            let is_blocked = self.has_sent && capacity.is_pending();
+            self.blocked_token = is_blocked.then(|| Rc::clone(&self.connection.blocked_token));
+            if ready!(capacity).is_err() {
+                // The response reports the reason.
+                self.body.is_finished = true;
+                break;
             }
 
             let frame = ready!(self.body.poll_frame(context)).transpose()?;
+            self.has_sent = true;
             let sent = match frame.map(Frame::into_data) {
                 Some(Ok(data)) if data.is_empty() && !self.body.is_finished => continue,
                 Some(Ok(data)) => self.send_stream.send_data(data, self.body.is_finished),
@@ -600,12 +656,19 @@ impl Drop for UploadTask {
 /// A response's body as it comes from a replica. Dropped before its end, it resets its stream.
 #[derive(Debug)]
 pub struct Incoming {
-    receive_stream: RecvStream,
+    buffer: SharedBuffer,
     is_head: bool,
     /// Trailers may follow the data.
     has_data: bool,
     _upload_task: Option<UploadTask>,
-    _slot: StreamSlot,
+    slot: StreamSlot,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.slot.is_unfinished = self.has_data && !self.is_end_stream();
+        self.slot.connection.responses.remove(&self.buffer);
+    }
 }
 
 impl http_body::Body for Incoming {
@@ -617,21 +680,19 @@ impl http_body::Body for Incoming {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         if self.has_data {
-            if let Some(data) = ready!(self.receive_stream.poll_data(context)) {
-                let data = data.map_err(replica_body_error)?;
-                // A reader that polls for data has consumed the previous data, so the replica may send that much again.
-                self.receive_stream.flow_control().release_capacity(data.len()).map_err(replica_body_error)?;
-                return Poll::Ready(Some(Ok(Frame::data(data))));
+            let data = ready!(self.buffer.borrow_mut().poll_data(context));
+            if let Some(data) = data {
+                return Poll::Ready(Some(data.map(Frame::data).map_err(replica_body_error)));
             }
             self.has_data = false;
         }
 
-        let trailers = ready!(self.receive_stream.poll_trailers(context)).map_err(replica_body_error)?;
+        let trailers = ready!(self.buffer.borrow_mut().poll_trailers(context)).map_err(replica_body_error)?;
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_head || self.receive_stream.is_end_stream()
+        self.is_head || self.buffer.borrow().is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

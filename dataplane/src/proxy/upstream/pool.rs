@@ -7,10 +7,14 @@
 
 use super::h1::H1Connection;
 use super::target::Target;
+use super::tls::ReplicaTls;
 
 /// The maximum number of idle connections from one worker to one replica. The replica has already accepted that many
 /// concurrently, and unused ones expire.
 const IDLE_MAX: usize = 1024;
+/// From this many idle connections on, a connection for a new server name replaces the oldest. Otherwise sequential
+/// requests for many hosts would fill the replica with idle connections.
+const IDLE_FOR_OTHER_NAMES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Pool {
@@ -21,12 +25,21 @@ pub struct Pool {
 impl Pool {
     /// Takes a usable connection to `target`, if any. Connections to a container's previous address are useless,
     /// because another container may have it now. Connections that became idle before `idle_since_min` stay in the
-    /// pool.
-    pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<H1Connection> {
-        while let Some((mut connection, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
+    /// pool, and so do those with other TLS settings.
+    pub fn take(&mut self, target: Target, tls: Option<&ReplicaTls>, idle_since_min: u64) -> Option<H1Connection> {
+        while let Some(position) = self.idle.iter().rposition(|(connection, _)| connection.tls.as_ref() == tls) {
+            if self.idle[position].1 < idle_since_min {
+                return None;
+            }
+
+            let (mut connection, _) = self.idle.remove(position);
             if connection.target == target && connection.is_open_and_idle() {
                 return Some(connection);
             }
+        }
+
+        if self.idle.len() >= IDLE_FOR_OTHER_NAMES_MAX {
+            self.idle.remove(0);
         }
         None
     }

@@ -20,7 +20,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
-use crate::proxy::upstream::tls;
+use crate::proxy::upstream::tls::ReplicaTls;
 
 /// Detects a replica's host that becomes unreachable during a long response.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -32,7 +32,8 @@ pub struct Destination {
     pub target: Target,
     /// Replaces the port of `target`.
     pub port: Option<u16>,
-    pub is_tls: bool,
+    /// `None` for a connection without TLS.
+    pub tls: Option<ReplicaTls>,
     pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
 }
@@ -65,11 +66,9 @@ impl Destination {
     /// streams do not depend on the Orca process of another node.
     pub async fn connect(&self) -> io::Result<(Stream, Option<Lease>)> {
         let (stream, lease) = self.connect_transport().await?;
-        if !self.is_tls {
-            return Ok((stream, lease));
-        }
+        let Some(tls) = &self.tls else { return Ok((stream, lease)) };
         // Boxed, to keep the future small for other requests.
-        Ok((Stream::Remote(Box::pin(tls::connect(stream)).await?), lease))
+        Ok((Stream::Remote(Box::pin(tls.connect(stream)).await?), lease))
     }
 
     async fn connect_transport(&self) -> io::Result<(Stream, Option<Lease>)> {

@@ -1,18 +1,24 @@
-//! TLS to replicas with `protocol = "https"`.
+//! TLS to replicas with `protocol = "https"`. Requests and probes both connect here, so that a passing probe predicts a
+//! working request. The server name is that of the `Host` header, because servers select a certificate by the first and
+//! reject a request whose second differs.
 //!
 //! The replica's certificate is not verified. Such applications create a self-signed one, and the routing tables, not a
 //! name, identify the replica.
 
+use std::fmt;
 use std::io::{self, IoSlice};
+use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
+use http::uri::Authority;
+use orca_model::report::symptoms::Rejection;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
+use rustls::{AlertDescription, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -29,10 +35,28 @@ static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    // Sessions are stored by server name, which is the same for all replicas.
+    // Sessions are stored by server name, which does not identify a replica.
     config.resumption = Resumption::disabled();
     Arc::new(config)
 });
+
+/// The TLS settings of a connection to a replica. A connection serves only requests with equal settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaTls(Arc<ServerName<'static>>);
+
+/// Why a replica that accepted a connection did not complete the handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum HandshakeFailure {
+    #[error("it probably has no certificate for this host")]
+    NameRejected,
+    #[error("it does not speak TLS")]
+    NotTls,
+    /// TLS 1.3 reports this only after the client has finished its part of the handshake and sent its request.
+    #[error("it requires a client certificate")]
+    CertificateRequired,
+    #[error("its TLS settings or its certificate are not supported")]
+    Other,
+}
 
 /// Behaves like a socket for the HTTP client, which never flushes: pending output is sent while it waits for input.
 struct Encrypted<S>(TlsStream<S>);
@@ -40,16 +64,57 @@ struct Encrypted<S>(TlsStream<S>);
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 
-/// A connector for HTTP/1.1 that accepts any certificate. It still verifies the signature of the handshake.
-pub fn replica_tls_connector() -> TlsConnector {
-    TlsConnector::from(Arc::clone(&CONFIG))
+impl ReplicaTls {
+    /// The settings for a request with this `Host` header. No server name is sent if the header has no DNS name.
+    pub fn for_host(host: &str) -> ReplicaTls {
+        let name = host.parse::<Authority>().ok().map(|host| host.host().trim_end_matches('.').to_ascii_lowercase());
+        let name = name.and_then(|name| DnsName::try_from(name).ok());
+        // rustls omits the extension for any address.
+        ReplicaTls(Arc::new(name.map_or_else(|| ServerName::from(Ipv4Addr::UNSPECIFIED), ServerName::DnsName)))
+    }
+
+    /// Performs the handshake on a connection to a replica. It accepts any certificate, but verifies the signature.
+    pub async fn connect<S: Duplex + 'static>(&self, stream: S) -> io::Result<Box<dyn Duplex>> {
+        let name = ServerName::clone(&self.0);
+        let stream = TlsConnector::from(Arc::clone(&CONFIG)).connect(name, stream).await?;
+        Ok(Box::new(Encrypted(stream)))
+    }
 }
 
-/// Performs the handshake on a connection to a replica.
-pub async fn connect<S: Duplex + 'static>(stream: S) -> io::Result<Box<dyn Duplex>> {
-    let name = ServerName::try_from("localhost").expect("a valid DNS name");
-    let stream = replica_tls_connector().connect(name, stream).await?;
-    Ok(Box::new(Encrypted(stream)))
+impl fmt::Display for ReplicaTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.0 {
+            ServerName::DnsName(name) => write!(f, "server name {}", name.as_ref()),
+            _ => f.write_str("no server name"),
+        }
+    }
+}
+
+impl HandshakeFailure {
+    /// Classifies an error of [`ReplicaTls::connect`]. `None` if the transport failed, as it does when a replica exits.
+    pub fn from_error(error: &io::Error) -> Option<HandshakeFailure> {
+        Some(match error.get_ref()?.downcast_ref::<rustls::Error>()? {
+            // Without a certificate for the name, Caddy reports an internal error, and rustls denies access.
+            rustls::Error::AlertReceived(
+                AlertDescription::UnrecognisedName | AlertDescription::InternalError | AlertDescription::AccessDenied,
+            ) => HandshakeFailure::NameRejected,
+            rustls::Error::AlertReceived(AlertDescription::CertificateRequired | AlertDescription::BadCertificate) => {
+                HandshakeFailure::CertificateRequired
+            }
+            rustls::Error::InvalidMessage(_) => HandshakeFailure::NotTls,
+            _ => HandshakeFailure::Other,
+        })
+    }
+
+    /// The category in which the node reports it.
+    pub(crate) fn rejection(self) -> Rejection {
+        match self {
+            HandshakeFailure::NameRejected => Rejection::TlsNameRejected,
+            HandshakeFailure::NotTls => Rejection::TlsNotSpoken,
+            HandshakeFailure::CertificateRequired => Rejection::TlsCertificateRequired,
+            HandshakeFailure::Other => Rejection::TlsHandshakeFailed,
+        }
+    }
 }
 
 impl<S: Duplex> AsyncRead for Encrypted<S> {
@@ -125,5 +190,20 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_server_name_is_the_dns_name_of_the_host() {
+        for host in ["shop.test", "Shop.Test:8443", "shop.test."] {
+            assert_eq!(ReplicaTls::for_host(host).to_string(), "server name shop.test", "{host}");
+        }
+        for host in ["", "192.0.2.1", "192.0.2.1:443", "[2001:db8::1]:443", "a..b", "a b"] {
+            assert_eq!(ReplicaTls::for_host(host).to_string(), "no server name", "{host}");
+        }
     }
 }

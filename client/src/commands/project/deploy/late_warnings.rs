@@ -24,6 +24,10 @@ pub(super) async fn show(
     deployed: &ServiceOutcomes,
     shown_warnings: &[String],
 ) -> Vec<String> {
+    if files.projects.iter().all(|project| replaced_services_with_data(project, deployed).is_empty()) {
+        return Vec::new();
+    }
+
     let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else {
         return Vec::new();
     };

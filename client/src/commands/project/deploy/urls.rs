@@ -1,7 +1,7 @@
 //! The URLs that a deploy prints. Each must open from the user's machine, so a service without a domain is shown at the
 //! public address of a node, and a local name only if the cluster is on this machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::id::ServiceName;
@@ -14,12 +14,15 @@ use crate::commands::wait::rollout::{RolloutResult, Urls};
 use crate::exit::Failure;
 use crate::files::ProjectFiles;
 use crate::options::ServiceArg;
+use crate::output::Output;
 use crate::output::status::route_url;
 use crate::public_address;
 use crate::session::{Session, select_service};
 
 /// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// With more sites, the text output lists only those that the deploy has rolled out.
+const LISTED_SITES_MAX: usize = 20;
 
 /// The services of a deploy that a browser may be able to open, with their web ports.
 pub struct Sites(BTreeMap<ServiceName, ServicePorts>);
@@ -43,7 +46,17 @@ impl Sites {
         Sites(sites)
     }
 
-    pub async fn add_urls(&self, session: &Session, result: RolloutResult) -> RolloutResult {
+    /// Omits the unchanged sites of a large project, whose status would take longer to fetch than the deploy.
+    fn retain_listed(&mut self, rolled_out: &BTreeSet<&ServiceName>) {
+        if self.0.len() > LISTED_SITES_MAX {
+            self.0.retain(|name, _| rolled_out.contains(name));
+        }
+    }
+
+    pub async fn add_urls(mut self, session: &Session, output: &Output, result: RolloutResult) -> RolloutResult {
+        if !output.json && !result.is_detached() {
+            self.retain_listed(&result.services().collect());
+        }
         if self.0.is_empty() || result.has_failed() {
             return result;
         }
@@ -105,6 +118,17 @@ fn service_urls(service: &ServiceStatus, ports: &ServicePorts, nodes: &[NodeStat
 mod tests {
     use super::*;
     use crate::output::sample;
+
+    #[test]
+    fn only_a_large_project_omits_its_unchanged_sites() {
+        let name = |index: usize| format!("shop/s{index}").parse::<ServiceName>().unwrap();
+        for (count, listed) in [(LISTED_SITES_MAX, LISTED_SITES_MAX), (LISTED_SITES_MAX + 1, 1)] {
+            let mut sites = Sites((0..count).map(|index| (name(index), ServicePorts::default())).collect());
+            sites.retain_listed(&BTreeSet::from([&name(3)]));
+            assert_eq!(sites.0.len(), listed);
+            assert!(sites.0.contains_key(&name(3)));
+        }
+    }
 
     #[test]
     fn a_url_opens_from_the_machine_of_the_user() {

@@ -131,7 +131,7 @@ impl TestCluster {
     }
 
     fn next_wakeup(&self) -> Option<Timestamp> {
-        self.with_view(deadline).map(|(at, _)| at)
+        self.with_view(|view| deadline(view, &view.state.services.iter().collect::<Vec<_>>())).map(|(at, _)| at)
     }
 
     fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {

@@ -22,7 +22,7 @@ impl RolloutPass<'_> {
     pub(super) fn record_baseline(&mut self) {
         let at = self.view.counters_read_at();
         let proxy_counters = self.view.proxy_counters(self.name);
-        let before = self.view.recent_traffic.get(self.name).cloned().unwrap_or_default();
+        let before = self.view.recent_window(self.name).unwrap_or_default();
         self.step(Step::StartRollout { service: self.name.clone(), baseline: Baseline { at, proxy_counters, before } });
     }
 

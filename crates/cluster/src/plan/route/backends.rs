@@ -23,8 +23,8 @@ const MODULE_PORT: u16 = 80;
 /// The approximate duration of a graceful WebSocket close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
-/// A service's entry in the tables, without the replicas that are hidden from `recipient`. A new input must also be
-/// compared in [`cache`](super::cache).
+/// A service's entry in the tables, without the replicas that are hidden from `recipient`. It may depend only on the
+/// inputs that [`changes`](crate::plan::changes) compares.
 pub(super) fn upstream(
     view: View<'_>,
     name: &ServiceName,

@@ -21,7 +21,7 @@ use crate::view::View;
 /// The steps that record which service holds each route.
 pub fn next(view: View<'_>, tables: &Tables) -> Vec<Step> {
     let held = &view.state.routes;
-    if held.iter().eq(&tables.routes) {
+    if *held == tables.routes {
         return Vec::new();
     }
 
@@ -71,6 +71,35 @@ fn is_taken_over(view: View<'_>, tables: &Tables, route: &RouteKey, holder: &Ser
 fn was_requested_for(deployed: &DeployedService, route: &Route) -> bool {
     deployed.removal.is_none()
         && (deployed.newest_record().spec.routes.contains(route) || deployed.spec().routes.contains(route))
+}
+
+/// Everything that [`Claims::resolve`] reads of a service that holds all of its routes, and has the same routes in every
+/// revision that counts. While this value stays the same, a rollout of the service moves no route.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct UncontestedRoutes {
+    routes: Vec<RouteKey>,
+    has_backends: bool,
+}
+
+impl UncontestedRoutes {
+    /// `None` if the service is gaining or losing a route. `upstream` is its entry in the tables.
+    pub(super) fn of(
+        state: &State,
+        name: &ServiceName,
+        deployed: &DeployedService,
+        upstream: &Upstream,
+    ) -> Option<UncontestedRoutes> {
+        let target_routes = &deployed.spec().routes;
+        let serving = upstream.backends.iter().filter_map(|backend| deployed.revision_for_template(backend.revision));
+        let mut records = serving.chain([deployed.settled_record()?, deployed.newest_record()]);
+        if deployed.removal.is_some() || records.any(|record| record.spec.routes != *target_routes) {
+            return None;
+        }
+
+        let routes: Vec<RouteKey> = target_routes.iter().cloned().map(RouteKey).collect();
+        let is_holder = routes.iter().all(|route| state.routes.get(route) == Some(name));
+        is_holder.then_some(UncontestedRoutes { routes, has_backends: !upstream.backends.is_empty() })
+    }
 }
 
 /// The services with a claim on each route.

@@ -7,7 +7,7 @@ use orca_model::event::Actor;
 use orca_model::id::{Generation, ReplicaId, Revision};
 use orca_model::network::overlay::WireguardKey;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
-use orca_model::route::{Endpoint, RevisionOverrides};
+use orca_model::route::{Endpoint, RevisionOverrides, RouteKey};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Protocol;
 use orca_model::state::{Placement, PlacementState};
@@ -17,6 +17,7 @@ use super::*;
 use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
 use crate::inventory::Inventory;
+use crate::plan::changes::ChangeTracker;
 
 const NODE: NodeId = NodeId(1);
 const OTHER_NODE: NodeId = NodeId(2);
@@ -81,10 +82,11 @@ impl TestCluster {
 
     fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
-        let mut report = NodeReport { at: NOW, replicas: self.ready.clone(), ..NodeReport::default() };
+        let mut report = NodeReport { at: NOW, replicas: self.ready.clone().into(), ..NodeReport::default() };
         report.facts.network.key = self.key;
         inventory.record(NODE, report, NOW);
-        let (sent, recent) = Default::default();
+        let sent = BTreeMap::new();
+        let recent = BTreeMap::new();
         read(View {
             state: &self.state,
             inventory: &inventory,
@@ -109,11 +111,11 @@ impl TestCluster {
     }
 
     /// The tables of `NODE` from the cache, which must equal those of a complete computation.
-    fn cached_tables(&self, cache: &mut cache::TableCache) -> Tables {
+    fn cached_tables(&self, (tracker, cache): &mut (ChangeTracker, cache::TableCache)) -> Tables {
         let state = Arc::new(self.state.clone());
         let cached = self.with_view(|view| {
-            let tables = cache.tables(&state, view);
-            cache.tables_for_node(view, &tables, NODE)
+            cache.update(view, &tracker.advance(&state, view));
+            tables_for_node(view, cache.tables(), NODE)
         });
         assert_eq!(cached, self.tables_for_node(NODE));
         cached
@@ -165,7 +167,7 @@ fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[test]
 fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
-    let mut cache = cache::TableCache::default();
+    let mut cache = (ChangeTracker::default(), cache::TableCache::default());
 
     let blog: ServiceName = "blog/web".parse().unwrap();
     let shop: ServiceName = "shop/web".parse().unwrap();
@@ -173,7 +175,8 @@ fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
     cluster.deploy("blog", "domain = \"blog.test\"");
     cluster.deploy("shop", "domain = \"shop.test\"");
     cluster.serve("blog/web");
-    let first = cluster.cached_tables(&mut cache);
+    cluster.cached_tables(&mut cache);
+    let first_entry = Arc::clone(&cache.1.tables().services[&blog]);
     cluster.serve_at("10.224.1.2:80");
     assert_eq!(cluster.cached_tables(&mut cache).services[&shop].backends.len(), 1);
 
@@ -187,7 +190,7 @@ fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
     assert!(cluster.state.services.remove(&shop));
     let last = cluster.cached_tables(&mut cache);
     assert_eq!((last.services.len(), last.routes.len()), (1, 1));
-    assert!(Arc::ptr_eq(&first.services[&blog], &last.services[&blog]));
+    assert!(Arc::ptr_eq(&first_entry, &cache.1.tables().services[&blog]));
 }
 
 #[test]
@@ -232,14 +235,13 @@ fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
 
     let name: ServiceName = "shop/web".parse().unwrap();
     let address = "10.224.1.2:80".parse().unwrap();
-    let mut cache = cache::TableCache::default();
+    let mut cache = (ChangeTracker::default(), cache::TableCache::default());
 
     for (phase, expected) in
         [(Phase::Creating, (0, 0)), (Phase::Starting, (0, 1)), (Phase::Ready, (1, 0)), (Phase::Unready, (0, 1))]
     {
         Arc::make_mut(cluster.ready.values_mut().next().unwrap()).phase = phase;
-        let state = Arc::new(cluster.state.clone());
-        let tables = cluster.with_view(|view| cache.tables(&state, view));
+        let tables = cluster.cached_tables(&mut cache);
 
         let upstream = &tables.services[&name];
         assert_eq!((upstream.backends.len(), upstream.unready.len()), expected, "{phase:?}");

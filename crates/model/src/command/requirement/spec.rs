@@ -531,6 +531,7 @@ fn edge(value: &Edge) -> Requirement {
         error_pages,
         port_routes,
         tls_passthrough,
+        request_buffering,
     } = value;
 
     Requirement::all([
@@ -546,6 +547,7 @@ fn edge(value: &Edge) -> Requirement {
         Requirement::when(!error_pages.is_empty(), ClusterVersion::V2, "`error_pages`"),
         Requirement::when(!port_routes.is_empty(), ClusterVersion::V2, "`port_routes`"),
         Requirement::when(tls_passthrough.is_some(), ClusterVersion::V3, "`tls_passthrough`"),
+        Requirement::when(request_buffering.is_some(), ClusterVersion::V3, "`request_buffering`"),
     ])
 }
 

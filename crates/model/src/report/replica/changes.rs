@@ -12,6 +12,7 @@ use super::{HostFacts, NodeReport, ReplicaReport};
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
 use crate::report::symptoms::Symptoms;
 use crate::report::traffic::Traffic;
+use crate::shared::{CowMap, changed_keys};
 use crate::time::Timestamp;
 use crate::volume::scan::VolumeReport;
 
@@ -43,24 +44,26 @@ impl ReportDelta {
     pub fn between(before: &NodeReport, after: &NodeReport) -> ReportDelta {
         let NodeReport { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, defects, refused } = traffic;
+        let (replicas, removed_replicas) = difference(&before.replicas, replicas);
+        let (services, removed_services) = difference(&before.traffic.services, services);
 
         ReportDelta {
             at: *at,
-            replicas: changed_entries(&before.replicas, replicas),
-            removed_replicas: removed_keys(&before.replicas, replicas),
+            replicas,
+            removed_replicas,
             acknowledged: *acknowledged,
             symptoms: symptoms.clone().filter(|_| *symptoms != before.symptoms),
             traffic: Traffic {
                 at: *counted_at,
                 started: *started,
                 gaps: *gaps,
-                services: changed_entries(&before.traffic.services, services),
+                services: services.into(),
                 in_flight: in_flight.clone(),
                 // These maps are sent in full, because they are small and empty on most nodes.
                 defects: defects.clone(),
                 refused: refused.clone(),
             },
-            removed_services: removed_keys(&before.traffic.services, services),
+            removed_services,
             facts: (*facts != before.facts).then(|| facts.clone()),
             volumes: (*volumes != before.volumes).then(|| volumes.clone()),
         }
@@ -82,8 +85,7 @@ impl ReportDelta {
         report.at = at;
         report.acknowledged = acknowledged;
         report.symptoms = symptoms.or(report.symptoms.take());
-        report.replicas.extend(replicas);
-        report.replicas.retain(|id, _| !removed_replicas.contains(id));
+        update(&mut report.replicas, &replicas, &removed_replicas);
 
         let Traffic { at, started, gaps, services, in_flight, defects, refused } = traffic;
         report.traffic = Traffic {
@@ -95,8 +97,7 @@ impl ReportDelta {
             refused,
             services: std::mem::take(&mut report.traffic.services),
         };
-        report.traffic.services.extend(services);
-        report.traffic.services.retain(|name, _| !removed_services.contains(name));
+        update(&mut report.traffic.services, &services, &removed_services);
 
         if let Some(volumes) = volumes {
             report.volumes = volumes;
@@ -107,16 +108,30 @@ impl ReportDelta {
     }
 }
 
-fn changed_entries<K: Ord + Clone, V: PartialEq + Clone>(
+/// The new and changed entries, and the removed keys.
+fn difference<K: Ord + Clone, V: PartialEq + Clone>(
     before: &BTreeMap<K, V>,
     after: &BTreeMap<K, V>,
-) -> BTreeMap<K, V> {
-    let changed = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
-    changed.map(|(key, value)| (key.clone(), value.clone())).collect()
+) -> (BTreeMap<K, V>, BTreeSet<K>) {
+    let mut changed = BTreeMap::new();
+    let mut removed = BTreeSet::new();
+    for key in changed_keys(before, after) {
+        match after.get(key) {
+            Some(value) => _ = changed.insert(key.clone(), value.clone()),
+            None => _ = removed.insert(key.clone()),
+        }
+    }
+    (changed, removed)
 }
 
-fn removed_keys<K: Ord + Clone, V>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeSet<K> {
-    before.keys().filter(|key| !after.contains_key(*key)).cloned().collect()
+/// Without a change, the map stays shared with the previous report.
+fn update<K: Ord + Clone, V: Clone>(map: &mut CowMap<K, V>, changed: &BTreeMap<K, V>, removed: &BTreeSet<K>) {
+    for (key, value) in changed {
+        map.insert(key.clone(), value.clone());
+    }
+    for key in removed {
+        map.remove(key);
+    }
 }
 
 #[cfg(test)]
@@ -198,6 +213,10 @@ mod tests {
 
         let delta = ReportDelta::between(&before, &after);
         assert_eq!((delta.replicas.len(), delta.facts.is_some()), (0, false));
+
+        let mut updated = before.clone();
+        delta.clone().apply_to(&mut updated);
+        assert!(updated.replicas.is_shared_with(&before.replicas), "the receiver does not copy the replicas");
         assert!(serde_json::to_string(&delta).unwrap().len() < 200);
     }
 }

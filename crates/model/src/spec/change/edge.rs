@@ -31,6 +31,7 @@ pub(super) fn compare(change: &mut Change, old: &Edge, new: &Edge) {
         error_pages,
         port_routes,
         tls_passthrough,
+        request_buffering,
     } = new;
 
     const EFFECT: Effect = Effect::Reroute;
@@ -64,6 +65,7 @@ pub(super) fn compare(change: &mut Change, old: &Edge, new: &Edge) {
     change.compare_sets(EFFECT, "allowed network", &old.allow, allow);
     change.compare_sets(EFFECT, "denied network", &old.deny, deny);
     change.compare(EFFECT, "max_body", &old.max_body, max_body, or_none);
+    change.compare(EFFECT, "request_buffering", &old.request_buffering, request_buffering, or_none);
     change.compare(EFFECT, "sticky", &old.sticky, sticky, |sticky| match sticky {
         Sticky::Off => "off".to_owned(),
         Sticky::Cookie => "cookie".to_owned(),

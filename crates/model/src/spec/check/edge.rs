@@ -57,6 +57,7 @@ impl SpecValidator {
             error_pages,
             port_routes,
             tls_passthrough,
+            request_buffering,
         } = &service.edge;
 
         if *protocol != Protocol::default() {
@@ -77,6 +78,7 @@ impl SpecValidator {
                 ("allow", !allow.is_empty()),
                 ("deny", !deny.is_empty()),
                 ("max_body", max_body.is_some()),
+                ("request_buffering", request_buffering.is_some()),
                 ("sticky", *sticky != Sticky::default()),
                 ("rate_limit", rate_limit.is_some()),
                 ("forward_auth", forward_auth.is_some()),
@@ -120,6 +122,14 @@ impl SpecValidator {
         if *max_body == Some(Memory(0)) {
             self.add("max_body", "a limit of 0 would reject every request body")
                 .with_hint("for example \"50Mi\"; to block clients, use `allow` and `deny`");
+        }
+
+        if let Some(size) = request_buffering
+            && !(1..=Edge::REQUEST_BUFFER_MAX.0).contains(&size.0)
+        {
+            let size_max = Edge::REQUEST_BUFFER_MAX;
+            self.add("request_buffering", format!("{size} is out of range: more than 0, and at most {size_max}"))
+                .with_hint("the rest of a larger body is streamed; `false` turns buffering off");
         }
 
         if let Some(RateLimit { requests_per_second, burst }) = rate_limit {

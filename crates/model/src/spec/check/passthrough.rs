@@ -51,6 +51,7 @@ fn keys_that_need_requests(edge: &Edge) -> impl Iterator<Item = &'static str> {
         ("compress", edge.compress),
         ("basic_auth", !edge.basic_auth.is_empty()),
         ("max_body", edge.max_body.is_some()),
+        ("request_buffering", edge.request_buffering.is_some()),
         ("sticky", edge.sticky == Sticky::Cookie),
         ("forward_auth", edge.forward_auth.is_some()),
         ("error_pages", !edge.error_pages.is_empty()),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use http::header::{self, HeaderValue};
 use http::{Method, Response, Version};
 use hyper::ext::ReasonPhrase;
-use orca_model::report::traffic::ResponseDefect;
+use orca_model::report::traffic::{REPLICA_STREAM_LIMIT, ResponseDefect};
 use orca_model::spec::Protocol;
 
 use super::forwarded::ProxyHeaders;
@@ -27,6 +27,7 @@ use crate::proxy::upstream::h2::Unprocessed;
 use crate::proxy::upstream::request::Upload;
 use crate::proxy::upstream::stream::Destination;
 use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::tls::{HandshakeFailure, ReplicaTls};
 use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 use crate::proxy::upstream::{h1, h2};
 
@@ -34,6 +35,8 @@ use crate::proxy::upstream::{h1, h2};
 pub(super) enum AttemptError {
     /// Nothing was sent: the replica accepts no connection.
     Refused(io::Error),
+    /// The replica rejected the TLS handshake. It is not ejected, because the client chooses the server name.
+    Handshake(HandshakeFailure, io::Error),
     /// Nothing was sent: the module is busy or not loaded.
     ReturnedByModule,
     /// Nothing was sent: a pooled connection was closed, or the replica is no longer at that address.
@@ -76,11 +79,12 @@ impl ProxyRequest<'_> {
         let replica = &backend.replica;
         let worker = self.request_context.worker();
         let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.idle_since_min() };
-        let pooled = replica.pool.borrow_mut().take(target, idle_since_min);
+        let tls = (backend.protocol == Protocol::Https).then(|| ReplicaTls::for_host(outgoing.host()));
+        let pooled = replica.pool.borrow_mut().take(target, tls.as_ref(), idle_since_min);
         let connection = match pooled {
             Some(connection) => connection,
             None => {
-                let connected = H1Connection::connect(&self.destination(backend), worker.connect_time_max()).await;
+                let connected = H1Connection::connect(&self.destination(backend, tls), worker.connect_time_max()).await;
                 // Newer tables no longer list the replica at this address, so another container may have accepted the
                 // connection.
                 if replica.target.get() != Some(target) {
@@ -88,6 +92,9 @@ impl ProxyRequest<'_> {
                 }
 
                 connected.map_err(|error| {
+                    if let Some(failure) = HandshakeFailure::from_error(&error) {
+                        return AttemptError::Handshake(failure, error);
+                    }
                     if is_replica_failure(&error) {
                         replica.record_failure(worker.now());
                     }
@@ -122,6 +129,11 @@ impl ProxyRequest<'_> {
             }
             Some(Err(h1::H1Error::InvalidResponse(defect))) => Err(AttemptError::InvalidResponse(defect)),
             Some(Err(h1::H1Error::Client(error))) => Err(AttemptError::Client(error)),
+            Some(Err(h1::H1Error::Broken(error)))
+                if HandshakeFailure::from_error(&error) == Some(HandshakeFailure::CertificateRequired) =>
+            {
+                Err(AttemptError::Handshake(HandshakeFailure::CertificateRequired, error))
+            }
             Some(Err(h1::H1Error::Unsent(error) | h1::H1Error::Broken(error))) => {
                 // The replica's other pooled connections were probably closed too.
                 replica.pool.borrow_mut().clear();
@@ -137,13 +149,12 @@ impl ProxyRequest<'_> {
         }
     }
 
-    fn destination(&self, backend: &Backend) -> Destination {
+    fn destination(&self, backend: &Backend, tls: Option<ReplicaTls>) -> Destination {
         let worker = self.request_context.worker();
         let mesh = Arc::clone(&worker.mesh);
         let routed = worker.routed.clone();
         let port = backend.replica.port;
-        let is_tls = backend.protocol == Protocol::Https;
-        Destination { replica: backend.replica.id, target: backend.target, port, is_tls, mesh, routed }
+        Destination { replica: backend.replica.id, target: backend.target, port, tls, mesh, routed }
     }
 
     /// Sends the request over a shared HTTP/2 connection.
@@ -157,7 +168,7 @@ impl ProxyRequest<'_> {
         let worker = self.request_context.worker();
         let time_max = worker.connect_time_max();
         let slot =
-            replica.h2_pool.reserve_stream(&self.destination(backend), service.response_head_max, time_max).await;
+            replica.h2_pool.reserve_stream(&self.destination(backend, None), service.response_head_max, time_max).await;
         if replica.target.get() != Some(backend.target) {
             return Err(AttemptError::Stale);
         }
@@ -167,7 +178,9 @@ impl ProxyRequest<'_> {
                 return AttemptError::InvalidResponse(ResponseDefect::Syntax);
             }
             // A replica that is at capacity is still healthy.
-            if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
+            if error.kind() == io::ErrorKind::QuotaExceeded {
+                worker.metrics.record_refusal(REPLICA_STREAM_LIMIT);
+            } else if is_replica_failure(&error) {
                 replica.record_failure(worker.now());
             }
             AttemptError::Refused(error)
@@ -178,7 +191,10 @@ impl ProxyRequest<'_> {
         // Both sides of a gRPC call may be idle for long periods. This is never allowed for other requests.
         let call = Call::from_headers(&outgoing.head.headers);
         self.request_context.allow_idle(call.is_some());
-        let response_timeout = service.call_timeout(call.and_then(|call| call.timeout));
+        let response_timeout = match call {
+            Some(call) => service.call_timeout(call.timeout, self.request_context.side_channel().is_none()),
+            None => service.response_timeout,
+        };
 
         let reused = slot.is_reused();
         let broken_pipe = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };

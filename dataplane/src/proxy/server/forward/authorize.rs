@@ -7,14 +7,16 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use http::{HeaderMap, Method};
+use http::{HeaderMap, Method, header};
 use http_body::Body as _;
 
 use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::forward_auth::{ForwardAuth, OriginalRequest, set_auth_request_headers};
+use crate::proxy::middleware::forward_auth::{
+    ForwardAuth, OriginalRequest, add_auth_cookies, set_auth_request_headers,
+};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::table::Service;
@@ -24,6 +26,13 @@ use crate::proxy::server::exchange::Content;
 const DISCARDED_FRAMES_MAX: usize = 4;
 
 impl ProxyRequest<'_> {
+    /// Adds the cookies of the approval to any response. The service may have spent a single-use token to refresh them.
+    pub(super) fn add_auth_cookies(&mut self, response: &mut HeaderMap) {
+        if !self.auth_cookies.is_empty() {
+            add_auth_cookies(std::mem::take(&mut self.auth_cookies), response);
+        }
+    }
+
     /// Returns the response for the client if the request is denied. Otherwise adds the user's identity to `headers`.
     pub(super) async fn authorize(
         &mut self,
@@ -74,6 +83,7 @@ impl ProxyRequest<'_> {
         }
 
         auth.copy_identity(response.headers(), headers);
+        self.auth_cookies = response.headers().get_all(header::SET_COOKIE).iter().cloned().collect();
         discard(response.into_body(), self.request_context.worker().now());
         self.exchange.record_route(protected);
         Ok(None)

@@ -3,6 +3,7 @@
 //! A request is retried only if that cannot repeat a side effect: either none of it was sent, or it is idempotent, has no
 //! body and received no response bytes.
 
+use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 
@@ -21,7 +22,16 @@ use crate::proxy::protocol::body::BodyError;
 use crate::proxy::routing::retry::Attempts;
 use crate::proxy::routing::table::Service;
 use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::tls::HandshakeFailure;
 use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
+
+/// The minimum interval between log messages about failed handshakes, which any client of a wildcard domain can cause.
+const HANDSHAKE_LOG_INTERVAL_MS: u64 = 60_000;
+
+thread_local! {
+    /// When this worker may log the next failed handshake, by its clock.
+    static HANDSHAKE_LOG_DUE: Cell<u64> = const { Cell::new(0) };
+}
 
 /// The replica and location of the last attempt.
 struct AttemptTarget {
@@ -40,6 +50,8 @@ impl ProxyRequest<'_> {
         let worker = Rc::clone(self.request_context.worker());
         let mut retries = 0;
         let mut attempts = Attempts::default();
+        // A replica has refused the connection in this round, and may be restarting.
+        let mut was_refused = false;
 
         loop {
             self.service = Some(Rc::clone(&service));
@@ -71,6 +83,7 @@ impl ProxyRequest<'_> {
                 Some((AttemptTarget { replica, location }, AttemptError::Refused(error))) => {
                     tracing::debug!(%replica, at = %location, %error, "failed to connect to a replica");
                     attempts.avoid(replica);
+                    was_refused = true;
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // The other replicas on that node will fail too.
                     if let Some(node) = location.node()
@@ -80,6 +93,21 @@ impl ProxyRequest<'_> {
                             attempts.avoid(other);
                         }
                     }
+                    is_last
+                }
+                Some((AttemptTarget { replica, location }, AttemptError::Handshake(failure, error))) => {
+                    // The other failures are described completely by the error page and the diagnosis.
+                    if failure == HandshakeFailure::Other && worker.now() >= HANDSHAKE_LOG_DUE.get() {
+                        HANDSHAKE_LOG_DUE.set(worker.now() + HANDSHAKE_LOG_INTERVAL_MS);
+                        tracing::warn!(service = %service.name, %replica, at = %location, host = outgoing.host(), %error, "the TLS handshake with a replica failed");
+                    }
+
+                    // A missing client certificate may be reported after the request was sent.
+                    if (is_last && !was_refused) || failure == HandshakeFailure::CertificateRequired {
+                        self.exchange.record_route(&service);
+                        return Err(Refusal::Handshake(failure));
+                    }
+                    attempts.avoid(replica);
                     is_last
                 }
                 Some((AttemptTarget { replica, .. }, AttemptError::ReturnedByModule)) => {
@@ -111,14 +139,7 @@ impl ProxyRequest<'_> {
                     tracing::debug!(%replica, at = %location, "a replica did not respond within the timeout");
                     return Err(Refusal::ResponseTimeout(service.response_timeout));
                 }
-                Some((_, AttemptError::Client(BodyError::TooLarge))) => {
-                    let body_max = service.rules.as_ref().and_then(|rules| rules.body_max);
-                    return Err(Refusal::TooLarge(body_max.unwrap_or_default()));
-                }
-                Some((_, AttemptError::Client(error))) => {
-                    tracing::debug!(%error, "a client closed the connection before its request was complete");
-                    return Err(Refusal::IncompleteBody);
-                }
+                Some((_, AttemptError::Client(error))) => return Err(service.body_refusal(&error)),
                 // Treated like a refused connection: the module has just been stopped.
                 Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable)))
                     if outgoing.is_repeatable =>
@@ -140,6 +161,7 @@ impl ProxyRequest<'_> {
                     });
                 }
                 attempts.next_round();
+                was_refused = false;
             }
 
             // The table may have changed during the wait, so select from the current one.
@@ -149,6 +171,15 @@ impl ProxyRequest<'_> {
 }
 
 impl Service {
+    /// The refusal for a request whose body could not be read.
+    pub(super) fn body_refusal(&self, error: &BodyError) -> Refusal {
+        if let BodyError::TooLarge = error {
+            return Refusal::TooLarge(self.rules.as_ref().and_then(|rules| rules.body_max).unwrap_or_default());
+        }
+        tracing::debug!(%error, "a client closed the connection before its request was complete");
+        Refusal::IncompleteBody
+    }
+
     /// The refusal for a service that has no replica.
     fn no_backend_refusal(&self) -> Refusal {
         let is_replacing = self.hold.is_some() && self.no_backend_reason == NoBackendReason::Failing;

@@ -3,7 +3,9 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
+use crate::proxy::middleware::https::forwarded_scheme;
 use crate::proxy::protocol::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID};
+use crate::proxy::server::connection::Connection;
 
 /// The headers that the proxy adds. They are merged into the header map only for a Wasm module; otherwise they are
 /// encoded directly.
@@ -19,7 +21,8 @@ pub(super) struct ProxyHeaders {
 pub(super) struct ForwardedInfo {
     /// The addresses that the request has passed through, nearest last.
     chain: Vec<u8>,
-    pub(super) proto: Option<HeaderValue>,
+    /// `http` or `https`.
+    pub(super) proto: Option<&'static str>,
     pub(super) host: Option<HeaderValue>,
 }
 
@@ -32,12 +35,17 @@ impl ProxyHeaders {
 }
 
 impl ForwardedInfo {
-    pub(super) fn from_headers(headers: &HeaderMap) -> ForwardedInfo {
+    /// The headers of a trusted proxy take precedence over a PROXY header, whose sender is further from the client.
+    pub(super) fn new(connection: &Connection, headers: &HeaderMap) -> ForwardedInfo {
+        let offloaded = connection.is_tls_offloaded.then_some("https");
+        if !connection.is_trusted {
+            return ForwardedInfo { proto: offloaded, ..ForwardedInfo::default() };
+        }
+
         let chains: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
-        let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
         ForwardedInfo {
             chain: chains.join(&b", "[..]),
-            proto: proto.cloned(),
+            proto: forwarded_scheme(headers).or(offloaded),
             host: headers.get(&X_FORWARDED_HOST).cloned(),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use http::{Method, Request};
+use http::{Method, Request, header};
 
 use super::forwarded::ProxyHeaders;
 use crate::proxy::middleware::rewrite::{Head, Rewrite};
@@ -41,6 +41,11 @@ impl OutgoingRequest {
             let proxy_fields = self.proxy_headers.iter().flat_map(ProxyHeaders::fields);
             upload.replace_head(&self.method, self.head.target(), &self.head.headers, proxy_fields);
         }
+    }
+
+    /// The `Host` header; empty if it is not text.
+    pub(super) fn host(&self) -> &str {
+        self.head.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()
     }
 
     /// Whether the client still waits for `100 Continue` before it sends the body.

@@ -86,8 +86,7 @@ impl ProxyRequest<'_> {
             find_service(&table, host.as_deref(), &path)?
         };
 
-        let forwarded =
-            if client.is_trusted { ForwardedInfo::from_headers(&parts.headers) } else { ForwardedInfo::default() };
+        let forwarded = ForwardedInfo::new(client, &parts.headers);
         if let Some(response) =
             self.redirect_response(&service, &parts, host.as_deref(), &path, raw_target.as_deref(), &forwarded)?
         {
@@ -171,10 +170,20 @@ impl ProxyRequest<'_> {
         let is_head = parts.method == Method::HEAD;
         let client_info =
             rules.as_ref().map(|rules| rules.client_info(address, is_head, proxy_headers.proto == "https", &headers));
-        let body = match &rules {
+        let mut body = match &rules {
             Some(rules) if !body.is_end_stream() => Body::from_client_with_rules(Arc::clone(rules), body, is_trusted),
             _ => Body::from_client(body, is_trusted),
         };
+
+        // An upgrade has no body, and the client of a gRPC call may wait for a response before it sends more.
+        if let Some(buffering) = rules.as_ref().and_then(|rules| rules.buffering.as_ref())
+            && !body.is_end_stream()
+            && Call::from_headers(&headers).is_none()
+        {
+            // Boxed, to keep the future small for other requests.
+            body = Box::pin(self.buffer(buffering, &service, body, &mut headers)).await?;
+            service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
+        }
 
         let mut outgoing =
             self.build_outgoing(parts.method, parts.version, Head::new(uri, raw_target, headers), hop, body);
@@ -259,7 +268,7 @@ impl ProxyRequest<'_> {
 
         ProxyHeaders {
             forwarded_for: forwarded.chain_with(&client.forwarded_for),
-            proto: forwarded.proto.unwrap_or(HeaderValue::from_static(scheme)),
+            proto: HeaderValue::from_static(forwarded.proto.unwrap_or(scheme)),
             id: self.id.clone(),
             host: authority.map(|authority| forwarded.host.unwrap_or(authority)),
         }
@@ -380,7 +389,7 @@ impl ProxyRequest<'_> {
         let certificates = table.certificates.as_ref().zip(host);
         service.https.decide(TransportSecurity {
             is_secure: client.tls_info().is_some(),
-            is_forwarded_https: forwarded.proto.as_ref().is_some_and(|proto| proto == "https"),
+            is_forwarded_https: forwarded.proto == Some("https"),
             has_trusted_certificate: certificates.is_some_and(|(certificates, host)| certificates.is_trusted_for(host)),
             has_https_listener: worker.https_port.is_some(),
         })

@@ -27,6 +27,7 @@ use crate::config::Limits;
 use crate::now;
 use crate::proxy::middleware::error_page;
 use crate::proxy::protocol::body::ClientBody;
+use crate::proxy::protocol::date::add_date;
 use crate::proxy::protocol::framing::Framing;
 use crate::proxy::server::connection::{Connection, Security};
 use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
@@ -163,7 +164,9 @@ async fn serve_requests(
                 if is_last && let Some((side_channel, _)) = request_context.side_channel() {
                     side_channel.set_last();
                 }
-                Ok::<_, Infallible>(forward::serve(request_context, request).await)
+                let mut response = forward::serve(request_context, request).await;
+                add_date(response.headers_mut());
+                Ok::<_, Infallible>(response)
             }
         }
     });

@@ -1,11 +1,12 @@
 //! Serves an HTTP/2 connection. One task performs the connection's I/O, and each stream has its own task. This module
 //! limits the resources that a client can hold: streams, headers, unread request bodies and unread responses.
-//! Priorities are ignored.
+//! A stalled or cancelled stream does not affect the others. Priorities are ignored.
 //!
 //! The connection closes with GOAWAY, which tells the client which requests were accepted, so that it can retry the
 //! others.
 
 mod batch;
+mod cancellation;
 mod linger;
 mod stream;
 
@@ -14,15 +15,17 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use h2::Reason;
 use h2::server::Builder;
+use orca_model::report::traffic::{HTTP2_CANCELLATION_LIMIT, HTTP2_FLOOD_LIMIT, HTTP2_UPLOAD_BUFFER_LIMIT};
 use tokio::task::spawn_local;
 
-use self::batch::BatchedSocket;
+use self::batch::{BatchedSocket, READ_BYTES_MAX};
+use self::cancellation::CancellationLevel;
 use self::stream::{AcceptedStream, SharedState};
 use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
@@ -34,16 +37,17 @@ use crate::proxy::transport::window::{ReceiveWindow, STREAM_BYTES_MAX};
 /// Concurrent requests on one connection: the value that browsers and load balancers expect, and no more than a page
 /// needs.
 const STREAMS_MAX: u32 = 128;
-/// The overhead of unread, very small DATA frames at which the connection is closed. By default it follows the window,
-/// and a burst of small gRPC messages would exceed it on a new connection.
-const SMALL_FRAMES_BYTES_MAX: usize = 512 << 10;
 /// The bytes buffered for one response that fit the client's window but are unread, excluding the latest chunk.
 const SEND_BYTES_MAX: usize = 64 << 10;
-/// The limit on streams that the client resets before they are processed. Exceeding it indicates an attack and closes
-/// the connection (CVE-2023-44487).
-const RESETS_MAX: usize = 32;
-/// The limit on streams that the proxy resets because of errors (CVE-2025-8671).
-const ERRORS_MAX: usize = 64;
+/// The limit of `h2` on streams that are reset before they are accepted. It is never reached: streams are accepted after
+/// each read quota, in which RST_STREAM takes 13 bytes. [`cancellation`] has the effective limit.
+const PENDING_RESETS_MAX: usize = READ_BYTES_MAX / 13 + 1;
+/// The limit on malformed and surplus streams in the lifetime of a connection. Each is buffered until its reset is sent.
+const ERRORS_MAX: usize = 1024;
+/// How many streams that the proxy has reset are remembered, and for how long. A frame that was in transit for a stream
+/// that is no longer remembered counts as an error.
+const REMEMBERED_RESETS_MAX: usize = 2 * STREAMS_MAX as usize;
+const REMEMBERED_RESET_TIME: Duration = Duration::from_secs(10);
 /// How long streams already in transit are accepted after GOAWAY. Later ones are refused without being read.
 const GOAWAY_ACCEPT_TIME: Duration = Duration::from_secs(1);
 /// How long after GOAWAY and the last response the proxy closes a connection, if the client has not.
@@ -70,6 +74,8 @@ struct Driver<'a> {
     is_responding: bool,
     /// The final GOAWAY of an eviction has been queued.
     is_evicted: bool,
+    /// The level to which the connection has already reacted.
+    cancellation_level: CancellationLevel,
 }
 
 /// Serves one connection until it closes.
@@ -88,6 +94,7 @@ pub async fn serve(connection: Rc<Connection>, transport: PrefixedStream<Socket>
         closing_since: None,
         is_responding: false,
         is_evicted: false,
+        cancellation_level: CancellationLevel::Normal,
     };
 
     let _watch = worker.watch(Arc::clone(&driver.activity), waker);
@@ -145,9 +152,13 @@ fn settings(limits: &Limits) -> Builder {
         .max_header_list_size(u32::try_from(limits.head_bytes_max).unwrap_or(u32::MAX))
         // The connection's window limits the total, and starts at the minimum.
         .initial_window_size(STREAM_BYTES_MAX)
-        .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
+        // `h2` never refunds the small frames of a stream that has ended early, so ordinary clients would exhaust a budget.
+        // Unread frames are collected after each read quota, which bounds their memory.
+        .data_frame_budget(usize::MAX)
         .max_send_buffer_size(SEND_BYTES_MAX)
-        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        .max_concurrent_reset_streams(REMEMBERED_RESETS_MAX)
+        .reset_stream_duration(REMEMBERED_RESET_TIME)
         .max_local_error_reset_streams(Some(ERRORS_MAX))
         .enable_connect_protocol();
     builder
@@ -160,7 +171,12 @@ impl Driver<'_> {
             return Poll::Ready(());
         }
 
-        self.adjust_window(codec);
+        if self.socket.is_quota_unused() {
+            self.window.collect_frames();
+        }
+
+        self.adjust_window(codec, context);
+        self.limit_cancellations(codec);
         if self.is_due_to_close() {
             self.send_goaway(codec);
         }
@@ -172,7 +188,11 @@ impl Driver<'_> {
         }
 
         // New data may have filled the window. `h2` wakes this task if the change needs a WINDOW_UPDATE.
-        self.adjust_window(codec);
+        self.adjust_window(codec, context);
+        if self.limit_cancellations(codec) {
+            context.waker().wake_by_ref();
+        }
+
         if self.closing_since.is_none() && self.window.is_wasteful() && !codec.has_streams() {
             self.send_goaway(codec);
             context.waker().wake_by_ref();
@@ -219,10 +239,49 @@ impl Driver<'_> {
         Rc::strong_count(&self.pending_token) > 1
     }
 
-    fn adjust_window(&mut self, codec: &mut Codec<'_>) {
-        if let Some(bytes) = self.window.adjust(self.connection.worker.now()) {
+    fn adjust_window(&mut self, codec: &mut Codec<'_>, context: &Context<'_>) {
+        let worker = &self.connection.worker;
+        let was_restricted = self.window.is_restricted();
+
+        // This fails while an earlier setting is unacknowledged. The acknowledgement wakes the task.
+        let target = self.window.adjust(worker.now(), |bytes| codec.set_initial_window_size(bytes).is_ok());
+        if let Some(bytes) = target {
             codec.set_target_window_size(bytes);
         }
+
+        if self.window.is_restricted() != was_restricted {
+            // `h2` does not wake the task to send a setting.
+            context.waker().wake_by_ref();
+            if !was_restricted {
+                worker.metrics.record_refusal(HTTP2_UPLOAD_BUFFER_LIMIT);
+            }
+        }
+    }
+
+    /// Closes a connection with too many cancellations, gracefully at first. Returns whether it has reached a new limit.
+    fn limit_cancellations(&mut self, codec: &mut Codec<'_>) -> bool {
+        let level = self.shared.cancellations.level();
+        if std::mem::replace(&mut self.cancellation_level, level) == level {
+            return false;
+        }
+
+        match level {
+            CancellationLevel::Normal => {}
+            CancellationLevel::Excessive => {
+                self.record_refusal(HTTP2_CANCELLATION_LIMIT);
+                self.send_goaway(codec);
+            }
+            CancellationLevel::Flood => {
+                self.record_refusal(HTTP2_FLOOD_LIMIT);
+                self.closing_since.get_or_insert(self.connection.worker.now());
+                codec.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
+            }
+        }
+        true
+    }
+
+    fn record_refusal(&self, reason: &'static str) {
+        self.connection.worker.record_refusal(self.connection.peer, reason);
     }
 
     fn is_due_to_close(&self) -> bool {
@@ -239,7 +298,23 @@ impl Driver<'_> {
 
     /// Exchanges frames and starts a task for each new stream. Ready when the connection has closed, for any reason.
     fn poll_streams(&mut self, codec: &mut Codec<'_>, context: &mut Context<'_>) -> Poll<()> {
-        while let Some(Ok((request, mut respond))) = ready!(codec.poll_accept(context)) {
+        while let Some(accepted) = ready!(codec.poll_accept(context)) {
+            let (request, mut respond) = match accepted {
+                Ok(stream) => stream,
+                Err(error) => {
+                    if error.is_library() && error.reason() == Some(Reason::ENHANCE_YOUR_CALM) {
+                        self.record_refusal(HTTP2_FLOOD_LIMIT);
+                    }
+                    break;
+                }
+            };
+
+            // A stream that is already cancelled takes no slot and reaches no replica.
+            if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
+                self.shared.cancellations.record_cancellation(self.connection.worker.now());
+                continue;
+            }
+
             if self.request_source.is_none() || !self.admit_stream() {
                 // The client may send the request again, over a new connection (RFC 9113, section 8.7).
                 respond.send_reset(Reason::REFUSED_STREAM);
@@ -259,10 +334,10 @@ impl Driver<'_> {
 
     /// Takes a slot for a new stream, unless it can use that of the connection. [`Connection::finish_request`] releases it.
     fn admit_stream(&self) -> bool {
-        let Connection { permit, worker, peer, .. } = &*self.connection;
+        let permit = &self.connection.permit;
         permit.set_busy();
 
-        !self.has_requests() || permit.add_stream().inspect_err(|limit| worker.record_refusal(*peer, *limit)).is_ok()
+        !self.has_requests() || permit.add_stream().inspect_err(|limit| self.record_refusal(limit.reason())).is_ok()
     }
 
     /// Writes the collected frames. Returns `false` if the socket has failed.

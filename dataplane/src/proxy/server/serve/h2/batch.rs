@@ -8,10 +8,13 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::proxy::transport::h2_buffer::ReadQuota;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
 /// The most output that is collected. It is the amount that rustls encrypts in one call.
 const BATCH_BYTES_MAX: usize = 64 << 10;
+/// The input after which the connection's task yields. It bounds the frames and cancelled streams that `h2` buffers.
+pub const READ_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
     /// The buffer of the last batch that was written, for the next connection of this worker that has output.
@@ -35,6 +38,7 @@ struct State<S> {
     /// A read has returned `Pending` since the last [`BatchedSocket::poll_send`], so the task's waker is registered.
     /// `h2` reads again for each stream that it accepts, and rustls prepares its buffer for each attempt.
     is_read_pending: bool,
+    quota: ReadQuota,
     /// All output and the end of the stream have been written.
     is_shut_down: bool,
 }
@@ -47,6 +51,7 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
             written: 0,
             is_writer_waiting: false,
             is_read_pending: false,
+            quota: ReadQuota::new(READ_BYTES_MAX),
             is_shut_down: false,
         }))
     }
@@ -68,6 +73,11 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
         }
 
         Pin::new(&mut state.transport.stream).poll_flush(context)
+    }
+
+    /// Whether nothing was read since the task last yielded after [`READ_BYTES_MAX`].
+    pub fn is_quota_unused(&self) -> bool {
+        self.0.borrow().quota.is_unused()
     }
 
     pub fn is_shut_down(&self) -> bool {
@@ -113,20 +123,23 @@ impl<S: AsyncWrite + Unpin> State<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for &BatchedSocket<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.borrow_mut();
-        let State { transport: PrefixedStream { stream, prefix }, is_read_pending, .. } = &mut *state;
+        let State { transport: PrefixedStream { stream, prefix }, is_read_pending, quota, .. } = &mut *state;
         if *is_read_pending {
             return Poll::Pending;
         }
 
-        if prefix.is_empty() {
-            let read = Pin::new(stream).poll_read(context, buffer);
-            *is_read_pending = read.is_pending();
-            return read;
-        }
+        let read = quota.poll_read(context, buffer, |context, buffer| {
+            if prefix.is_empty() {
+                return Pin::new(stream).poll_read(context, buffer);
+            }
 
-        let count = prefix.len().min(buffer.remaining());
-        buffer.put_slice(&prefix.split_to(count));
-        Poll::Ready(Ok(()))
+            let count = prefix.len().min(buffer.remaining());
+            buffer.put_slice(&prefix.split_to(count));
+            Poll::Ready(Ok(()))
+        });
+
+        *is_read_pending = read.is_pending();
+        read
     }
 }
 

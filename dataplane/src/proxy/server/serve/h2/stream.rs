@@ -5,7 +5,6 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,8 +17,10 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use tokio::sync::oneshot;
 
+use super::cancellation::Cancellations;
 use super::linger::LingeringStreams;
 use crate::proxy::protocol::body::ClientBody;
+use crate::proxy::protocol::date::add_date;
 use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::server::connection::Connection;
 use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
@@ -39,6 +40,7 @@ const CONNECTION_FIELDS: [&str; 6] =
 pub struct SharedState {
     pub output: Rc<OutputProgress>,
     pub lingering: LingeringStreams,
+    pub cancellations: Cancellations,
     /// Wakes the connection's task.
     driver: Waker,
 }
@@ -47,7 +49,7 @@ impl SharedState {
     pub fn new(driver: Waker) -> SharedState {
         let output = Rc::<OutputProgress>::default();
         output.set_writer(driver.clone());
-        SharedState { output, lingering: LingeringStreams::default(), driver }
+        SharedState { output, lingering: LingeringStreams::default(), cancellations: Cancellations::default(), driver }
     }
 }
 
@@ -166,7 +168,8 @@ async fn serve(channel: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
         .await
     };
 
-    let Some(response) = response else { return };
+    let record_cancellation = || shared.cancellations.record_cancellation(channel.connection.worker.now());
+    let Some(response) = response else { return record_cancellation() };
     let (mut head, body) = response.into_parts();
     if websocket.is_some() && head.status.is_success() {
         // The replica has refused, and any 2xx would tell the client that its WebSocket is open.
@@ -183,7 +186,14 @@ async fn serve(channel: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
     let has_body = !body.is_end_stream();
     complete_headers(&mut head.headers, body.size_hint().exact().filter(|_| has_body));
     let is_complete = !has_body && websocket.is_none();
-    match (respond.send_response(Response::from_parts(head, ()), is_complete), websocket) {
+    let sent = respond.send_response(Response::from_parts(head, ()), is_complete);
+    match sent {
+        Ok(_) => shared.cancellations.record_response(),
+        // A cancelled upload ends with an error page, which cannot be sent.
+        Err(_) => record_cancellation(),
+    }
+
+    match (sent, websocket) {
         // The relay has already ended if the receiver is gone.
         (Ok(send), Some((receive, upgraded))) => drop(upgraded.send(Box::new(H2Stream::new(receive, send)))),
         (Ok(send), None) if has_body => send_body(body, send, &channel.activity, &shared.output).await,
@@ -246,10 +256,7 @@ fn complete_headers(headers: &mut HeaderMap, length: Option<u64>) {
         }
     }
 
-    headers.entry(header::DATE).or_insert_with(|| {
-        HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("a date is visible ASCII")
-    });
-
+    add_date(headers);
     if let Some(length) = length {
         headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }

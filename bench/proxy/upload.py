@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
-"""Measures HTTP/2 uploads and `git push` through Orca and Caddy, over a loopback relay that adds latency.
+"""Measures HTTP/2 uploads and `git push` through `orca server` and Caddy, over a relay that adds latency.
 
-    bench/upload.py NAME=PROGRAM... [--rounds N] [--seconds N] [--idle N] [--pushes N] [--round-trip MS]
-
-Each PROGRAM is a build of the `forward` example, or bench/server.sh. The first one runs twice, as an A/A control.
 Every round measures all proxies in a random order, first alone and then beside idle HTTP/2 connections. Each upload
-uses a new connection. The exit code is 1 if a push through Orca fails. Requires caddy, curl, git and openssl.
+uses a new connection. The exit code is 1 if a push through Orca fails. Requires git. The other requirements and the
+environment variables are those of compare.py.
 """
 
 import argparse
@@ -14,23 +12,32 @@ import http.server
 import os
 import queue
 import random
-import resource
 import shutil
+import signal
 import socket
 import ssl
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+# Do not write __pycache__ into the repository.
+sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[1] / "network"))
+
+from host import Failure, require  # noqa: E402
+from nodes import Node, Proxy, Testbed, Variant  # noqa: E402
+from peer_proxies import CADDY, Peer  # noqa: E402
+from rounds import summary  # noqa: E402
+
 UPLOAD_BYTES = 10 << 20
 PUSH_BYTES = 3_000_000
-FIRST_PORT = 18400
-ORIGIN_PORT = 18399
+ORIGIN_PORT = 8081
+PORT_ROUTES = f'port_routes = [{{ path = "/origin/*", port = {ORIGIN_PORT} }}]\n'
+REMOTE = "origin/remote.git"
 # The client preface and an empty SETTINGS frame.
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 # A proxy may close an idle connection after about a minute.
@@ -38,7 +45,7 @@ IDLE_SECONDS_MAX = 45
 
 
 class Origin(http.server.BaseHTTPRequestHandler):
-    """Serves the repositories in the working directory, and responds to other requests with their body's length."""
+    """Serves the repositories below the working directory, and responds to other requests with their body's size."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -118,13 +125,21 @@ def copy_delayed(source: socket.socket, sink: socket.socket, delay: float) -> No
             sink.sendall(data)
 
 
-def start_relay(port: int, delay: float) -> int:
-    """Returns a port that leads to `port`, with the delay in each direction."""
+def start_origin(node: Node) -> None:
+    """Listens in the network of the replica's container, which has neither Python nor git."""
+    with node.replica_network.entered():
+        server = node.testbed.cleanup.enter_context(http.server.ThreadingHTTPServer(("", ORIGIN_PORT), Origin))
+    spawn(server.serve_forever)
+    node.testbed.cleanup.callback(server.shutdown)
+
+
+def start_relay(target: Proxy, delay: float) -> int:
+    """Returns a loopback port that is relayed to the proxy, with the delay in each direction."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def accept() -> None:
         while True:
-            client, proxy = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+            client, proxy = listener.accept()[0], socket.create_connection((target.address, target.https_port))
             spawn(copy_delayed, client, proxy, delay)
             spawn(copy_delayed, proxy, client, delay)
 
@@ -132,50 +147,15 @@ def start_relay(port: int, delay: float) -> int:
     return int(listener.getsockname()[1])
 
 
-def caddy_command(origin: str, port: int) -> list[str]:
-    subprocess.run(
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=localhost "
-        "-addext subjectAltName=DNS:localhost -keyout key.pem -out cert.pem".split(),
-        check=True,
-        capture_output=True,
-    )
-    Path("Caddyfile").write_text(
-        "{\nadmin off\nauto_https off\n}\n"
-        f"https://localhost:{port} {{\nbind 127.0.0.1\ntls cert.pem key.pem\nreverse_proxy {origin}\n}}\n"
-    )
-    return ["caddy", "run", "--config", "Caddyfile"]
-
-
 @contextlib.contextmanager
-def running(name: str, command: list[str]) -> Iterator[None]:
-    with open(f"{name}.log", "w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
-
-
-def wait_for(name: str, is_ready: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not is_ready():
-        if time.monotonic() > deadline:
-            sys.exit(f"{name} did not start:\n{Path(f'{name}.log').read_text()}")
-        time.sleep(0.2)
-
-
-def is_serving(port: int) -> bool:
-    return subprocess.run(["curl", "-fsk", "-m5", f"https://localhost:{port}/"], capture_output=True).returncode == 0
-
-
-@contextlib.contextmanager
-def idle_connections(port: int, count: int) -> Iterator[None]:
+def idle_connections(proxy: Proxy, count: int) -> Iterator[None]:
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with contextlib.ExitStack() as stack:
         for _ in range(count):
-            plain = socket.create_connection(("127.0.0.1", port), timeout=10)
+            plain = socket.create_connection((proxy.address, proxy.https_port), timeout=10)
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection = stack.enter_context(context.wrap_socket(plain, server_hostname="localhost"))
             connection.sendall(PREFACE)
@@ -190,21 +170,22 @@ def upload_rate(port: int, seconds: int) -> float:
     deadline = time.monotonic() + seconds
     while not rates or time.monotonic() < deadline:
         options = ["-fsSk", "-m60", "--http2", "--data-binary", "@body", "-w", " %{http_version} %{speed_upload}"]
-        length, version, rate = run("curl", *options, f"https://localhost:{port}/").split()
+        length, version, rate = run("curl", *options, f"https://localhost:{port}/origin/upload").split()
         if (length, version) != (str(UPLOAD_BYTES), "2"):
             sys.exit(f"the origin received {length} bytes, and the client used HTTP/{version}")
         rates.append(float(rate) / 1e6)
     return statistics.median(rates)
 
 
-def push(port: int) -> bool:
+def push(address: str, port: int) -> bool:
     """Pushes the commit to an empty repository, and returns whether it arrived."""
-    shutil.rmtree("remote.git", ignore_errors=True)
-    run("git", "init", "-q", "--bare", "-b", "main", "remote.git")
+    shutil.rmtree(REMOTE, ignore_errors=True)
+    run("git", "init", "-q", "--bare", "-b", "main", REMOTE)
     git = ["git", "-C", "local", "-c", "http.version=HTTP/2", "-c", "http.sslVerify=false"]
-    if subprocess.run(["timeout", "60", *git, "push", "-q", f"https://localhost:{port}/remote.git", "main"]).returncode:
+    git += ["-c", f"http.curloptResolve=localhost:{port}:{address}"]
+    if subprocess.run(["timeout", "60", *git, "push", "-q", f"https://localhost:{port}/{REMOTE}", "main"]).returncode:
         return False
-    return run("git", "-C", "remote.git", "rev-parse", "main") == run(*git, "rev-parse", "main")
+    return run("git", "-C", REMOTE, "rev-parse", "main") == run(*git, "rev-parse", "main")
 
 
 def create_inputs() -> None:
@@ -215,80 +196,66 @@ def create_inputs() -> None:
     run("git", "-C", "local", "-c", "user.name=bench", "-c", "user.email=bench@localhost", "commit", "-qm", "Add data")
 
 
-def summary(values: list[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-
-
-def measure(ports: dict[str, int], options: argparse.Namespace) -> bool:
-    relays = {name: start_relay(port, options.round_trip / 2000) for name, port in ports.items()}
+def measure(proxies: dict[str, Proxy], options: argparse.Namespace) -> bool:
+    relays = {name: start_relay(proxy, options.round_trip / 2000) for name, proxy in proxies.items()}
     rates: dict[tuple[str, int], list[float]] = {}
     for number in range(options.rounds):
-        for name in random.sample(list(ports), len(ports)):
+        for name in random.sample(list(proxies), len(proxies)):
             for idle in (0, options.idle):
-                with idle_connections(ports[name], idle):
+                with idle_connections(proxies[name], idle):
                     rate = upload_rate(relays[name], options.seconds)
                 rates.setdefault((name, idle), []).append(rate)
                 print(f"round {number + 1}: {name}, {idle} idle connections: {rate:.2f} MB/s", file=sys.stderr)
     print(f"{options.round_trip} ms round trip; median and range of {options.rounds} rounds of {options.seconds} s")
-    print(f"{run('git', '--version')}, curl {run('curl', '--version').split()[1]}, Caddy {run('caddy', 'version')}\n")
+    print(f"{run('git', '--version')}, curl {run('curl', '--version').split()[1]}\n")
     print(f"| Proxy | MB/s | Beside {options.idle} idle | Ratio to Caddy | Failed pushes | Failed without latency |")
     print("|---|---|---|---|---|---|")
     is_correct = True
-    for name, port in ports.items():
+    for name, proxy in proxies.items():
         beside = rates[name, options.idle]
-        ratios = [rate / caddy for rate, caddy in zip(beside, rates["caddy", options.idle])]
-        failed = [sum(not push(target) for _ in range(options.pushes)) for target in (relays[name], port)]
-        is_correct = is_correct and (name == "caddy" or not any(failed))
-        cells = [summary(rates[name, 0]), summary(beside), summary(ratios)]
+        ratios = [rate / caddy for rate, caddy in zip(beside, rates[CADDY, options.idle])]
+        targets = [("127.0.0.1", relays[name]), (proxy.address, proxy.https_port)]
+        failed = [sum(not push(*target) for _ in range(options.pushes)) for target in targets]
+        is_correct = is_correct and (name == CADDY or not any(failed))
+        cells = [summary(values, ".2f") for values in (rates[name, 0], beside, ratios)]
         print("|", " | ".join([name, *cells, *(f"{count} of {options.pushes}" for count in failed)]), "|")
     return is_correct
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("programs", nargs="+", metavar="NAME=PROGRAM")
+    parser.add_argument("variants", nargs="+", metavar="[NAME=]ORCA[,VARIABLE=VALUE]...")
+    parser.add_argument("--caddy", metavar="PROGRAM", default="", help="default: download the newest release")
     for option, default in (("rounds", 5), ("seconds", 10), ("idle", 1000), ("pushes", 20), ("round-trip", 50)):
         parser.add_argument(f"--{option}", type=int, default=default, help=f"default: {default}")
     options = parser.parse_args()
     if options.rounds < 1 or options.idle < 1 or options.seconds > IDLE_SECONDS_MAX:
         parser.error(f"--rounds and --idle must be positive, and --seconds at most {IDLE_SECONDS_MAX}")
-    programs = {}
-    for argument in options.programs:
-        name, _, program = argument.partition("=")
-        if name in ("caddy", "control") or not os.access(program, os.X_OK):
-            parser.error(f"{argument} must have a name other than caddy and control, and an executable file")
-        programs[name] = os.path.abspath(program)
-    programs["control"] = next(iter(programs.values()))
-    for tool in ("caddy", "curl", "git", "openssl"):
-        if not shutil.which(tool):
-            sys.exit(f"{tool} is missing; install it with: apt-get install {tool}")
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    if "ORCA" in os.environ:
-        os.environ["ORCA"] = os.path.abspath(os.environ["ORCA"])
+    require(shutil.which("git") is not None, "git is missing; install it with: apt-get install git")
+    variants = Variant.parse_all(options.variants)
+    require(all(variant.name != CADDY for variant in variants), "a build cannot have the name of a peer")
+    caddy = Peer.parse(f"{CADDY}={options.caddy}")
 
-    with contextlib.ExitStack() as stack:
-        scratch = stack.enter_context(tempfile.TemporaryDirectory())
-        stack.callback(os.chdir, os.getcwd())
-        os.chdir(scratch)
-        os.environ.update(HOME=scratch, XDG_CONFIG_HOME=scratch, XDG_DATA_HOME=scratch, no_proxy="*")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    print(caddy.version(), flush=True)
+    with contextlib.ExitStack() as cleanup:
+        testbed = Testbed(cleanup)
+        nodes = [Node(testbed, variant, PORT_ROUTES) for variant in variants]
+        cleanup.callback(os.chdir, os.getcwd())
+        os.chdir(testbed.directory)
+        os.environ.update(HOME=str(testbed.directory), XDG_CONFIG_HOME=str(testbed.directory), no_proxy="*")
         create_inputs()
-        origin = f"127.0.0.1:{ORIGIN_PORT}"
-        ports = {name: FIRST_PORT + 2 * index for index, name in enumerate([*programs, "caddy"])}
-        for name, program in programs.items():
-            command = [program, f"127.0.0.1:{ports[name] + 1}", origin, "1", f"127.0.0.1:{ports[name]}"]
-            stack.enter_context(running(name, command))
-            if program.endswith("server.sh"):
-                wait_for(name, lambda: "waiting for the origin" in Path(f"{name}.log").read_text())
-        stack.enter_context(running("caddy", caddy_command(origin, ports["caddy"])))
-        server = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", ORIGIN_PORT), Origin))
-        spawn(server.serve_forever)
-        stack.callback(server.shutdown)
-        for name, port in ports.items():
-            wait_for(name, lambda: is_serving(port))
-        is_correct = measure(ports, options)
+        for node in nodes:
+            start_origin(node)
+
+        proxies = [*(node.proxy for node in nodes), caddy.start(nodes[0], ORIGIN_PORT)]
+        with testbed.client.entered():
+            is_correct = measure({proxy.name: proxy for proxy in proxies}, options)
     return 0 if is_correct else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except Failure as error:
+        sys.exit(f"set-up FAILED: {error}")

@@ -1,0 +1,27 @@
+//! Tests the proxy with the programs that run behind it and in front of it. The scripts are in `tests/proxy`.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::cargo::run;
+use crate::packages::{ensure_machine_programs, ensure_package};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
+use crate::{conda, docker, image};
+
+pub fn test(root: &Path) -> Result<()> {
+    ensure_machine_programs()?;
+    ensure_package("openssl", "openssl")?;
+    docker::ensure_engine()?;
+
+    let output = root.join(target(root));
+    let caddy = conda::program(&output.join("caddy"), "caddy", "caddy")?;
+    let oauth2_proxy = conda::program(&output.join("oauth2-proxy"), "oauth2-proxy", "oauth2-proxy")?;
+    image::build_proxy_peers(root, &[caddy, oauth2_proxy])?;
+    let orca = super::orca_under_test(root, "it")?;
+
+    let mut test = Command::new("python3");
+    test.arg("-B").arg(root.join("tests/proxy/peers.py")).arg(std::env::current_exe()?);
+    run(test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_CONTEXT", root.join("target/cluster/contexts.toml")))
+}
