@@ -79,6 +79,7 @@ pub struct Mesh {
     shared: Arc<Shared>,
     /// Stops the thread when dropped.
     stop_sender: Mutex<Option<oneshot::Sender<()>>>,
+    advertised: Mutex<Option<SocketAddr>>,
 }
 
 #[derive(Debug, Default)]
@@ -98,7 +99,6 @@ struct Shared {
 #[derive(Debug, Clone)]
 struct OpenEndpoint {
     endpoint: Endpoint,
-    advertised: SocketAddr,
     /// All connections are opened on this runtime, regardless of the caller, because a connection's I/O task stays on
     /// the runtime where it started.
     runtime: tokio::runtime::Handle,
@@ -149,16 +149,19 @@ impl Mesh {
         *self.stop_sender.lock() = Some(stop_sender);
         info!(address = %local, advertised = %advertised, "the mesh is listening");
 
-        runtime.spawn(self.shared.probes.clone().run(endpoint.clone(), local.port()));
+        let shared = Arc::clone(&self.shared);
+        let on_response = move |node| shared.handle_probe_response(node);
+        runtime.spawn(self.shared.probes.clone().run(endpoint.clone(), local.port(), on_response));
         runtime.spawn(traversal::run(Arc::clone(&self.shared), endpoint.clone()));
-        let open = Arc::new(OpenEndpoint { endpoint, advertised, runtime });
-        *self.shared.open.write() = Some(open);
+        *self.shared.open.write() = Some(Arc::new(OpenEndpoint { endpoint, runtime }));
+        *self.advertised.lock() = Some(advertised);
         Ok(advertised)
     }
 
-    /// The address that other nodes connect to; `None` if the mesh is not open.
+    /// The address that other nodes connect to; `None` until the mesh is opened. It remains after the mesh is closed,
+    /// because a last report without it would remove the node from its peers' tables, and they would reject its return.
     pub fn advertised_address(&self) -> Option<SocketAddr> {
-        self.shared.open_endpoint().map(|open| open.advertised)
+        *self.advertised.lock()
     }
 
     /// Updates the set of peers. The connection to a removed peer is closed with all its streams.
@@ -290,6 +293,14 @@ impl Shared {
         self.routes.borrow().route(node)?.relay
     }
 
+    fn handle_probe_response(&self, node: NodeId) {
+        if self.relay_of(node).is_none()
+            && let (Some(peer), Some(open)) = (self.peer(node), self.open_endpoint())
+        {
+            peer.redial_if_failed(&open);
+        }
+    }
+
     fn select_route(&self, node: NodeId, route: Route) {
         let peers = self.peers.write();
         if self.routes.borrow().selected(node) != Some(route) {
@@ -321,7 +332,7 @@ impl Shared {
     async fn open_direct_stream(&self, node: NodeId, connect: Connect) -> io::Result<Pipe> {
         let was_pending = self.routes.borrow().is_pending(node, monotonic_now());
         self.open_stream(node, connect).await.map_err(|error| {
-            let is_restarting = self.peer(node).is_some_and(|peer| peer.is_restarting());
+            let is_restarting = self.peer(node).is_some_and(|peer| peer.is_expected_back());
             let awaits_route = was_pending && error.kind() == io::ErrorKind::HostUnreachable;
             let is_response_to_probe = connect == Connect::PROBE && error.kind() == io::ErrorKind::NotFound;
             if (is_restarting || awaits_route) && !is_response_to_probe {

@@ -186,6 +186,10 @@ impl UdpRelay {
     fn cut(&self) {
         self.is_cut.store(true, Ordering::SeqCst);
     }
+
+    fn restore(&self) {
+        self.is_cut.store(false, Ordering::SeqCst);
+    }
 }
 
 /// A server that echoes its input after a protocol upgrade.
@@ -486,6 +490,7 @@ async fn a_post_request_waits_for_a_restarting_node_and_is_never_sent_on_a_poole
     client.send(WRITE).await;
     wait_until("the request is held", || cluster.nodes[&1].dataplane.held() == 1).await;
     mesh.close("it restarts").await;
+    assert!(mesh.advertised_address().is_some(), "the last report must keep the node in its peers' tables");
     wait_until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
     assert_eq!(refused.err().map(|error| error.kind()), Some(RESTARTING));
@@ -588,7 +593,38 @@ async fn a_node_that_is_not_a_member_cannot_connect() {
         }
     };
     let error = timeout(DEADLINE, refused).await.unwrap();
-    assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
+    assert!(matches!(error.kind(), std::io::ErrorKind::HostUnreachable | RESTARTING), "{error}");
+    let error = connect().await.err().unwrap();
+    assert!(error.to_string().contains("does not recognize this node"), "{error}");
+}
+
+#[tokio::test]
+async fn a_request_waits_for_a_peer_that_does_not_know_this_node_yet() {
+    let cluster = Cluster::new(2);
+    let replicas = [(1, 2, BackendLocation::Local(spawn_named_server("there").await))];
+    cluster.apply_tables(1, &replicas, |_| {}).await;
+
+    let rejected = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
+    assert_eq!(rejected.err().map(|error| error.kind()), Some(RESTARTING));
+
+    let request = async { cluster.client(1).await.get("/").await };
+    assert_eq!(tokio::join!(request, cluster.apply_tables(2, &replicas, |_| {})).0.text(), "there");
+}
+
+#[tokio::test]
+async fn a_peer_that_responds_to_probes_again_is_redialed_before_the_next_request() {
+    let mut cluster = Cluster::new(2);
+    let relay = UdpRelay::start(cluster.nodes[&2].address).await;
+    cluster.nodes.get_mut(&2).unwrap().address = relay.address;
+    relay.cut();
+    cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(spawn_named_server("there").await))]).await;
+    let mesh = &cluster.nodes[&1].mesh;
+    let connect = || mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None);
+    assert!(connect().await.is_err());
+
+    relay.restore();
+    wait_until("the peer is connected", || mesh.paths().contains_key(&NodeId(2))).await;
+    assert!(connect().await.is_ok());
 }
 
 #[tokio::test]

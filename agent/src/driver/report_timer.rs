@@ -61,15 +61,15 @@ mod tests {
     #[test]
     fn the_first_report_waits_for_the_engine_for_at_most_one_interval() {
         let start = Instant::now();
-        let [mut responding, mut silent] = [(); 2].map(|()| ReportTimer::new(start));
+        let [mut responding, mut unresponsive] = [(); 2].map(|()| ReportTimer::new(start));
 
         responding.handle_change();
         assert_eq!(responding.due_at(REPORT_INTERVAL, false), start + REPORT_INTERVAL);
         responding.handle_engine_status();
         assert_eq!(responding.due_at(REPORT_INTERVAL, false), start + REPORT_INTERVAL_MIN);
 
-        silent.handle_report(start + REPORT_INTERVAL);
-        silent.handle_change();
-        assert_eq!(silent.due_at(REPORT_INTERVAL, false), start + REPORT_INTERVAL + REPORT_INTERVAL_MIN);
+        unresponsive.handle_report(start + REPORT_INTERVAL);
+        unresponsive.handle_change();
+        assert_eq!(unresponsive.due_at(REPORT_INTERVAL, false), start + REPORT_INTERVAL + REPORT_INTERVAL_MIN);
     }
 }

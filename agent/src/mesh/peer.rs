@@ -62,6 +62,9 @@ struct State {
     lease: Lease,
     /// When the peer last announced that it is draining.
     draining_since: Option<Instant>,
+    /// When the peer first rejected this node since the last connection. The leader's tables reach the nodes at
+    /// different times, so a node that joins or returns can dial a peer that does not know it yet.
+    rejected_since: Option<Instant>,
 }
 
 /// The last failed connection attempt.
@@ -98,6 +101,7 @@ impl MeshPeer {
             failed_attempt: None,
             lease: Lease::default(),
             draining_since: None,
+            rejected_since: None,
         };
         MeshPeer { node, state: Mutex::new(state), dialed: Notify::new() }
     }
@@ -142,9 +146,11 @@ impl MeshPeer {
         self.state.lock().lease.clone()
     }
 
-    /// Whether the peer recently announced a restart, which explains a failure to reach it.
-    pub fn is_restarting(&self) -> bool {
-        self.state.lock().draining_since.is_some_and(|since| since.elapsed() < RESTART_TIME_MAX)
+    /// Whether the peer recently announced a restart or started to reject this node, so that waiting for it helps.
+    pub fn is_expected_back(&self) -> bool {
+        let state = self.state.lock();
+        state.draining_since.is_some_and(|since| since.elapsed() < RESTART_TIME_MAX)
+            || state.rejected_since.is_some_and(|since| since.elapsed() < RESTART_WAIT_MAX)
     }
 
     pub fn path(&self) -> Option<Path> {
@@ -163,12 +169,7 @@ impl MeshPeer {
                     return Ok(connection);
                 }
 
-                let now = Instant::now();
-                if !state.is_dialing && state.failed_attempt.as_ref().is_none_or(|attempt| now >= attempt.retry_at) {
-                    state.is_dialing = true;
-                    // Dial on the mesh runtime, because a connection's I/O task stays on the runtime where it started.
-                    open_endpoint.runtime.spawn(Arc::clone(self).dial(open_endpoint.clone(), state.address));
-                }
+                self.dial_if_due(&mut state, open_endpoint);
                 if let Some(failed_attempt) = &state.failed_attempt {
                     return Err(failed_attempt.error.clone());
                 }
@@ -177,8 +178,26 @@ impl MeshPeer {
         }
     }
 
+    /// For a peer that responds to probes. Otherwise the next request would fail with an outdated error, however much
+    /// later it came.
+    pub fn redial_if_failed(self: &Arc<MeshPeer>, open_endpoint: &OpenEndpoint) {
+        let mut state = self.state.lock();
+        if state.failed_attempt.is_some() {
+            self.dial_if_due(&mut state, open_endpoint);
+        }
+    }
+
+    fn dial_if_due(self: &Arc<MeshPeer>, state: &mut State, open_endpoint: &OpenEndpoint) {
+        let now = Instant::now();
+        if !state.is_dialing && state.failed_attempt.as_ref().is_none_or(|attempt| now >= attempt.retry_at) {
+            state.is_dialing = true;
+            // Dial on the mesh runtime, because a connection's I/O task stays on the runtime where it started.
+            open_endpoint.runtime.spawn(Arc::clone(self).dial(open_endpoint.clone(), state.address));
+        }
+    }
+
     async fn dial(self: Arc<MeshPeer>, open_endpoint: OpenEndpoint, address: SocketAddr) {
-        let redial_delay = if self.is_restarting() { RESTART_REDIAL_DELAY } else { REDIAL_DELAY };
+        let redial_delay = if self.is_expected_back() { RESTART_REDIAL_DELAY } else { REDIAL_DELAY };
         let is_slow = self.state.lock().failed_attempt.as_ref().is_some_and(|attempt| attempt.needs_slow_dial);
         let dialing = timeout(
             if is_slow { SLOW_DIAL_TIMEOUT } else { DIAL_TIMEOUT },
@@ -207,6 +226,7 @@ impl MeshPeer {
                 state.failed_attempt = None;
                 // A process that still drains repeats its notice on this connection.
                 state.draining_since = None;
+                state.rejected_since = None;
                 if state.lease.is_revoked() {
                     state.lease = Lease::default();
                 }
@@ -214,6 +234,9 @@ impl MeshPeer {
             }
             Err(error) => {
                 debug!(%address, why = error_chain(&error), "a peer is unreachable");
+                if matches!(&error, PeerError::Dial(error) if matches!(**error, DialError::Unavailable { .. })) {
+                    state.rejected_since.get_or_insert_with(Instant::now);
+                }
                 state.failed_attempt =
                     Some(FailedAttempt { retry_at: Instant::now() + redial_delay, error, needs_slow_dial });
             }

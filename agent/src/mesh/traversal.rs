@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::Shared;
-use super::probe::probe;
+use super::probe::Prober;
 use super::route::{Candidates, Route};
 
 /// The head start of each candidate over the next one.
@@ -102,7 +102,7 @@ fn start_attempts(
 
 async fn try_route(endpoint: Endpoint, node: NodeId, route: Route, delay: Duration) -> Option<Route> {
     sleep(delay).await;
-    probe(&endpoint, node, route, None).await.is_ok().then_some(route)
+    Prober::new(endpoint, node, route).probe().await.is_ok().then_some(route)
 }
 
 /// The remaining attempts are cancelled.

@@ -268,7 +268,8 @@ async fn a_pruned_network_is_recreated() {
 async fn a_replica_on_the_host_network_is_reached_at_a_host_address() {
     requires_docker!();
     let bed = TestBed::new("host");
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    // The port must be free on every address of the host, on some of which other tests listen.
+    let port = std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port();
     let port_text = port.to_string();
     let desired = bed.desired_with(|desired, env| {
         container(desired).host.network = true;
