@@ -306,6 +306,14 @@ impl Session {
 
     /// Fails if the server in use would ignore a part of the request because it does not know that part.
     async fn check_server(&self, request: &Request) -> Result<(), Failure> {
+        // The requirement of a plan takes a pass over all its services.
+        if matches!(request, Request::Plan(_)) {
+            let server = self.client.connection(CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
+            if server.negotiated().cluster_version() >= ClusterVersion::NEWEST {
+                return Ok(());
+            }
+        }
+
         let Requirement { version, subject } = request.requirement();
         if version.is_first() {
             return Ok(());

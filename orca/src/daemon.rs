@@ -81,6 +81,7 @@ pub struct Server {
 }
 
 pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
+    memory::set_allocator_thresholds();
     log::init_for_server(args.log_format, Level::INFO);
     block_on(async {
         let mut server = Box::pin(Server::start(args)).await?;

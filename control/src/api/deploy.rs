@@ -42,7 +42,10 @@ pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 pub async fn plan(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
     let has_selection = !deploy.only.is_empty();
-    version::require(core, deploy.requirement()).await?;
+    // The requirement takes a pass over all services.
+    if core.raft.state().version < ClusterVersion::NEWEST {
+        version::require(core, deploy.requirement()).await?;
+    }
 
     let allow_host = deploy.allow_host.clone();
     let intent = guard::deploy_intent(&deploy);
@@ -66,7 +69,11 @@ pub async fn plan(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult
     let mut outcome = authorize_put(core, caller, &state, &put, dry_run_result)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
 
-    let mut found = guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await?;
+    // The services are moved, because a plan has all of them.
+    let command = Command::PutServices(put);
+    let mut found = guard::check_dry_run(core, &command, &intent).await?;
+    let Command::PutServices(put) = command else { unreachable!("it was created above") };
+
     found.extend(inputs.iter().flat_map(|inputs| inputs.warnings.clone()));
     secret_report.add_to(&mut outcome);
     found.append(&mut outcome.warnings);

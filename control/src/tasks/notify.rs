@@ -85,12 +85,14 @@ impl Notifier {
             }
 
             let retry_at = deliveries.values().filter_map(Delivery::poll_timeout).min();
+            // The overview changes every second, and each wake-up polls the server's other tasks too.
+            let exports_logs = state.settings.observability.is_some();
             tokio::select! {
                 changed = states.changed() => if changed.is_err() {
                     return;
                 },
                 Some(sent) = sending.join_next() => self.handle_sent(&state, &mut deliveries, sent).await,
-                Ok(()) = overviews.changed() => {
+                Ok(()) = overviews.changed(), if exports_logs => {
                     let overview = overviews.borrow_and_update().clone();
                     let messages = losses.take_announcements(&state, &overview.inventory, monotonic_now());
                     if !messages.is_empty() {

@@ -309,7 +309,7 @@ impl Reconciler {
         let apply = self.apply_after.map(|at| (at, "applying the tables is retried"));
         let discovery = (!self.has_discovered).then_some((self.discovery_deadline, "the first report is due"));
         let holds_tables = self.waits_for_modules() || self.waits_for_addresses();
-        let modules = holds_tables.then_some((self.tables_deadline(), "the wait for modules or addresses times out"));
+        let modules = holds_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
 
         self.replicas
             .active()

@@ -14,6 +14,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The growth since the last trim that justifies another. A trim walks all free memory, which takes a few milliseconds.
 const GROWTH_BYTES: u64 = 2 << 20;
 
+/// The size from which an allocation has its own mapping, and the most free memory that stays at the top of an arena. It
+/// exceeds the proxy's buffers.
+#[cfg(target_env = "gnu")]
+const THRESHOLD_BYTES: libc::c_int = 512 << 10;
+
 /// Decides when to trim the heap.
 #[derive(Debug, Default)]
 struct TrimSchedule {
@@ -32,6 +37,16 @@ impl TrimSchedule {
 
     fn record_trim(&mut self, resident: u64) {
         self.resident_min = Some(resident);
+    }
+}
+
+/// Stops glibc from raising its thresholds whenever a large allocation is freed, such as a Raft snapshot. Each thread's
+/// arena would then keep several MB at its top, which a trim does not release. Call it before any thread starts.
+pub fn set_allocator_thresholds() {
+    #[cfg(target_env = "gnu")]
+    for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        // SAFETY: the call takes no pointers, and affects only later allocations. If it fails, the default remains.
+        unsafe { libc::mallopt(parameter, THRESHOLD_BYTES) };
     }
 }
 
@@ -146,6 +161,17 @@ mod tests {
         assert!(release_executable() > 1 << 20);
         assert_eq!(*std::hint::black_box(&RELOCATED), ["first", "second"]);
         assert_eq!(*MODIFIED.lock().unwrap(), 2);
+    }
+
+    #[test]
+    #[cfg(target_env = "gnu")]
+    fn a_large_allocation_has_its_own_mapping_even_after_a_larger_one_was_freed() {
+        set_allocator_thresholds();
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
+
+        // A mapping starts with the allocator's header of two words.
+        let block = std::hint::black_box(Vec::<u8>::with_capacity(4 << 20));
+        assert_eq!(block.as_ptr().addr() % 4096, 2 * size_of::<usize>());
     }
 
     #[test]

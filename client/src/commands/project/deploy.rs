@@ -261,6 +261,13 @@ async fn resolve_builds(
         text.lines().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, format!("  {line}"))));
     }
     compose::omit_unsupported_aliases(session, output, files).await?;
+
+    let has_builds =
+        files.projects.iter().flat_map(|project| project.services.values()).any(|spec| spec.build.is_some());
+    if !has_builds && !options.rebuild {
+        return Ok(Builds::default());
+    }
+
     let target = DeployTarget::of(files, options)?;
     Builds::resolve(session, output, files, target.deploys(), options.rebuild).await
 }
@@ -281,7 +288,7 @@ pub async fn deploy(
         None => options.clone(),
     };
 
-    let target = DeployTarget::of(&files, options)?;
+    let mut target = DeployTarget::of(&files, options)?;
     let (index, mut outcome) = target.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?;
     outcome.warnings.extend(builds.warnings());
     let is_up_to_date = !builds.is_needed()
@@ -336,10 +343,12 @@ pub async fn deploy(
 
     // A process that a signal terminates does not close its connection, so its build would continue until the idle timeout.
     let mut limit = if builds.is_needed() { WaitLimit::start(None) } else { WaitLimit::without_signals(None) };
+    let has_builds = !builds.is_empty();
     let built = limit.run(Box::pin(builds.run(session, output, &mut files))).await;
     built.map_err(|reason| reason.failure("the build was cancelled, and nothing was deployed"))??;
 
-    let target = DeployTarget::of(&files, options)?;
+    // A build may have changed the name of its image.
+    let target = if has_builds { DeployTarget::of(&files, options)? } else { target };
     let target = if files.has_new_record() { target } else { target.without_settled(&outcome) };
     let sending = Box::pin(async {
         upload_modules(session, output, &files).await?;
@@ -518,47 +527,20 @@ impl DeployTarget {
         }
     }
 
-    /// Plans each request and combines the outcomes.
-    async fn plan(&self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
-        let mut index = Generation::default();
-        let mut combined = PutOutcome::default();
-        let mut conflict: Option<Failure> = None;
-        let requests = match self {
-            DeployTarget::Projects(deploys) => deploys.iter().cloned().map(Request::Plan).collect(),
+    /// The deploys are moved into their requests and back, because a project may have hundreds of services to copy.
+    async fn plan(&mut self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
+        let requests: Vec<Request> = match self {
+            DeployTarget::Projects(deploys) => deploys.drain(..).map(Request::Plan).collect(),
             DeployTarget::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
         };
+        let planned = Box::pin(plan_all(session, &requests)).await;
 
         for request in requests {
-            match session.request(&request).await {
-                Ok(Response::Unchanged { generation }) => index = index.max(generation),
-                Ok(response) => {
-                    let Planned { generation, outcome } = decode(response)?;
-                    index = index.max(generation);
-                    combined.services.extend(outcome.services);
-                    combined.settings = outcome.settings;
-                    combined.unlisted.extend(outcome.unlisted);
-                    combined.revoked_host_access.extend(outcome.revoked_host_access);
-                    combined.untrusted.extend(outcome.untrusted);
-                    combined.opened_ports.extend(outcome.opened_ports);
-                    combined.unplaced.extend(outcome.unplaced);
-                    combined.changed_secrets.extend(outcome.changed_secrets);
-                    // Each project's plan repeats the warnings about the settings.
-                    combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
-                    combined.warnings.extend(outcome.warnings);
-                }
-                Err(failure) if failure.conflicts.is_empty() => return Err(failure),
-                // Continue with the other projects, so that all failures are reported together.
-                Err(failure) => {
-                    if let Some(first) = &mut conflict {
-                        first.conflicts.extend(failure.conflicts.iter().cloned());
-                    } else {
-                        conflict = Some(failure);
-                    }
-                }
+            if let (Request::Plan(deploy), DeployTarget::Projects(deploys)) = (request, &mut *self) {
+                deploys.push(deploy);
             }
         }
-
-        conflict.map_or(Ok((index, combined)), Err)
+        planned
     }
 
     /// Applies the deploy and returns each service's outcome.
@@ -584,6 +566,45 @@ impl DeployTarget {
 
         Ok(applied)
     }
+}
+
+/// Plans each request and combines the outcomes.
+async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation, PutOutcome), Failure> {
+    let mut index = Generation::default();
+    let mut combined = PutOutcome::default();
+    let mut conflict: Option<Failure> = None;
+
+    for request in requests {
+        match session.request(request).await {
+            Ok(Response::Unchanged { generation }) => index = index.max(generation),
+            Ok(response) => {
+                let Planned { generation, outcome } = decode(response)?;
+                index = index.max(generation);
+                combined.services.extend(outcome.services);
+                combined.settings = outcome.settings;
+                combined.unlisted.extend(outcome.unlisted);
+                combined.revoked_host_access.extend(outcome.revoked_host_access);
+                combined.untrusted.extend(outcome.untrusted);
+                combined.opened_ports.extend(outcome.opened_ports);
+                combined.unplaced.extend(outcome.unplaced);
+                combined.changed_secrets.extend(outcome.changed_secrets);
+                // Each project's plan repeats the warnings about the settings.
+                combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
+                combined.warnings.extend(outcome.warnings);
+            }
+            Err(failure) if failure.conflicts.is_empty() => return Err(failure),
+            // Continue with the other projects, so that all failures are reported together.
+            Err(failure) => {
+                if let Some(first) = &mut conflict {
+                    first.conflicts.extend(failure.conflicts.iter().cloned());
+                } else {
+                    conflict = Some(failure);
+                }
+            }
+        }
+    }
+
+    conflict.map_or(Ok((index, combined)), Err)
 }
 
 /// Uploads the WebAssembly modules that the cluster does not have yet.

@@ -22,7 +22,7 @@ use orca_model::command::{Command, Refusal};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::limit::Limits;
 use orca_model::rights::Rights;
-use orca_model::spec::change::{Effect, change};
+use orca_model::spec::change::{Change, Effect, change};
 use orca_model::spec::image::short_digest;
 use orca_model::spec::{ExposedPort, Service, change};
 use orca_model::state::{Direction, Removal, State};
@@ -142,7 +142,7 @@ fn dry_run_service(
 
     // While a failed rollout is rolling back, compare with the last requested revision, not the rollback target.
     let is_rolling_back = deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward);
-    let mut difference = change(deployed.spec(), spec);
+    let mut difference = compare_specs(deployed.spec(), spec);
     if let Some((_, old_digest, new_image)) = put.find_changed_image(state, name, deployed, spec) {
         let description =
             format!("image changed: {} -> {}", short_digest(&old_digest), short_digest(new_image.digest()));
@@ -186,4 +186,13 @@ fn dry_run_service(
         downtime_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.downtime_ms),
         pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),
     })
+}
+
+/// Most services of a deploy are unchanged, and a test for equality is much cheaper than a list of differences.
+fn compare_specs(old: &Service, new: &Service) -> Change {
+    if old == new {
+        debug_assert_eq!(change(old, new), Change::default());
+        return Change::default();
+    }
+    change(old, new)
 }

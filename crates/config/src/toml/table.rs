@@ -3,7 +3,7 @@
 //! absent value, and the [`Report`] records the error.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -123,7 +123,8 @@ impl<'f> Report<'f> {
         value: &DeValue<'_>,
         allows_secrets: &impl Fn(&[KeySegment]) -> bool,
     ) {
-        if self.misplaced_secrets.borrow().len() >= PROBLEMS_MAX {
+        // Most values have no reference, and are skipped before the paths of their keys are built.
+        if self.misplaced_secrets.borrow().len() >= PROBLEMS_MAX || !has_secret_prefix(value) {
             return;
         }
         match value {
@@ -256,6 +257,15 @@ impl<'f> Report<'f> {
     }
 }
 
+fn has_secret_prefix(value: &DeValue<'_>) -> bool {
+    match value {
+        DeValue::String(text) => text.contains(SECRET_REFERENCE_PREFIX),
+        DeValue::Array(array) => array.iter().any(|element| has_secret_prefix(element.get_ref())),
+        DeValue::Table(table) => table.iter().any(|(_, value)| has_secret_prefix(value.get_ref())),
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => false,
+    }
+}
+
 fn is_at_or_below(key_path: &KeyPath, ancestor: &KeyPath) -> bool {
     key_path.steps().len() >= ancestor.steps().len() && ancestor.overlaps(key_path)
 }
@@ -281,6 +291,7 @@ pub(super) struct Table<'r> {
     pub report: &'r Report<'r>,
     pub key_path: KeyPath,
     inner: Option<&'r DeTable<'r>>,
+    /// The requested keys, with repetitions. An absent table has no keys to report, and records none.
     known_keys: Vec<&'static str>,
     /// Whether keys may have any name.
     allows_any_key: Cell<bool>,
@@ -297,10 +308,10 @@ impl<'r> Table<'r> {
 
     /// Returns the value of a key and marks the key as known.
     pub fn get(&mut self, key: &'static str) -> Option<Item<'r>> {
-        if !self.known_keys.contains(&key) {
-            self.known_keys.push(key);
-        }
-        let value = self.inner?.get(key)?;
+        let inner = self.inner?;
+        self.known_keys.push(key);
+
+        let value = inner.get(key)?;
         Some(Item { report: self.report, key_path: self.key_path.key(key), value: value.get_ref() })
     }
 
@@ -503,7 +514,9 @@ impl<'r> Table<'r> {
                 Some(format!("`{key}` belongs in `{table}`"))
             }
             _ => {
-                let known_keys: Vec<String> = self.known_keys.iter().map(|key| format!("`{key}`")).collect();
+                let mut seen = BTreeSet::new();
+                let distinct = self.known_keys.iter().filter(|key| seen.insert(**key));
+                let known_keys: Vec<String> = distinct.map(|key| format!("`{key}`")).collect();
                 Some(format!("valid keys here: {}", known_keys.join(", ")))
             }
         }

@@ -56,6 +56,16 @@ impl<'a> Inputs<'a> {
         self.view.state.services.iter().filter(|(name, _)| self.includes(name)).collect()
     }
 
+    /// The services for which a node has counted requests or connections recently. Most have none in a large cluster.
+    pub(super) fn services_with_symptoms(&self) -> Vec<(&'a ServiceName, &'a DeployedService)> {
+        let nodes = self.symptoms().into_iter();
+        let names: BTreeSet<&ServiceName> = nodes.flat_map(|(_, symptoms)| symptoms.services.keys()).collect();
+
+        let state = self.view.state;
+        let selected = names.into_iter().filter(|name| self.includes(name));
+        selected.filter_map(|name| state.services.get_key_value(name)).collect()
+    }
+
     /// Whether the node's last report is current.
     pub(super) fn is_reporting(&self, node: NodeId) -> bool {
         self.view.inventory.last_report_at(node).is_some() && !self.view.inventory.is_unreachable(node, self.view.now)

@@ -23,7 +23,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     check.unknown_reason = inputs.missing_measurements();
 
     let nodes = inputs.symptoms();
-    for (name, _) in inputs.services() {
+    for (name, _) in inputs.services_with_symptoms() {
         let per_node: Vec<_> = nodes.iter().filter_map(|(_, symptoms)| symptoms.services.get(name)).collect();
         let requests: u64 = per_node.iter().map(|symptoms| symptoms.requests.last_minute).sum();
 

@@ -45,7 +45,8 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     check.unknown_reason = inputs.missing_measurements();
 
     let nodes = inputs.symptoms();
-    for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0) {
+    for (name, _) in inputs.services_with_symptoms().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0)
+    {
         check.findings.extend(handshake_finding(inputs, name));
 
         let has_served_whole_window = has_served_for_the_window(inputs, name);

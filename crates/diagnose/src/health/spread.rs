@@ -8,6 +8,10 @@ use super::check::{Check, Inputs, service_cause, warning};
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let state = inputs.view.state;
+    if state.nodes.len() < 2 {
+        return None;
+    }
+
     let mut check = Check::new("spread", "replicas are spread over the nodes");
     let mut capacity = None;
 

@@ -19,7 +19,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         });
     }
 
-    for service in state.services.keys() {
+    for (service, _) in state.services.iter().filter(|(_, deployed)| !deployed.spec().container.merges.is_empty()) {
         for cause in merge_conflicts::describe(inputs.view, service) {
             let finding = warning(MERGE_CONFLICT, service, cause, CONFLICT_HINT.to_owned());
             check.findings.push(HealthFinding { services: vec![service.clone()], ..finding });

@@ -96,6 +96,10 @@ fn diagnose_staging_ca(view: View<'_>, project: &Label, deployed: &DeployedServi
 /// The records of the certificates that are ordered for the service's hosts.
 fn records<'a>(view: View<'a>, project: &Label, deployed: &DeployedService) -> Vec<(&'a str, &'a HostCertificate)> {
     let state = view.state;
+    if state.certificates.hosts.is_empty() {
+        return Vec::new();
+    }
+
     let spec = deployed.spec();
     let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
     let mut names: Vec<String> = routes.map(|route| subject(state, project, &route.host).to_string()).collect();

@@ -30,6 +30,7 @@ const ERROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The builds of one deploy, each with the result of its dry run.
+#[derive(Default)]
 pub struct Builds(Vec<(Build, BuildResult)>);
 
 struct Build {
@@ -114,6 +115,10 @@ impl Builds {
             None => &planned.warnings,
         });
         lists.flatten().cloned().collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Whether the cluster lacks an image.

@@ -82,7 +82,7 @@ pub async fn plan(
     let imported = &converted.imported;
     show_notes(output, &imported.notes, converted.deployed.supports_records());
 
-    let target = DeployTarget::of(files, options)?;
+    let mut target = DeployTarget::of(files, options)?;
     let mut allow_host = BTreeSet::new();
     let mut missing = BTreeSet::new();
     let first_plan = target.plan(session).await;

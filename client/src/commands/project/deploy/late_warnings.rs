@@ -38,7 +38,7 @@ pub(super) async fn show(
     deploys.retain(|deploy| !deploy.only.is_empty());
 
     // If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
-    let target = DeployTarget::Projects(deploys);
+    let mut target = DeployTarget::Projects(deploys);
     let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await else { return Vec::new() };
 
     let mut warnings = outcome.warnings;

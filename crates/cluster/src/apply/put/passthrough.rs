@@ -8,9 +8,14 @@ use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Host, Route, Service};
-use orca_model::state::State;
+use orca_model::state::{DeployedService, State};
 
 pub(super) fn find_shared_hosts(state: &State, put: &PutServices) -> Vec<Refusal> {
+    let deployed_specs = state.services.values().map(DeployedService::spec);
+    if deployed_specs.chain(put.services.values()).all(|spec| spec.edge.tls_passthrough.is_none()) {
+        return Vec::new();
+    }
+
     let mut specs: BTreeMap<ServiceName, &Service> = BTreeMap::new();
     for (name, deployed) in &state.services {
         let is_pruned = put.prune && name.project == put.project;
@@ -20,10 +25,6 @@ pub(super) fn find_shared_hosts(state: &State, put: &PutServices) -> Vec<Refusal
     }
     for (label, spec) in &put.services {
         specs.insert(ServiceName::new(put.project.clone(), label.clone()), spec);
-    }
-
-    if specs.values().all(|spec| spec.edge.tls_passthrough.is_none()) {
-        return Vec::new();
     }
 
     let mut refusals = Vec::new();
