@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Measures a cluster with three servers on the test machines: the CPU time and memory of idle nodes, the time of deploys,
 # the time from cutting off the leader until a write is acknowledged, and from cutting off another node until its replicas
-# are replaced. Prints Markdown tables. Requires root, Docker and python3.
+# are replaced. Prints Markdown tables. A failed part does not stop the others, and leaves the nodes' logs in
+# target/cluster-logs. Requires root, Docker and python3.
 #
 #   bench/cluster.sh [all|idle|deploy|failover] [SECONDS] [ROUNDS]     30 idle seconds and 20 rounds by default
 #
@@ -41,21 +42,32 @@ fi
 export CARGO_MANIFEST_DIR=$PWD/xtask ORCA_TEST_BINARY=$ORCA ORCA_CONTEXT=$PWD/target/cluster/contexts.toml
 unset ORCA_ADDRESS ORCA_TOKEN
 
-trap '"$XTASK" cluster down' EXIT
+clean_up() {
+    if [ $? -ne 0 ]; then
+        mkdir -p target/cluster-logs
+        for log in target/cluster/n*/*.log; do
+            [ ! -f "$log" ] || cp "$log" "target/cluster-logs/$(basename "${log%/*}")-${log##*/}"
+        done
+        echo "the logs of the nodes are in target/cluster-logs" >&2
+    fi
+    "$XTASK" cluster down
+}
+trap clean_up EXIT
 "$XTASK" cluster up --servers 3 --agents $((nodes - 3)) >/dev/null
 echo "$(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -1), $(nproc) cores, Linux $(uname -r | cut -d- -f1)," \
     "$(date +%F); load $(cut -d' ' -f1 /proc/loadavg) at the start; $nodes nodes, $services services"
 
 python3 -u - "$ORCA" "$XTASK" "$part" "$seconds" "$rounds" "$services" <<'PYTHON'
-import http.client, json, math, os, re, subprocess, sys, time
+import http.client, json, math, os, re, subprocess, sys, time, traceback
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 orca, xtask, part = sys.argv[1:4]
 seconds, rounds, services = map(int, sys.argv[4:7])
 # A node first trims its heap 15 s after its start.
 SETTLE_SECONDS = 20
-DEADLINE_SECONDS = 30
+DEADLINE_SECONDS = 60
 REPLICAS = 2
 PROJECT_FILE = Path("target/cluster/bench.toml")
 
@@ -85,7 +97,7 @@ def stable_cluster():
         except subprocess.CalledProcessError:
             pass
         time.sleep(0.2)
-    sys.exit(f"the cluster had no leader and three voters within {DEADLINE_SECONDS} s")
+    raise RuntimeError(f"the cluster had no leader and three voters within {DEADLINE_SECONDS} s")
 
 
 def list_nodes(*servers):
@@ -104,11 +116,14 @@ def process_of(node):
     namespace = bed("sh", number(node), "readlink", "/proc/self/ns/net").strip()
     for process in Path("/proc").glob("[0-9]*"):
         try:
-            if (process / "comm").read_text() == "orca\n" and os.readlink(process / "ns/net") == namespace:
+            if (process / "comm").read_text() != "orca\n" or os.readlink(process / "ns/net") != namespace:
+                continue
+            # The process that compiles modules has the same name.
+            if (process / "cmdline").read_text().split("\0")[1:2] in (["server"], ["join"]):
                 return int(process.name)
         except OSError:
             continue
-    sys.exit(f"orca is not running on {node['name']}")
+    raise RuntimeError(f"orca is not running on {node['name']}")
 
 
 def cpu_seconds(pid):
@@ -123,17 +138,22 @@ def megabytes(pid, field):
 def idle():
     leader, followers, agent = stable_cluster()
     roles = [("leader", leader, "≤ 1 %, ≤ 50 MB"), ("follower", followers[0], "≤ 1 %, ≤ 50 MB"), ("agent", agent, "≤ 35 MB")]
-    pids = [process_of(node) for _, node, _ in roles]
+    pids = {node["name"]: process_of(node) for node in list_nodes()}
     time.sleep(SETTLE_SECONDS)
-    before = [cpu_seconds(pid) for pid in pids]
+    before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     time.sleep(seconds)
+    cpu = {name: (cpu_seconds(pid) - before[name]) / seconds * 100 for name, pid in pids.items()}
+
     print(f"\n| idle for {seconds} s | CPU, of one core | resident | anonymous | file-backed | goal |\n|---|---|---|---|---|---|")
-    for (role, _, goal), pid, start in zip(roles, pids, before):
-        cpu = (cpu_seconds(pid) - start) / seconds * 100
-        resident, anonymous = megabytes(pid, "Rss"), megabytes(pid, "Anonymous")
-        print(f"| {role} | {cpu:.2f} % | {resident:.1f} MB | {anonymous:.1f} MB | {resident - anonymous:.1f} MB | {goal} |")
+    for role, node, goal in roles:
+        name = node["name"]
+        resident, anonymous = megabytes(pids[name], "Rss"), megabytes(pids[name], "Anonymous")
+        print(f"| {role} | {cpu[name]:.2f} % | {resident:.1f} MB | {anonymous:.1f} MB | {resident - anonymous:.1f} MB | {goal} |")
+    anonymous = sum(megabytes(pid, "Anonymous") for pid in pids.values())
+    print(f"| all {len(pids)} nodes | {sum(cpu.values()):.2f} % | – | {anonymous:.1f} MB | – | – |")
+
     if stable_cluster()[0]["name"] != leader["name"]:
-        sys.exit("the leader changed during the measurement; repeat it on an idle machine")
+        raise RuntimeError("the leader changed during the measurement; repeat it on an idle machine")
 
 
 def failover():
@@ -154,9 +174,9 @@ def failover():
                 break
             failures += 1
             if elapsed > DEADLINE_SECONDS:
-                sys.exit(f"no write was acknowledged within {DEADLINE_SECONDS} s:\n{write.stderr}")
+                raise RuntimeError(f"no write was acknowledged within {DEADLINE_SECONDS} s:\n{write.stderr}")
         times.append(elapsed)
-        bed("heal")
+        bed("heal", number(leader))
     print(f"\n| leader cut off, {rounds} rounds | p50 | p95 | maximum | failed commands | goal |\n|---|---|---|---|---|---|")
     print(f"| until a write is acknowledged | {percentiles(times)} | {failures} | p95 ≤ 2 s |")
 
@@ -178,17 +198,19 @@ def deploy(value: int) -> float:
     start = time.monotonic()
     result = subprocess.run([orca, "deploy", "--yes", "--file", PROJECT_FILE], text=True, capture_output=True)
     if result.returncode != 0:
-        sys.exit(f"the deploy failed:\n{result.stdout}{result.stderr}")
+        raise RuntimeError(f"the deploy failed:\n{result.stdout}{result.stderr}")
     return time.monotonic() - start
 
 
-def assert_served(address: str) -> None:
-    """Requests every service from the proxy of the node with this control address."""
+def assert_served(node: dict[str, object]) -> None:
+    """Requests every service from the proxy of this node."""
+    # An agent has no control address, so this is the address of the test machine.
+    address = f"10.77.{int(os.environ.get('ORCA_BED_SLOT', 0))}.{10 + int(number(node))}"
     for index in range(services):
-        connection = http.client.HTTPConnection(address.rpartition(":")[0], timeout=DEADLINE_SECONDS)
+        connection = http.client.HTTPConnection(address, timeout=DEADLINE_SECONDS)
         connection.request("GET", "/", headers={"Host": f"s{index}.bench.test"})
         if (status := connection.getresponse().status) != 200:
-            sys.exit(f"s{index} responded with {status}")
+            raise RuntimeError(f"s{index} responded with {status}")
         connection.close()
 
 
@@ -211,26 +233,37 @@ def node_failure() -> None:
     start = time.monotonic()
     bed("cut", number({"name": name}))
     while sum(count for node, count in ready_replicas().items() if node != name) < services * REPLICAS:
-        if time.monotonic() - start > 2 * DEADLINE_SECONDS:
-            sys.exit(f"the replicas of {name} were not replaced within {2 * DEADLINE_SECONDS} s")
+        if time.monotonic() - start > DEADLINE_SECONDS:
+            raise RuntimeError(f"the replicas of {name} were not replaced within {DEADLINE_SECONDS} s")
         time.sleep(0.2)
     elapsed = time.monotonic() - start
-    assert_served(leader["address"])
-    bed("heal")
     print("\n| another node cut off, once | time | of which until it is declared dead |\n|---|---|---|")
     print(f"| until its {lost} replicas are ready on other nodes | {elapsed:.1f} s | 5.5 s by design |")
+    assert_served(leader)
+
+
+def run_part(measure: Callable[[], None]) -> bool:
+    """Returns whether it succeeded. The next part starts without partitions in either case."""
+    try:
+        measure()
+        return True
+    except Exception:
+        traceback.print_exc()
+        return False
+    finally:
+        bed("heal")
 
 
 token = output(orca, "--quiet", "token", "create", "bench", "--role", "admin").strip()
+parts = []
 if services:
     print(f"\nThe first deploy of {services} services with {REPLICAS} replicas each took {deploy(0):.1f} s.")
-    assert_served(stable_cluster()[2]["address"])
+    parts.append(lambda: assert_served(stable_cluster()[2]))
 if part in ("all", "idle"):
-    idle()
+    parts.append(idle)
 if part in ("all", "deploy") and services:
-    changes()
+    parts.append(changes)
 if part in ("all", "failover"):
-    if services:
-        node_failure()
-    failover()
+    parts += [node_failure, failover] if services else [failover]
+sys.exit(not all([run_part(measure) for measure in parts]))
 PYTHON

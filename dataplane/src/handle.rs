@@ -28,14 +28,15 @@ use crate::proxy::server::serve::Scheme;
 use crate::proxy::server::{accept, worker};
 use crate::proxy::telemetry::access_log::{Log, WriteStatus};
 use crate::proxy::telemetry::metrics::{MetricsRegistry, TrafficSnapshot};
+use crate::proxy::transport::ring::{EpollReason, IO_MODE_VARIABLE, IoMode, RING_FILES_MAX, Ring, new_runtime};
 use crate::proxy::transport::splice::PIPES_MAX;
 use crate::proxy::transport::window::WindowBudget;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
 
-/// File descriptors that each worker needs besides its connections: two per pipe, its listeners and its runtime's own.
-pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + 8;
+/// File descriptors that each worker needs besides its connections: two per pipe, its ring's, its listeners and its runtime's own.
+pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + RING_FILES_MAX as u64 + 8;
 
 /// A running proxy. Cheap to clone. Dropping the last handle without [`shutdown`](DataPlane::shutdown) stops it
 /// immediately.
@@ -107,7 +108,9 @@ impl DataPlane {
         let connection_limit = Arc::<ConnectionLimit>::default();
         let service_metrics = MetricsRegistry::default();
 
+        let io_mode = IoMode::parse(std::env::var_os(IO_MODE_VARIABLE).as_deref()).map_err(StartError::Worker)?;
         let mut workers = Vec::with_capacity(worker_count);
+        let mut epoll_reasons = Vec::new();
         for index in 0..worker_count {
             let mut sockets = Vec::new();
             for (listeners, addresses, scheme) in
@@ -135,8 +138,16 @@ impl DataPlane {
             let limit = Arc::clone(&connection_limit);
             let worker_listeners =
                 WorkerListeners { listeners: sockets, request_source: metrics.request_source(), limit };
-            let commands = spawn_worker(index, worker_config, worker_listeners).map_err(StartError::Worker)?;
+            let (commands, epoll_reason) =
+                spawn_worker(index, io_mode, worker_config, worker_listeners).map_err(StartError::Worker)?;
             workers.push(Worker { commands, metrics });
+            epoll_reasons.extend(epoll_reason);
+        }
+
+        // Workers can differ, because each ring counts against the limit on locked memory.
+        match epoll_reasons.first() {
+            Some(reason) => tracing::info!(workers = epoll_reasons.len(), %reason, "the proxy uses epoll"),
+            None => tracing::info!(workers = worker_count, "the proxy uses io_uring"),
         }
 
         let commands = workers.iter().map(|worker| worker.commands.downgrade()).collect();
@@ -323,19 +334,19 @@ fn duplicate_listeners(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>
     listeners.iter().map(TcpListener::try_clone).collect()
 }
 
-/// Starts a worker thread, and returns its command channel once its runtime exists.
+/// Starts a worker thread, and returns its command channel once its runtime exists, and the reason if it has no ring.
 fn spawn_worker(
     index: usize,
+    io_mode: IoMode,
     worker_config: worker::WorkerConfig,
     worker_listeners: WorkerListeners,
-) -> io::Result<mpsc::UnboundedSender<WorkerCommand>> {
+) -> io::Result<(mpsc::UnboundedSender<WorkerCommand>, Option<EpollReason>)> {
     // Bounded in practice: each sender waits for its command to complete before it sends another.
     let (commands, incoming) = mpsc::unbounded_channel();
     let (started_sender, started) = std::sync::mpsc::sync_channel(1);
 
     std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default());
-        let runtime = match runtime {
+        let runtime = match new_runtime() {
             Ok(runtime) => runtime,
             Err(error) => {
                 let _ = started_sender.send(Err(error));
@@ -343,12 +354,17 @@ fn spawn_worker(
             }
         };
 
-        let _ = started_sender.send(Ok(()));
-        runtime.block_on(accept::run(worker_config, worker_listeners, incoming));
+        let (ring, epoll_reason) = match runtime.block_on(async { Ring::start(io_mode) }) {
+            Ok(ring) => (Some(ring), None),
+            Err(reason) => (None, Some(reason)),
+        };
+
+        let _ = started_sender.send(Ok(epoll_reason));
+        runtime.block_on(accept::run(worker_config, ring, worker_listeners, incoming));
     })?;
 
-    started.recv().map_err(io::Error::other)??;
-    Ok(commands)
+    let epoll_reason = started.recv().map_err(io::Error::other)??;
+    Ok((commands, io_mode.check(epoll_reason)?))
 }
 
 impl fmt::Debug for DataPlane {

@@ -35,6 +35,18 @@ pub enum UrgentData {
     Stop,
 }
 
+/// A socket that can be spliced.
+pub trait NonBlocking: AsFd {
+    /// Runs a non-blocking system call once the socket is readable or writable, and waits again after `EAGAIN`. Only one
+    /// task at a time may wait for each direction of a socket.
+    fn poll_io(
+        &self,
+        interest: Interest,
+        context: &mut Context<'_>,
+        system_call: impl FnMut() -> Result<usize, Errno>,
+    ) -> Poll<io::Result<usize>>;
+}
+
 impl Pipe {
     /// Opens a pipe that holds `capacity` bytes, if the kernel allows that size.
     pub fn open(capacity: usize) -> io::Result<Pipe> {
@@ -65,31 +77,36 @@ impl Pipe {
     /// Moves up to `bytes_max` received bytes into the pipe, which must be empty. Returns 0 at the end of the stream.
     pub fn poll_fill(
         &self,
-        from: &TcpStream,
+        from: &impl NonBlocking,
         bytes_max: usize,
         urgent_data: UrgentData,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        poll_io(from, Interest::READABLE, context, || match urgent_data {
+        from.poll_io(Interest::READABLE, context, || match urgent_data {
             UrgentData::Skip => self.fill_past_urgent_data(from, bytes_max),
             UrgentData::Stop => self.fill(from, bytes_max),
         })
     }
 
     /// Sends between 1 and `bytes_max` bytes from the pipe, which must contain at least `bytes_max`.
-    pub fn poll_drain(&self, to: &TcpStream, bytes_max: usize, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let sent = poll_io(to, Interest::WRITABLE, context, || splice(&self.reader, None, to, None, bytes_max, FLAGS));
+    pub fn poll_drain(
+        &self,
+        to: &impl NonBlocking,
+        bytes_max: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let sent = to.poll_io(Interest::WRITABLE, context, || splice(&self.reader, None, to, None, bytes_max, FLAGS));
         Poll::Ready(match ready!(sent) {
             Ok(0) => Err(io::ErrorKind::WriteZero.into()),
             result => result,
         })
     }
 
-    fn fill(&self, from: &TcpStream, bytes_max: usize) -> Result<usize, Errno> {
+    fn fill(&self, from: &impl NonBlocking, bytes_max: usize) -> Result<usize, Errno> {
         splice(from, None, self.writer(), None, bytes_max, FLAGS)
     }
 
-    fn fill_past_urgent_data(&self, from: &TcpStream, bytes_max: usize) -> Result<usize, Errno> {
+    fn fill_past_urgent_data(&self, from: &impl NonBlocking, bytes_max: usize) -> Result<usize, Errno> {
         // At urgent data, splice(2) reports an empty socket or the end of the stream. Peeking shows whether that is true.
         let moved = zero_if_blocked(self.fill(from, bytes_max))?;
         let mut byte = [0_u8; 1];
@@ -120,23 +137,23 @@ impl AsFd for Pipe {
     }
 }
 
-/// Runs a non-blocking system call once the socket is readable or writable, and waits again after `EAGAIN`. Only one task
-/// at a time may wait for each direction of a socket.
-pub(crate) fn poll_io(
-    socket: &TcpStream,
-    interest: Interest,
-    context: &mut Context<'_>,
-    mut system_call: impl FnMut() -> Result<usize, Errno>,
-) -> Poll<io::Result<usize>> {
-    loop {
-        match interest.is_readable() {
-            true => ready!(socket.poll_read_ready(context))?,
-            false => ready!(socket.poll_write_ready(context))?,
-        }
+impl NonBlocking for TcpStream {
+    fn poll_io(
+        &self,
+        interest: Interest,
+        context: &mut Context<'_>,
+        mut system_call: impl FnMut() -> Result<usize, Errno>,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            match interest.is_readable() {
+                true => ready!(self.poll_read_ready(context))?,
+                false => ready!(self.poll_write_ready(context))?,
+            }
 
-        match socket.try_io(interest, || system_call().map_err(io::Error::from)) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            result => return Poll::Ready(result),
+            match self.try_io(interest, || system_call().map_err(io::Error::from)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return Poll::Ready(result),
+            }
         }
     }
 }

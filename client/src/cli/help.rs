@@ -37,6 +37,7 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
     ("ORCA_UNSEAL_KEY", "Server only: unseal key to use instead of the key file"),
     ("ORCA_ACME_ROOT", "Server only: PEM file with the CA certificate of a private ACME server"),
     ("ORCA_MIN_HEALTHY_SECS", "Server only: default of min_healthy_secs for containers, instead of 5"),
+    ("ORCA_PROXY_IO", "Server only: epoll or io_uring for the proxy, instead of the automatic choice"),
     ("ORCA_LOG", "Log filter, such as debug or info,orca_control=trace"),
     ("DOCKER_HOST", "Docker socket; unix:///var/run/docker.sock by default"),
     ("NO_COLOR", "Disable coloured output"),

@@ -1,5 +1,6 @@
 //! HTTP message types and parsers that the other parts of the proxy share.
 
+pub mod arena;
 pub mod body;
 pub mod date;
 pub mod framing;

@@ -3,7 +3,9 @@
 pub mod activity;
 pub mod h2_buffer;
 pub mod h2_stream;
+pub mod ring;
 pub mod side_channel;
 pub mod socket;
 pub mod splice;
+pub mod tcp;
 pub mod window;

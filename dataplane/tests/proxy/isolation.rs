@@ -305,23 +305,23 @@ impl FrameClient {
     }
 
     /// Queues `GET http://a{path}`, and returns its stream.
-    fn get(&mut self, path: &str) -> u32 {
+    fn get(&mut self, path: impl AsRef<[u8]>) -> u32 {
         const END_STREAM_AND_HEADERS: u8 = 5;
-        self.request(0x82, path, END_STREAM_AND_HEADERS)
+        self.request(0x82, path.as_ref(), END_STREAM_AND_HEADERS)
     }
 
     /// Queues the head of `POST http://a{path}`, and returns its stream.
     fn post(&mut self, path: &str) -> u32 {
         const END_HEADERS: u8 = 4;
-        self.request(0x83, path, END_HEADERS)
+        self.request(0x83, path.as_bytes(), END_HEADERS)
     }
 
     /// `method` is an indexed field of HPACK's static table.
-    fn request(&mut self, method: u8, path: &str, flags: u8) -> u32 {
+    fn request(&mut self, method: u8, path: &[u8], flags: u8) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
 
-        let fields = [&[method, 0x86, 1, 1, b'a', 4, u8::try_from(path.len()).unwrap()], path.as_bytes()].concat();
+        let fields = [&[method, 0x86, 1, 1, b'a', 4, u8::try_from(path.len()).unwrap()], path].concat();
         self.queue(HEADERS, flags, id, &fields);
         id
     }
@@ -412,11 +412,32 @@ async fn a_malformed_request_ends_only_its_stream_unless_it_is_part_of_a_flood()
     }
     let next = client.get("/");
     client.expect(HEADERS, next).await;
-    assert!(client.goaways.is_empty() && traffic(&dataplane).refused.is_empty());
+    assert!(client.goaways.is_empty());
+    assert_eq!((refused(&dataplane, "http2_malformed"), refused(&dataplane, "http2_flood_limit")), (200, 0));
 
     for _ in 0..1000 {
         client.get("/a b");
     }
     client.socket.write_all(&client.output).await.unwrap();
     wait_until("the flood is counted", || refused(&dataplane, "http2_flood_limit") == 1).await;
+}
+
+/// `docs/proxy.md` lists these characters.
+#[tokio::test]
+async fn a_target_with_an_unsupported_character_is_refused_and_counted() {
+    let dataplane = start_proxy(&[(1, spawn_named_server("one").await)]).await;
+    let mut client = FrameClient::connect(&dataplane).await;
+
+    for (start, unsupported) in [("/a", "<>`"), ("/?a=", "\"<>")] {
+        for character in ('!'..='~').chain(['\u{e9}']) {
+            let id = client.get(format!("{start}{character}b"));
+            client.expect(if unsupported.contains(character) { RST_STREAM } else { HEADERS }, id).await;
+        }
+    }
+    assert_eq!(refused(&dataplane, "http2_malformed"), 6);
+    assert!(client.goaways.is_empty());
+
+    client.get(b"/?a=\xe9");
+    client.expect(GOAWAY, 0).await;
+    wait_until("the target that is not UTF-8 is counted", || refused(&dataplane, "http2_malformed") == 7).await;
 }

@@ -5,6 +5,7 @@
 mod bodies;
 mod buffering;
 mod change;
+mod epoll;
 mod fixtures;
 mod forward;
 mod framing;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use orca_dataplane::{AccessLog, Config, DataPlane, DecryptedSecrets, Limits, NoModules};
 use orca_model::certificate::{Challenge, KeyName};
 use orca_model::id::ReplicaId;
@@ -120,6 +120,29 @@ async fn echo_client_fields() -> SocketAddr {
 
 fn refusal_count(dataplane: &DataPlane, reason: &str) -> u64 {
     traffic(dataplane).refused.get(reason).copied().unwrap_or_default()
+}
+
+#[tokio::test]
+async fn an_idle_connection_and_a_stalled_upload_time_out() {
+    let ca = TestCa::new();
+    let time_max = Duration::from_millis(300);
+    let limits = Limits { idle_time_max: time_max, body_idle_time_max: time_max, ..test_limits() };
+    let dataplane = start_with(Config { limits, ..config() });
+    let replica = spawn_http_server(|request| async move {
+        // The upload ends with an error.
+        let _ = request.into_body().collect().await;
+        Response::new(Full::new(Bytes::new()))
+    });
+    TlsTables::new(tables_with_upstream(upstream(&[(1, replica.await)])), &ca).apply(&dataplane).await;
+    let client_config = client_config_trusting(&ca, &["http/1.1"]);
+
+    let mut idle = connect(&dataplane, &client_config, "a.test").await.unwrap();
+    assert_eq!(idle.get("/").await.status, 200);
+    let mut stalled = connect(&dataplane, &client_config, "a.test").await.unwrap();
+    stalled.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhalf").await;
+
+    assert_eq!(stalled.read_reply().await.unwrap().status, 408);
+    assert!(idle.read_until_closed().await.is_empty());
 }
 
 #[tokio::test]

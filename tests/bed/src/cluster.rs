@@ -9,6 +9,8 @@ use super::{Init, Machine, MachinePart, Testbed, wait_for};
 
 /// The port of the servers.
 const PORT: u16 = 6880;
+/// Each engine's start has its own timeout, so a large cluster must not start all of them on a few cores.
+const CONCURRENT_BOOTS_MAX: usize = 5;
 
 /// The configuration of a test cluster.
 #[derive(Debug, Clone)]
@@ -31,11 +33,13 @@ impl Testbed {
             machine.create(spec.init, &spec.orca)?;
         }
 
-        thread::scope(|scope| {
-            let starting: Vec<_> =
-                machines.iter().map(|machine| scope.spawn(|| boot_with_images(machine, spec))).collect();
-            starting.into_iter().try_for_each(|handle| handle.join().expect("starting a machine does not panic"))
-        })?;
+        for batch in machines.chunks(CONCURRENT_BOOTS_MAX) {
+            thread::scope(|scope| {
+                let starting: Vec<_> =
+                    batch.iter().map(|machine| scope.spawn(|| boot_with_images(machine, spec))).collect();
+                starting.into_iter().try_for_each(|handle| handle.join().expect("starting a machine does not panic"))
+            })?;
+        }
 
         Ok(machines)
     }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::docker::docker;
 use super::load::Target;
-use super::node::{MIN_HEALTHY_VARIABLE, orca_binary};
+use super::node::{MIN_HEALTHY_VARIABLE, PROXY_IO_VARIABLE, orca_binary};
 use super::process::{CommandOutput, RunningCommand};
 use super::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
@@ -46,6 +46,9 @@ impl Cluster {
 
         let mut testbed = Testbed::reserve(&directory.path().join("machines")).unwrap();
         testbed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
+        let proxy_io = std::env::var(PROXY_IO_VARIABLE).ok().map(|mode| format!("{PROXY_IO_VARIABLE}={mode}"));
+        testbed.orca_environment.extend(proxy_io.clone());
+
         // From here on, a failure also removes the machines.
         let cluster = Cluster { testbed, directory };
         let spec = ClusterSpec { images: Some(images), ..spec };
@@ -55,6 +58,13 @@ impl Cluster {
             cluster.testbed.create_machines(&spec).map(drop)
         };
         result.unwrap_or_else(|error| panic!("{error:#}"));
+
+        if let Some(assignment) = proxy_io {
+            let drop_in = format!("[Service]\nEnvironment={assignment}\n");
+            for machine in cluster.testbed.machines() {
+                cluster.write(machine.number(), "/etc/systemd/system/orca.service.d/proxy-io.conf", &drop_in);
+            }
+        }
 
         cluster
     }

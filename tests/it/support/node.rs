@@ -29,6 +29,8 @@ const PORT_PROXY: u16 = 8080;
 const PORT_CONTROL: u16 = 6880;
 /// The default of `min_healthy_secs`. Tests set it to 0, because it would delay each of their deploys.
 pub const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
+/// Selects epoll or io_uring for the proxy. Nodes and machines inherit it from the tests.
+pub const PROXY_IO_VARIABLE: &str = "ORCA_PROXY_IO";
 
 /// The settings of a node. The default suits most tests.
 #[derive(Debug, Clone, Default)]
@@ -332,7 +334,7 @@ impl Node {
     pub fn command(&self) -> Command {
         let mut command = Command::new(self.setup.binary.clone().unwrap_or_else(orca_binary));
         command.current_dir(self.directory()).env_clear();
-        for name in ["PATH", "DOCKER_HOST", "LLVM_PROFILE_FILE"] {
+        for name in ["PATH", "DOCKER_HOST", "LLVM_PROFILE_FILE", PROXY_IO_VARIABLE] {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
             }

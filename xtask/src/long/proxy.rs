@@ -1,11 +1,12 @@
 //! Tests the proxy with the programs that run behind it and in front of it. The scripts are in `tests/proxy`.
+//! It also repeats the tests of the proxy, of reloads and of restarts with epoll, because by default they use io_uring.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo::run;
+use crate::cargo::{cargo, run};
 use crate::packages::{ensure_machine_programs, ensure_package};
 use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{conda, docker, image};
@@ -23,5 +24,17 @@ pub fn test(root: &Path) -> Result<()> {
 
     let mut test = Command::new("python3");
     test.arg("-B").arg(root.join("tests/proxy/peers.py")).arg(std::env::current_exe()?);
-    run(test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_CONTEXT", root.join("target/cluster/contexts.toml")))
+    run(test.env(ORCA_BINARY_VARIABLE, &orca).env("ORCA_CONTEXT", root.join("target/cluster/contexts.toml")))?;
+
+    test_with_epoll(root, &orca)
+}
+
+fn test_with_epoll(root: &Path, orca: &Path) -> Result<()> {
+    image::build(root)?;
+
+    for selection in [&["proxy"][..], &["it", "--", "restart::", "crash::", "--test-threads=1"][..]] {
+        let mut test = cargo(root, &["test", "--workspace", "--test"]);
+        run(test.args(selection).env(ORCA_BINARY_VARIABLE, orca).env("ORCA_PROXY_IO", "epoll"))?;
+    }
+    Ok(())
 }

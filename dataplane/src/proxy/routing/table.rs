@@ -493,6 +493,11 @@ impl Replica {
 
     /// Closes pooled connections that have been idle for `idle_max` milliseconds.
     pub fn sweep(&self, now: u64, idle_max: u64) {
+        // A module in this process has no connections.
+        if self.target.get() == Some(Target::Module) {
+            return;
+        }
+
         // An HTTP/2 connection may have been opened after the replica left the tables.
         let idle_max = if self.target.get().is_some() { idle_max } else { 0 };
         self.pool.borrow_mut().sweep(now, idle_max);

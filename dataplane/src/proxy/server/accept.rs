@@ -1,9 +1,11 @@
 //! The main loop of a worker. It accepts connections and executes commands until it is shut down and its last
 //! connection has closed.
 
+mod backlog;
+
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +13,13 @@ use std::time::Duration;
 use orca_model::id::ServiceName;
 use orca_model::route::Tables;
 use socket2::SockRef;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_local;
+use tokio::task::{spawn_local, yield_now};
 use tokio::time::{sleep, timeout};
 
+use self::backlog::{Backlog, accept_batch};
 use super::client_limit::ConnectionLimit;
 use super::connection::Connection;
 use super::proxy_protocol;
@@ -24,6 +28,8 @@ use super::worker::{Phase, Worker, WorkerConfig};
 use crate::proxy::middleware::rules::Rules;
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::tls::certificate::Certificates;
+use crate::proxy::transport::ring::Ring;
+use crate::proxy::transport::tcp::TcpSocket;
 
 /// How often deadlines are checked. They are seconds long, so this is precise enough and avoids individual timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -56,7 +62,7 @@ pub enum WorkerCommand {
 /// The listening sockets of a worker.
 #[derive(Debug)]
 pub struct WorkerListeners {
-    pub listeners: Vec<(std::net::TcpListener, Scheme)>,
+    pub listeners: Vec<(TcpListener, Scheme)>,
     /// Held while the worker accepts connections.
     pub request_source: RequestSource,
     pub limit: Arc<ConnectionLimit>,
@@ -65,6 +71,7 @@ pub struct WorkerListeners {
 /// The main function of a worker's thread.
 pub async fn run(
     config: WorkerConfig,
+    ring: Option<Ring>,
     worker_listeners: WorkerListeners,
     mut commands: mpsc::UnboundedReceiver<WorkerCommand>,
 ) {
@@ -104,7 +111,7 @@ pub async fn run(
             },
             () = worker.wait_for_resume() => ticks.reset(),
             _ = ticks.tick() => {
-                worker.tick();
+                tick(&worker, ring.as_ref());
                 if worker.try_idle() {
                     ticks.reset_after(IDLE_TICK);
                 }
@@ -125,7 +132,7 @@ pub async fn run(
     let deadline = sleep(grace);
     tokio::pin!(deadline);
 
-    while worker.has_open() {
+    while worker.has_open() || !worker.is_aborting() && ring.as_ref().is_some_and(Ring::has_unsent_output) {
         tokio::select! {
             biased;
             () = &mut deadline, if !worker.is_aborting() => worker.enter(Phase::Aborting),
@@ -139,14 +146,25 @@ pub async fn run(
                     shutdown_waiters.push(done);
                 }
             },
-            _ = ticks.tick() => worker.tick(),
+            _ = ticks.tick() => tick(&worker, ring.as_ref()),
         }
     }
 
     worker.disconnect();
+    drop(ring);
     // Done first, so that the counters are final when the caller is notified of the exit.
     commands.close();
     drop(shutdown_waiters);
+}
+
+fn tick(worker: &Worker, ring: Option<&Ring>) {
+    // After a stall, a connection whose request is still in the ring would be closed as idle.
+    if let Some(ring) = ring {
+        ring.flush();
+    }
+    if worker.tick() {
+        serve::h2::end_idle_tasks();
+    }
 }
 
 /// Drops `done` when the connections that are idle now have been closed.
@@ -160,7 +178,7 @@ async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
     drop(done);
 }
 
-async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme, limit: Arc<ConnectionLimit>) {
+async fn accept(worker: Rc<Worker>, listener: TcpListener, scheme: Scheme, limit: Arc<ConnectionLimit>) {
     // Later connections inherit the option. It is set here, because the listener may come from an earlier release.
     if let Err(error) = SockRef::from(&listener).set_tcp_nodelay(true) {
         tracing::warn!(%error, "failed to set TCP_NODELAY on a listening socket; responses may be delayed");
@@ -170,7 +188,8 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     admit_queued(&worker, &listener, scheme);
 
     let port = listener.local_addr().ok().map(|address| address.port());
-    let listener = match TcpListener::from_std(listener) {
+    // SAFETY: a `TcpListener` keeps its descriptor open and unchanged.
+    let listener = match unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) } {
         Ok(listener) => listener,
         Err(error) => {
             tracing::error!(%error, "failed to register a listening socket");
@@ -178,19 +197,26 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
         }
     };
 
+    let closing = worker.wait_for_closing();
+    tokio::pin!(closing);
+
     while worker.is_accepting() {
-        let accepted = tokio::select! {
+        let ready = tokio::select! {
             biased;
-            () = worker.wait_for_closing() => break,
-            accepted = listener.accept() => accepted,
+            () = &mut closing => break,
+            ready = listener.readable() => ready,
         };
+        // It fails only if the runtime is shutting down.
+        let Ok(mut ready) = ready else { break };
+
+        let accepted = accept_batch(listener.get_ref(), |stream, peer| match limit.admits(port, peer.ip()) {
+            true => admit(&worker, stream, peer, scheme),
+            false => reject(stream),
+        });
 
         match accepted {
-            Ok((stream, peer)) => match limit.admits(port, peer.ip()) {
-                true => admit(&worker, stream, peer, scheme),
-                false => reject(stream),
-            },
-            Err(error) if is_connection_error(&error) => {}
+            Ok(Backlog::Drained) => ready.clear_ready(),
+            Ok(Backlog::Remaining) => yield_now().await,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection; the process may need more file \
                                         descriptors");
@@ -200,29 +226,27 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     }
 
     // Serve connections that have completed the TCP handshake; closing the listener would reset them.
-    if let Ok(listener) = listener.into_std() {
-        admit_queued(&worker, &listener, scheme);
-    }
+    admit_queued(&worker, listener.get_ref(), scheme);
 }
 
 /// Serves the connections in the backlog of a non-blocking listener.
-fn admit_queued(worker: &Rc<Worker>, listener: &std::net::TcpListener, scheme: Scheme) {
+fn admit_queued(worker: &Rc<Worker>, listener: &TcpListener, scheme: Scheme) {
     for (stream, peer) in std::iter::from_fn(|| listener.accept().ok()).take(QUEUED_MAX) {
         // It may have been queued before the listener had TCP_NODELAY.
         let configured = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
-        if let Ok(stream) = configured.and_then(|()| TcpStream::from_std(stream)) {
+        if let Ok(stream) = configured.and_then(|()| TcpSocket::from_std(stream)) {
             admit(worker, stream, peer, scheme);
         }
     }
 }
 
 /// A reset, unlike a close, leaves no state behind.
-fn reject(stream: TcpStream) {
+fn reject(stream: TcpSocket) {
     // On failure the connection is closed normally.
     let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
 }
 
-fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+fn admit(worker: &Rc<Worker>, stream: TcpSocket, peer: SocketAddr, scheme: Scheme) {
     if worker.table().ingress.settings.accepts_proxy_header(peer.ip().to_canonical()) {
         admit_proxied(worker, stream, peer, scheme);
     } else {
@@ -231,9 +255,11 @@ fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Schem
 }
 
 /// Reads the PROXY header. The connection counts against the load balancer until then, and against its client afterwards.
-fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+fn admit_proxied(worker: &Rc<Worker>, stream: TcpSocket, peer: SocketAddr, scheme: Scheme) {
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
+
+    let Ok(mut stream) = stream.into_tokio() else { return };
 
     let guards = (worker.shutdown_guard(), worker.metrics.request_source());
     let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
@@ -246,8 +272,10 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
         };
 
         drop(permit);
-        match client {
-            Ok(client) => admit_client(&worker, stream, client.address.unwrap_or(peer), scheme, client.uses_tls),
+        match client.and_then(|client| Ok((client, TcpSocket::from_tokio(stream)?))) {
+            Ok((client, stream)) => {
+                admit_client(&worker, stream, client.address.unwrap_or(peer), scheme, client.uses_tls)
+            }
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
                     worker.metrics.record_refusal("bad_proxy_header");
@@ -260,7 +288,7 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
     });
 }
 
-fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme, is_tls_offloaded: bool) {
+fn admit_client(worker: &Rc<Worker>, stream: TcpSocket, peer: SocketAddr, scheme: Scheme, is_tls_offloaded: bool) {
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
     let mut connection = Connection::new(Rc::clone(worker), peer, permit);
@@ -274,24 +302,21 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, called_service: Box<S
     let peer = stream.peer_addr().ok().filter(|_| !worker.is_closing())?;
     let permit = worker.admission.admit(peer.ip().to_canonical()).ok()?;
     stream.set_nodelay(true).ok()?;
-    let stream = TcpStream::from_std(stream).ok()?;
+    let stream = TcpSocket::from_std(stream).ok()?;
     let mut connection = Connection::new(Rc::clone(worker), peer, permit);
     connection.called_service = Some(called_service);
     spawn(connection, stream, Scheme::Http);
     Some(())
 }
 
-fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
+fn spawn(connection: Connection, stream: TcpSocket, scheme: Scheme) {
     let shutdown_guard = connection.worker.shutdown_guard();
     let request_source = connection.worker.metrics.request_source();
     let connection = Box::new(connection);
+    // A client sends its request right after the last packet of the TCP handshake.
+    stream.expect_input();
     spawn_local(async move {
         serve::serve(connection, stream, scheme, request_source).await;
         drop(shutdown_guard);
     });
-}
-
-fn is_connection_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
 }

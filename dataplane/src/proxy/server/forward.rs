@@ -27,6 +27,7 @@ use super::context::{PendingUpgrade, RequestContext};
 use super::exchange::{Content, CountedBody, Exchange};
 use super::upgrade;
 use crate::proxy::middleware::error_page::{PageFormat, Refusal, page};
+use crate::proxy::protocol::arena::copy_value;
 use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Call;
@@ -172,5 +173,5 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 fn request_id(random: u64) -> HeaderValue {
     let mut text = [0; 16];
     hex::encode_to_slice(random.to_be_bytes(), &mut text).expect("8 bytes have 16 hexadecimal digits");
-    HeaderValue::from_bytes(&text).expect("hexadecimal digits are visible ASCII")
+    copy_value(&text).expect("hexadecimal digits are visible ASCII")
 }

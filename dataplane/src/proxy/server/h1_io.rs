@@ -189,13 +189,13 @@ impl H1Io {
         }
     }
 
-    /// With TLS, written data may stay buffered until the client reads.
+    /// With TLS or io_uring, written data may stay buffered until the client reads.
     fn poll_flush_stream(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Socket::Plain(_) = self.stream {
-            return Poll::Ready(Ok(()));
-        }
         let result = Pin::new(&mut self.stream).poll_flush(context);
-        self.record_write(&result);
+        // hyper flushes whenever it is polled. Without output, that must not postpone the timeouts.
+        if result.is_pending() || self.activity.is_blocked() {
+            self.record_write(&result);
+        }
         result
     }
 
@@ -328,9 +328,8 @@ impl AsyncWrite for H1Io {
             this.side_channel.is_last() && !this.activity.busy.load(Ordering::Relaxed) && this.violation.is_none();
         let result = match (&mut this.stream, &this.splicer) {
             (Socket::Plain(stream), Some(splicer)) => match splice::before_placeholder(slices) {
-                leading if leading.len() == slices.len() && !is_final => {
-                    Pin::new(stream).poll_write_vectored(context, slices)
-                }
+                leading if leading.len() == slices.len() && is_final => stream.poll_write_last(context, slices),
+                leading if leading.len() == slices.len() => Pin::new(stream).poll_write_vectored(context, slices),
                 [] => splicer.poll_drain(stream, &slices[0], context),
                 leading => splice::poll_write_more(stream, leading, context),
             },

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use orca_model::report::symptoms::Rejection;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::Connection;
@@ -23,6 +22,7 @@ use crate::proxy::middleware::sticky::Affinity;
 use crate::proxy::routing::retry::Attempts;
 use crate::proxy::routing::table::{Backend, Service};
 use crate::proxy::telemetry::metrics::{InFlightGuard, RequestSource, TrafficKind};
+use crate::proxy::transport::tcp::TcpSocket;
 use crate::proxy::upstream::stream::{Destination, Stream};
 
 /// The pause between two rounds of attempts, unless new tables arrive earlier.
@@ -37,7 +37,7 @@ struct ReplicaConnection {
 }
 
 /// Serves a connection until either side closes it.
-pub async fn serve(connection: &Connection, client: TcpStream, service: Rc<Service>, request_source: RequestSource) {
+pub async fn serve(connection: &Connection, client: TcpSocket, service: Rc<Service>, request_source: RequestSource) {
     let worker = &connection.worker;
     let unserved = Arc::clone(&service.unserved);
 

@@ -7,7 +7,6 @@ pub mod h2;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tokio::net::TcpStream;
 
 use super::connection::{Connection, Security};
 use super::passthrough;
@@ -16,6 +15,7 @@ use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::tls::handshake::{HandshakeError, HandshakeResult, perform_handshake};
 use crate::proxy::tls::server_name::peek_server_name;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
+use crate::proxy::transport::tcp::TcpSocket;
 
 /// The protocol of a listening port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,14 +25,19 @@ pub enum Scheme {
 }
 
 /// Serves one connection until it closes. It is boxed, because a future keeps a copy of each argument.
-pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: Scheme, request_source: RequestSource) {
+pub async fn serve(
+    mut connection: Box<Connection>,
+    mut stream: TcpSocket,
+    scheme: Scheme,
+    request_source: RequestSource,
+) {
     if scheme == Scheme::Https && connection.worker.table().has_passthrough {
         // Boxed, to keep the future small for other connections.
-        match Box::pin(find_passthrough(&connection, &stream)).await {
-            Ok(Some(service)) => {
-                return Box::pin(passthrough::serve(&connection, stream, service, request_source)).await;
+        match Box::pin(find_passthrough(&connection, stream)).await {
+            Ok((unread, Some(service))) => {
+                return Box::pin(passthrough::serve(&connection, unread, service, request_source)).await;
             }
-            Ok(None) => {}
+            Ok((unread, None)) => stream = unread,
             Err(failure) => return record_failure(&connection, failure),
         }
     }
@@ -58,17 +63,22 @@ pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: S
 }
 
 /// The service with `tls_passthrough` whose domain the client requests, if any.
-async fn find_passthrough(connection: &Connection, stream: &TcpStream) -> Result<Option<Rc<Service>>, HandshakeError> {
+async fn find_passthrough(
+    connection: &Connection,
+    stream: TcpSocket,
+) -> Result<(TcpSocket, Option<Rc<Service>>), HandshakeError> {
+    let stream = stream.into_tokio().map_err(|_| HandshakeError::Disconnected)?;
     let name = tokio::select! {
         biased;
         () = connection.worker.wait_for_abort() => return Err(HandshakeError::Disconnected),
-        name = peek_server_name(stream) => name?,
+        name = peek_server_name(&stream) => name?,
     };
 
-    Ok(name.and_then(|name| connection.worker.table().find_passthrough(&name)))
+    let stream = TcpSocket::from_tokio(stream).map_err(|_| HandshakeError::Disconnected)?;
+    Ok((stream, name.and_then(|name| connection.worker.table().find_passthrough(&name))))
 }
 
-async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<Socket> {
+async fn accept_tls(connection: &mut Connection, stream: TcpSocket) -> Option<Socket> {
     let worker = &connection.worker;
     let address = stream.local_addr().ok()?.ip().to_canonical();
     let config = worker.tls_config(address)?;

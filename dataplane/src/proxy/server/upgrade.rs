@@ -14,11 +14,11 @@ use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use super::context::PendingUpgrade;
 use super::exchange::Exchange;
@@ -27,7 +27,11 @@ use super::worker::Worker;
 use crate::proxy::protocol::websocket::{FrameTracker, close_to_client, close_to_replica};
 use crate::proxy::routing::table::Replica;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
+use crate::proxy::transport::tcp::TcpSocket;
 use crate::proxy::upstream::stream::{ReadHalf, Stream, WriteHalf};
+
+/// How long a peer that does not read can delay the end of a drained connection.
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Which side ended the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +87,7 @@ pub async fn run(
 }
 
 /// Relays a connection of an unknown protocol until it closes or the worker aborts it.
-pub async fn relay_opaque(worker: &Worker, client: TcpStream, replica: Stream) {
+pub async fn relay_opaque(worker: &Worker, client: TcpSocket, replica: Stream) {
     let client = PrefixedStream { stream: Socket::Plain(client), prefix: Bytes::new() };
     let replica = PrefixedStream { stream: replica, prefix: Bytes::new() };
 
@@ -133,16 +137,8 @@ async fn copy(
     let (from_replica, mut to_replica) = replica.stream.into_split();
     let mut replica = Halves { read: from_replica, write: &mut to_replica, prefix: &replica.prefix };
     let prefix = &client.prefix;
-    let ended = match &mut client.stream {
-        Socket::Plain(stream) => {
-            let (read, write) = stream.split();
-            relay(worker, Halves { read, write, prefix }, &mut replica, websocket_replica, &state).await
-        }
-        stream @ (Socket::Tls(_) | Socket::Stream(_)) => {
-            let (read, write) = tokio::io::split(stream);
-            relay(worker, Halves { read, write, prefix }, &mut replica, websocket_replica, &state).await
-        }
-    };
+    let (read, write) = tokio::io::split(&mut client.stream);
+    let ended = relay(worker, Halves { read, write, prefix }, &mut replica, websocket_replica, &state).await;
 
     if !state.is_close_sent.get() {
         return ended;
@@ -156,7 +152,8 @@ async fn copy(
     }
 
     // Both connections are dropped next, so a failed shutdown does not matter.
-    let _ = tokio::join!(client.stream.shutdown(), to_replica.shutdown());
+    let shutdowns = async { tokio::join!(client.stream.shutdown(), to_replica.shutdown()) };
+    let _ = timeout(SHUTDOWN_TIME_MAX, shutdowns).await;
     CloseReason::AskedToReconnect
 }
 

@@ -101,9 +101,10 @@ pub struct Worker {
     /// Whether ticks are infrequent, so that the clock may be far behind.
     is_idle: Cell<bool>,
     resumed: Notify,
-    watched: RefCell<HashMap<u64, WatchedConnection>>,
-    /// The total number of connections watched, used as the next key.
-    watched_count: Cell<u64>,
+    /// Indexed by key. Every HTTP/2 stream adds and removes an entry.
+    watched: RefCell<Vec<Option<WatchedConnection>>>,
+    /// The keys of the empty entries.
+    free_keys: RefCell<Vec<usize>>,
     random: Cell<u64>,
     phase: Cell<Phase>,
     /// Set once the worker is closing.
@@ -138,12 +139,13 @@ struct WatchedConnection {
 /// Removes a connection from the set that the tick checks.
 pub struct WatchGuard {
     worker: Rc<Worker>,
-    key: u64,
+    key: usize,
 }
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        self.worker.watched.borrow_mut().remove(&self.key);
+        self.worker.watched.borrow_mut()[self.key] = None;
+        self.worker.free_keys.borrow_mut().push(self.key);
     }
 }
 
@@ -184,7 +186,7 @@ impl Worker {
             is_idle: Cell::new(false),
             resumed: Notify::new(),
             watched: RefCell::default(),
-            watched_count: Cell::new(0),
+            free_keys: RefCell::default(),
             random: Cell::new(rand::random()),
             phase: Cell::new(Phase::Serving),
             idle_deadline: Cell::new(None),
@@ -241,9 +243,13 @@ impl Worker {
     }
 
     pub fn watch(self: &Rc<Worker>, activity: Arc<ActivityTracker>, waker: Waker) -> WatchGuard {
-        let key = self.watched_count.get();
-        self.watched_count.set(key + 1);
-        self.watched.borrow_mut().insert(key, WatchedConnection { activity, waker });
+        let mut watched = self.watched.borrow_mut();
+        let key = self.free_keys.borrow_mut().pop().unwrap_or_else(|| {
+            watched.push(None);
+            watched.len() - 1
+        });
+
+        watched[key] = Some(WatchedConnection { activity, waker });
         WatchGuard { worker: Rc::clone(self), key }
     }
 
@@ -377,12 +383,19 @@ impl Worker {
         self.resumed.notified().await;
     }
 
-    pub fn tick(&self) {
+    /// Returns whether this tick has swept the pooled connections.
+    pub fn tick(&self) -> bool {
         let now = millis(self.started.elapsed());
         self.clock.store(now, Ordering::Relaxed);
         let timeouts = self.timeouts();
 
-        for watched in self.watched.borrow().values() {
+        // An idle worker would otherwise keep checking the empty entries of its peak load.
+        if self.free_keys.borrow().len() == self.watched.borrow().len() {
+            self.free_keys.take();
+            self.watched.take();
+        }
+
+        for watched in self.watched.borrow().iter().flatten() {
             watched.activity.tick();
             if self.is_closing() || watched.activity.is_due(timeouts) {
                 watched.waker.wake_by_ref();
@@ -391,7 +404,8 @@ impl Worker {
 
         let idle_max = millis(self.limits.replica_idle_time_max);
         // With hundreds of replicas, this sweep is most of an idle proxy's work.
-        if now.saturating_sub(self.swept_at.get()) >= millis(SWEEP_INTERVAL).min(idle_max / 10) {
+        let is_sweep_due = now.saturating_sub(self.swept_at.get()) >= millis(SWEEP_INTERVAL).min(idle_max / 10);
+        if is_sweep_due {
             self.swept_at.set(now);
             for replica in self.replicas.borrow().iter().chain(&self.api) {
                 replica.sweep(now, idle_max);
@@ -401,6 +415,7 @@ impl Worker {
         if self.replicas.borrow().iter().len() > self.routed_count.get() {
             self.prune();
         }
+        is_sweep_due
     }
 
     /// Drops idle replicas that are no longer in the tables, and their pooled connections, which a stopping server
@@ -434,7 +449,7 @@ impl Worker {
         }
 
         self.phase_changed.notify_waiters();
-        for watched in self.watched.borrow().values() {
+        for watched in self.watched.borrow().iter().flatten() {
             watched.waker.wake_by_ref();
         }
     }
@@ -544,6 +559,30 @@ mod tests {
         assert_eq!(current(), (7_000, 60_000, 7));
         worker.apply(&Tables::default(), None, &HashMap::new());
         assert_eq!(current(), (300_000, 60_000, 1));
+    }
+
+    #[test]
+    fn a_connection_is_watched_until_its_own_guard_is_dropped() {
+        let worker = Rc::new(worker());
+        let activities = [(); 3].map(|()| Arc::new(ActivityTracker::new(worker.clock())));
+        let watch = |index: usize| worker.watch(Arc::clone(&activities[index]), Waker::noop().clone());
+        let watched_after_tick = || {
+            worker.tick();
+            activities.each_ref().map(|activity| Arc::strong_count(activity) > 1)
+        };
+
+        let first = watch(0);
+        let second = watch(1);
+        drop(first);
+        let third = watch(2);
+        assert_eq!(watched_after_tick(), [false, true, true]);
+        assert_eq!(worker.watched.borrow().len(), 2, "an empty entry is reused");
+
+        drop(second);
+        assert_eq!(watched_after_tick(), [false, false, true]);
+        drop(third);
+        assert_eq!(watched_after_tick(), [false; 3]);
+        assert!(worker.watched.borrow().is_empty());
     }
 
     #[test]

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -157,6 +157,8 @@ pub struct ReplicaTraffic {
     /// Requests and upgraded connections from all workers of this node.
     load: Arc<AtomicU32>,
     defects: Mutex<ResponseDefects>,
+    /// Lets a report skip the lock of `defects`, which are empty for most replicas.
+    has_defects: AtomicBool,
 }
 
 /// The kinds of traffic that a [`ReplicaTraffic`] counts.
@@ -221,6 +223,7 @@ impl InFlightGuard {
     /// Records that the replica's response was not forwarded, or only in part.
     pub fn record_defect(&self, defect: ResponseDefect, now: Timestamp) {
         self.replica_traffic.defects.lock().note(defect, now);
+        self.replica_traffic.has_defects.store(true, Ordering::Release);
     }
 
     /// Recounts the request as an upgraded connection. It always counts as at least one of the two, so a drain cannot
@@ -449,9 +452,8 @@ impl MetricsRegistry {
             // count it twice but never misses it.
             let requests = replica_traffic.requests.load(Ordering::Acquire);
             let upgraded = replica_traffic.upgraded.load(Ordering::Acquire);
-            let defects = replica_traffic.defects.lock();
-            if !defects.counts.is_empty() {
-                traffic.defects.entry(*replica).or_default().add(&defects);
+            if replica_traffic.has_defects.load(Ordering::Acquire) {
+                traffic.defects.entry(*replica).or_default().add(&replica_traffic.defects.lock());
             }
 
             let connections = replica_traffic.connections.load(Ordering::Acquire);

@@ -1,6 +1,7 @@
 //! The TLS handshake with clients: certificate selection, protocol negotiation and classification of failures.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
@@ -11,12 +12,12 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ProtocolVersion, ServerConfig};
 use serde::Serialize;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::certificate::Certificates;
+use crate::proxy::transport::tcp::TcpSocket;
 
 /// The handshake timeout, measured from the accept. An incomplete handshake uses a few KiB and counts as a connection.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -47,9 +48,9 @@ pub struct TlsInfo {
 /// The result of a handshake.
 #[derive(Debug)]
 pub enum HandshakeResult {
-    Established(Box<TlsStream<TcpStream>>, TlsInfo),
+    Established(Box<TlsStream<TcpSocket>>, TlsInfo),
     /// The client does not use TLS. No bytes were consumed.
-    Plain(TcpStream),
+    Plain(TcpSocket),
     /// The client was an ACME CA and has received its challenge certificate.
     ChallengeServed,
 }
@@ -173,18 +174,17 @@ impl ResolvesServerCert for Resolver {
 }
 
 pub async fn perform_handshake(
-    stream: TcpStream,
+    stream: TcpSocket,
     config: Arc<ServerConfig>,
 ) -> Result<HandshakeResult, HandshakeError> {
     timeout(HANDSHAKE_TIME_MAX, handshake(stream, config)).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
 
-async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
-    let mut first = [0];
-    match stream.peek(&mut first).await {
-        Ok(0) | Err(_) => return Err(HandshakeError::Disconnected),
-        Ok(_) if first[0] != HANDSHAKE_RECORD => return Ok(HandshakeResult::Plain(stream)),
-        Ok(_) => {}
+async fn handshake(stream: TcpSocket, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
+    match poll_fn(|context| stream.poll_peek(context)).await {
+        Ok(None) | Err(_) => return Err(HandshakeError::Disconnected),
+        Ok(Some(HANDSHAKE_RECORD)) => {}
+        Ok(Some(_)) => return Ok(HandshakeResult::Plain(stream)),
     }
 
     let stream =

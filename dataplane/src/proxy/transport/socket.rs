@@ -1,22 +1,22 @@
 //! A client socket, with or without TLS. Only a plain socket supports splicing of large bodies.
 
 use std::io::{self, IoSlice};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use super::h2_stream::H2Stream;
+use super::tcp::TcpSocket;
 
 #[derive(Debug)]
 pub enum Socket {
-    Plain(TcpStream),
+    Plain(TcpSocket),
     /// Boxed, to keep connections without TLS small.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<TcpSocket>>),
     /// An upgraded HTTP/2 stream.
     Stream(Box<H2Stream>),
 }
@@ -32,10 +32,7 @@ impl Socket {
     /// Waits until the socket is readable, without consuming data. Returns `false` at EOF.
     pub fn poll_peek(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         match self {
-            Socket::Plain(stream) => {
-                let read = ready!(stream.poll_peek(context, &mut ReadBuf::new(&mut [0])))?;
-                Poll::Ready(Ok(read > 0))
-            }
+            Socket::Plain(stream) => stream.poll_peek(context).map_ok(|byte| byte.is_some()),
             Socket::Tls(stream) => match ready!(Pin::new(&mut **stream).poll_fill_buf(context)) {
                 Ok(read) => Poll::Ready(Ok(!read.is_empty())),
                 Err(error) => Poll::Ready(ignore_unexpected_eof(error).map(|()| false)),
@@ -54,9 +51,9 @@ impl Socket {
 
         let mut bytes: libc::c_int = 0;
         // SAFETY: the descriptor is open while `stream` is borrowed, and TIOCOUTQ writes one `int` through the pointer.
-        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+        let result = unsafe { libc::ioctl(stream.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
 
-        result != 0 || bytes > 0
+        result != 0 || bytes > 0 || stream.has_unsent_output()
     }
 
     /// Takes the pending socket error, if any.

@@ -15,9 +15,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use tokio::io::Interest;
-use tokio::net::TcpStream;
 
-use crate::splice::{Pipe, UrgentData, poll_io};
+use crate::splice::{NonBlocking, Pipe, UrgentData};
 
 /// A body with fewer remaining bytes is copied instead of spliced.
 pub const SPLICE_BYTES_MIN: u64 = 32 << 10;
@@ -104,7 +103,7 @@ impl Splicer {
     /// Moves up to `bytes_max` received bytes into the pipe once it is empty.
     pub fn poll_fill(
         &self,
-        from: &TcpStream,
+        from: &impl NonBlocking,
         bytes_max: u64,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<FillResult>> {
@@ -132,7 +131,12 @@ impl Splicer {
     }
 
     /// Writes the pipe bytes that `placeholder` represents.
-    pub fn poll_drain(&self, to: &TcpStream, placeholder: &[u8], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    pub fn poll_drain(
+        &self,
+        to: &impl NonBlocking,
+        placeholder: &[u8],
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         let mut transfer = self.transfer.lock();
         let count = placeholder.len().min(transfer.buffered_bytes);
         let Some(pipe) = transfer.pipe.as_ref().filter(|_| count > 0) else {
@@ -168,8 +172,12 @@ pub fn before_placeholder<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>
 }
 
 /// Writes data that spliced bytes or a shutdown follow immediately, so that both can share a segment.
-pub fn poll_write_more(to: &TcpStream, slices: &[IoSlice<'_>], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-    poll_io(to, Interest::WRITABLE, context, || {
+pub fn poll_write_more(
+    to: &impl NonBlocking,
+    slices: &[IoSlice<'_>],
+    context: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
+    to.poll_io(Interest::WRITABLE, context, || {
         sendmsg(to, slices, &mut SendAncillaryBuffer::default(), SendFlags::MORE | SendFlags::NOSIGNAL)
     })
 }
@@ -179,7 +187,7 @@ mod tests {
     use std::future::poll_fn;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

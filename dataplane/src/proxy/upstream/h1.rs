@@ -119,6 +119,13 @@ impl H1Connection {
             && self.reader.is_open_and_idle()
     }
 
+    /// Sends the next request without batching, so that a failed write is reported as [`H1Error::Unsent`].
+    pub fn write_directly(&self) {
+        if let Some(socket) = self.reader.socket() {
+            socket.write_directly();
+        }
+    }
+
     /// Sends a request and waits for the response head. The request is consumed only if there is a response.
     pub async fn exchange(
         self,
@@ -167,7 +174,14 @@ impl H1Connection {
                     interim_mark = None;
                 }
 
-                let mut head = ready!(this.read_head(&options, context))?;
+                let mut head = match ready!(this.read_head(&options, context)) {
+                    Err(H1Error::Broken(error)) if request.has_no_body() && this.has_lost_output() => {
+                        request.rewind();
+                        return Poll::Ready(Err(H1Error::Unsent(error)));
+                    }
+                    result => result?,
+                };
+
                 match head.status {
                     // hyper sends `100 Continue` to the client as soon as the body is polled.
                     StatusCode::CONTINUE => request.release(),
@@ -191,6 +205,10 @@ impl H1Connection {
         .await
     }
 
+    fn has_lost_output(&self) -> bool {
+        self.reader.socket().is_some_and(|socket| socket.has_lost_output())
+    }
+
     fn read_head(&mut self, options: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         // Leave a large body in the socket if it can be spliced.
         let bytes_max =
@@ -204,7 +222,13 @@ impl H1Connection {
                 return Poll::Ready(Ok(head));
             }
 
-            let error = match ready!(poll_read(&mut self.reader, &mut self.read_buffer, bytes_max, context)) {
+            // The previous body may still be queued for an HTTP/2 client. It is usually sent before this response arrives,
+            // and until then the rest of the buffer avoids allocating another.
+            let spare = self.read_buffer.capacity() - self.read_buffer.len();
+            let should_use_spare = spare > bytes_max / 2 && !self.read_buffer.try_reclaim(bytes_max);
+            let read_bytes = if should_use_spare { spare } else { bytes_max };
+
+            let error = match ready!(poll_read(&mut self.reader, &mut self.read_buffer, read_bytes, context)) {
                 Ok(0) => io::ErrorKind::UnexpectedEof.into(),
                 Ok(_) => continue,
                 Err(error) => error,
@@ -380,6 +404,10 @@ impl Incoming {
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
 
+        if let Some(socket) = self.reader.socket() {
+            socket.watch();
+        }
+
         Some(H1Connection {
             target: self.target,
             tls: self.tls,
@@ -404,10 +432,8 @@ impl Incoming {
         let data = if !self.read_buffer.is_empty() {
             let count = self.read_buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
             self.read_buffer.split_to(count).freeze()
-        } else if remaining >= splice::SPLICE_BYTES_MIN
-            && let (Some(splicer), Some(socket)) = (&self.splicer, self.reader.socket())
-        {
-            match ready!(splicer.poll_fill(socket, remaining, context))? {
+        } else if let Some(filled) = ready!(self.poll_splice(remaining, context))? {
+            match filled {
                 FillResult::Data(placeholder) => placeholder,
                 FillResult::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 FillResult::Unavailable => {
@@ -425,6 +451,16 @@ impl Incoming {
 
         self.remaining = Remaining::Sized(remaining - data.len() as u64);
         Poll::Ready(Ok(data))
+    }
+
+    /// `None` if the next bytes must be copied.
+    fn poll_splice(&self, remaining: u64, context: &mut Context<'_>) -> Poll<io::Result<Option<FillResult>>> {
+        match (&self.splicer, self.reader.socket()) {
+            (Some(splicer), Some(socket)) if remaining >= splice::SPLICE_BYTES_MIN && socket.can_splice() => {
+                splicer.poll_fill(&*socket, remaining, context).map_ok(Some)
+            }
+            _ => Poll::Ready(Ok(None)),
+        }
     }
 
     fn poll_chunked(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Frame<Bytes>>>> {
@@ -502,6 +538,22 @@ mod tests {
 
     use super::*;
     use crate::proxy::protocol::body::Body;
+    use crate::proxy::transport::ring::{IoMode, Ring, new_runtime};
+    use crate::proxy::transport::tcp::TcpSocket;
+
+    fn connection(socket: TcpSocket, address: std::net::SocketAddr) -> H1Connection {
+        let (reader, writer) = Stream::Socket(socket).into_split();
+        H1Connection {
+            target: Target::Address(address),
+            tls: None,
+            lease: None,
+            reader,
+            writer,
+            read_buffer: BytesMut::new(),
+            first_read_bytes: READ_BYTES_MIN,
+            reused: false,
+        }
+    }
 
     /// Receives a response with a body of `size` bytes, without splicing, and returns the connection.
     async fn receive(mut connection: H1Connection, server: &mut TcpStream, size: usize) -> H1Connection {
@@ -525,24 +577,63 @@ mod tests {
         connection
     }
 
-    #[tokio::test]
-    async fn the_first_read_follows_the_size_of_the_previous_response() {
+    async fn connect() -> (H1Connection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (reader, writer) = Stream::Socket(TcpStream::connect(address).await.unwrap()).into_split();
-        let (mut server, _) = listener.accept().await.unwrap();
-        let target = Target::Address(address);
-        let read_buffer = BytesMut::new();
-        let mut connection = H1Connection {
-            target,
-            tls: None,
-            lease: None,
-            reader,
-            writer,
-            read_buffer,
-            first_read_bytes: READ_BYTES_MIN,
-            reused: false,
-        };
+        let socket = TcpSocket::Epoll(TcpStream::connect(address).await.unwrap());
+        let (server, _) = listener.accept().await.unwrap();
+        (connection(socket, address), server)
+    }
+
+    #[test]
+    fn a_request_that_the_kernel_refuses_is_unsent_on_both_paths() {
+        for mode in [IoMode::Epoll, IoMode::Auto] {
+            new_runtime().unwrap().block_on(async {
+                let _ring = Ring::start(mode);
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let address = listener.local_addr().unwrap();
+                let stream = TcpStream::connect(address).await.unwrap();
+                let (server, _) = listener.accept().await.unwrap();
+                socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
+                drop(server);
+                stream.readable().await.unwrap();
+
+                let connection = connection(TcpSocket::from_tokio(stream).unwrap(), address);
+                let headers = HeaderMap::new();
+                let mut upload =
+                    Some(Upload::new(&http::Method::GET, b"/", &headers, std::iter::empty(), Body::empty(), false));
+                let options =
+                    ResponseOptions { is_head: false, head_bytes_max: 1 << 10, splicer: None, side_channel: None };
+
+                let result = connection.exchange(&mut upload, options).await;
+                assert!(matches!(result, Err(H1Error::Unsent(_))), "{mode:?}: {result:?}");
+                assert!(!upload.unwrap().has_started);
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn the_read_buffer_is_kept_while_the_previous_body_is_queued() {
+        let (mut connection, _server) = connect().await;
+        let options = ResponseOptions { is_head: false, head_bytes_max: 1 << 10, splicer: None, side_channel: None };
+        let mut context = Context::from_waker(std::task::Waker::noop());
+
+        connection.read_buffer = BytesMut::with_capacity(READ_BYTES_MIN);
+        connection.read_buffer.extend_from_slice(&[0; 1024]);
+        let body = connection.read_buffer.split().freeze();
+        let allocation = body.as_ptr_range();
+
+        assert!(connection.read_head(&options, &mut context).is_pending());
+        assert_eq!(connection.read_buffer.as_ptr(), allocation.end);
+
+        drop(body);
+        assert!(connection.read_head(&options, &mut context).is_pending());
+        assert_eq!(connection.read_buffer.as_ptr(), allocation.start);
+    }
+
+    #[tokio::test]
+    async fn the_first_read_follows_the_size_of_the_previous_response() {
+        let (mut connection, mut server) = connect().await;
         for (size, next) in [(100_000, FIRST_READ_BYTES_MAX), (40_000, FIRST_READ_BYTES_MAX), (10, READ_BYTES_MIN)] {
             connection = receive(connection, &mut server, size).await;
             assert_eq!(connection.first_read_bytes, next);

@@ -102,6 +102,11 @@ impl Upload {
         }
     }
 
+    /// Whether the request consists only of its head.
+    pub fn has_no_body(&self) -> bool {
+        self.state == UploadState::Ended && !self.has_read_body
+    }
+
     /// Rewinds a request without a body so that it can be resent.
     pub fn rewind(&mut self) {
         self.written = 0;

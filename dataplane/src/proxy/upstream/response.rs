@@ -9,6 +9,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{StatusCode, Version};
 use orca_model::report::traffic::ResponseDefect;
 
+use crate::proxy::protocol::arena::copy_bytes;
 use crate::proxy::protocol::framing::decimal;
 
 /// The number of header fields that can be parsed without allocating.
@@ -141,7 +142,10 @@ fn build_head(
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ResponseDefect::Syntax)?;
     let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
 
-    let head = buffer.split_to(length).freeze();
+    // Copied, because an HTTP/2 client's connection would keep the read buffer for each value that it has indexed.
+    let head = copy_bytes(&buffer[..length]);
+    buffer.advance(length);
+
     // Reserve room for the headers that the proxy adds.
     let mut headers = HeaderMap::with_capacity(count + 4);
     let mut framing = FramingHeaders::default();
@@ -311,6 +315,17 @@ mod tests {
 
     fn body_length(fields: &str) -> Result<BodyLength, ResponseDefect> {
         head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").body_length)
+    }
+
+    #[test]
+    fn header_values_do_not_keep_the_read_buffer_allocated() {
+        for value in ["short".to_owned(), "long".repeat(500)] {
+            let mut buffer = BytesMut::from(format!("HTTP/1.1 200 OK\r\nA: {value}\r\n\r\nbody").as_str());
+            let head = take_head(&mut buffer, HEAD_BYTES_MAX, false).unwrap().unwrap();
+
+            assert!(buffer.freeze().is_unique());
+            assert_eq!(head.headers["a"], value);
+        }
     }
 
     #[test]

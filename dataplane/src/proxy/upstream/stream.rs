@@ -1,7 +1,7 @@
 //! The byte stream to a replica: a local TCP socket, or a stream to another node through the kernel's tunnel or through
 //! the mesh, in which the Orca processes of both nodes relay it. Only a local socket supports splicing of large bodies.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -15,9 +15,9 @@ use orca_model::id::{NodeId, ReplicaId};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
+use crate::proxy::transport::tcp::{TcpReader, TcpSocket, TcpWriter};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::tls::ReplicaTls;
@@ -39,7 +39,7 @@ pub struct Destination {
 }
 
 pub enum Stream {
-    Socket(TcpStream),
+    Socket(TcpSocket),
     /// A stream to another node, or a TLS stream.
     Remote(Box<dyn Duplex>),
 }
@@ -48,13 +48,13 @@ pub enum Stream {
 type Shared = Rc<RefCell<Box<dyn Duplex>>>;
 
 pub enum ReadHalf {
-    Socket(OwnedReadHalf),
+    Socket(TcpReader),
     Remote(Shared),
 }
 
 /// The write half of a stream. Dropping it signals the end of the stream to the replica.
 pub enum WriteHalf {
-    Socket(OwnedWriteHalf),
+    Socket(TcpWriter),
     Remote(RemoteWriter),
 }
 
@@ -78,7 +78,9 @@ impl Destination {
                 let stream = TcpStream::connect(at_port(address)).await?;
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
-                Ok((Stream::Socket(stream), None))
+                // `write_directly` cannot reach a socket below TLS.
+                let socket = if self.tls.is_some() { TcpSocket::Epoll(stream) } else { TcpSocket::from_tokio(stream)? };
+                Ok((Stream::Socket(socket), None))
             }
             // Boxed, to keep the future small for other requests.
             Target::Tunnel(node, address) => match Box::pin(self.routed.connect(at_port(address))).await {
@@ -115,9 +117,9 @@ impl Stream {
 
 impl ReadHalf {
     /// The TCP socket, if the stream is one.
-    pub fn socket(&self) -> Option<&TcpStream> {
+    pub fn socket(&self) -> Option<Ref<'_, TcpSocket>> {
         match self {
-            ReadHalf::Socket(from) => Some(from.as_ref()),
+            ReadHalf::Socket(from) => Some(from.socket()),
             ReadHalf::Remote(_) => None,
         }
     }
@@ -125,9 +127,7 @@ impl ReadHalf {
     /// Whether the stream is open and has no unread data. Needs no system call unless an event has occurred.
     pub fn is_open_and_idle(&mut self) -> bool {
         match self {
-            ReadHalf::Socket(from) => {
-                matches!(from.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
-            }
+            ReadHalf::Socket(from) => from.socket().is_open_and_idle(),
             ReadHalf::Remote(_) => {
                 let mut context = Context::from_waker(Waker::noop());
                 Pin::new(self).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_pending()
@@ -139,15 +139,10 @@ impl ReadHalf {
 impl WriteHalf {
     /// Writes as much as possible without blocking.
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            WriteHalf::Socket(to) => to.try_write(bytes),
-            WriteHalf::Remote(_) => {
-                let mut context = Context::from_waker(Waker::noop());
-                match Pin::new(self).poll_write(&mut context, bytes) {
-                    Poll::Ready(written) => written,
-                    Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
-                }
-            }
+        let mut context = Context::from_waker(Waker::noop());
+        match Pin::new(self).poll_write(&mut context, bytes) {
+            Poll::Ready(written) => written,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
         }
     }
 }
@@ -271,9 +266,10 @@ impl AsyncWrite for WriteHalf {
 /// Rejoins the two halves of a stream.
 pub fn reunite(from: ReadHalf, to: WriteHalf) -> io::Result<Stream> {
     match (from, to) {
-        (ReadHalf::Socket(from), WriteHalf::Socket(to)) => {
-            from.reunite(to).map(Stream::Socket).map_err(io::Error::other)
-        }
+        (ReadHalf::Socket(from), WriteHalf::Socket(to)) => from
+            .reunite(to)
+            .map(Stream::Socket)
+            .ok_or_else(|| io::Error::other("the halves belong to different sockets")),
         (ReadHalf::Remote(from), WriteHalf::Remote(mut to)) => {
             drop(to.0.take());
             let stream =

@@ -105,6 +105,10 @@ impl ProxyRequest<'_> {
 
         self.hold.release_slot();
 
+        if !outgoing.is_repeatable {
+            connection.write_directly();
+        }
+
         let reused = connection.reused;
         let options = ResponseOptions {
             is_head: outgoing.method == Method::HEAD,

@@ -21,6 +21,7 @@ use crate::proxy::middleware::https;
 use crate::proxy::middleware::https::{HttpsDecision, TransportSecurity, redirect};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::middleware::rules::ClientInfo;
+use crate::proxy::protocol::arena::copy_value;
 use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::{
@@ -445,7 +446,7 @@ fn authority(uri: &Uri, version: Version, headers: &HeaderMap) -> Result<Option<
         Some(authority) if version == Version::HTTP_2 && host.is_some_and(|host| !is_same_host(host, authority)) => {
             Err(Refusal::InvalidHost)
         }
-        Some(authority) => HeaderValue::from_str(authority.as_str()).map(Some).map_err(|_| Refusal::InvalidHost),
+        Some(authority) => copy_value(authority.as_str().as_bytes()).map(Some).map_err(|_| Refusal::InvalidHost),
         None => Ok(host.cloned()),
     }
 }

@@ -8,7 +8,9 @@
 mod batch;
 mod cancellation;
 mod linger;
+mod malformed;
 mod stream;
+mod task_pool;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,10 +24,11 @@ use bytes::Bytes;
 use h2::Reason;
 use h2::server::Builder;
 use orca_model::report::traffic::{HTTP2_CANCELLATION_LIMIT, HTTP2_FLOOD_LIMIT, HTTP2_UPLOAD_BUFFER_LIMIT};
-use tokio::task::spawn_local;
 
 use self::batch::{BatchedSocket, READ_BYTES_MAX};
 use self::cancellation::CancellationLevel;
+use self::malformed::HTTP2_MALFORMED;
+pub use self::stream::end_idle_tasks;
 use self::stream::{AcceptedStream, SharedState};
 use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
@@ -183,6 +186,10 @@ impl Driver<'_> {
 
         self.shared.lingering.release_expired(context);
         let is_open = self.poll_streams(codec, context).is_pending();
+        for _ in 0..self.socket.take_malformed_count() {
+            self.connection.worker.metrics.record_refusal(HTTP2_MALFORMED);
+        }
+
         if !self.send(context) || !is_open {
             return Poll::Ready(());
         }
@@ -302,8 +309,10 @@ impl Driver<'_> {
             let (request, mut respond) = match accepted {
                 Ok(stream) => stream,
                 Err(error) => {
-                    if error.is_library() && error.reason() == Some(Reason::ENHANCE_YOUR_CALM) {
-                        self.record_refusal(HTTP2_FLOOD_LIMIT);
+                    match error.reason().filter(|_| error.is_library()) {
+                        Some(Reason::ENHANCE_YOUR_CALM) => self.record_refusal(HTTP2_FLOOD_LIMIT),
+                        Some(Reason::PROTOCOL_ERROR) => self.connection.worker.metrics.record_refusal(HTTP2_MALFORMED),
+                        _ => {}
                     }
                     break;
                 }
@@ -322,8 +331,8 @@ impl Driver<'_> {
             }
 
             let pending_token = Rc::clone(&self.pending_token);
-            if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending_token) {
-                spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.shared), accepted));
+            if let Some(stream) = AcceptedStream::new(request, respond, &self.window, pending_token) {
+                stream::spawn(Rc::clone(&self.connection), Rc::clone(&self.shared), stream);
             } else {
                 self.connection.permit.remove_stream();
             }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::malformed::MalformedStreams;
 use crate::proxy::transport::h2_buffer::ReadQuota;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
@@ -39,6 +40,7 @@ struct State<S> {
     /// `h2` reads again for each stream that it accepts, and rustls prepares its buffer for each attempt.
     is_read_pending: bool,
     quota: ReadQuota,
+    malformed: MalformedStreams,
     /// All output and the end of the stream have been written.
     is_shut_down: bool,
 }
@@ -52,6 +54,7 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
             is_writer_waiting: false,
             is_read_pending: false,
             quota: ReadQuota::new(READ_BYTES_MAX),
+            malformed: MalformedStreams::default(),
             is_shut_down: false,
         }))
     }
@@ -78,6 +81,11 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
     /// Whether nothing was read since the task last yielded after [`READ_BYTES_MAX`].
     pub fn is_quota_unused(&self) -> bool {
         self.0.borrow().quota.is_unused()
+    }
+
+    /// The number of streams that were reset as malformed since the last call.
+    pub fn take_malformed_count(&self) -> usize {
+        self.0.borrow_mut().malformed.take_count()
     }
 
     pub fn is_shut_down(&self) -> bool {
@@ -169,6 +177,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
         for slice in slices {
             let count = slice.len().min(BATCH_BYTES_MAX - state.batch.len());
             state.batch.extend_from_slice(&slice[..count]);
+            state.malformed.scan(&slice[..count]);
         }
 
         Poll::Ready(Ok(state.batch.len() - before))

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_reaches_each_limit_in_turn() {
+    fn rapid_cancellations_reach_the_goaway_limit_and_then_the_flood_limit() {
         let cancellations = Cancellations::default();
         let level_after = |count: u32, now: u64| {
             (0..count).for_each(|_| cancellations.record_cancellation(now));

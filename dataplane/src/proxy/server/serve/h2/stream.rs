@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::cancellation::Cancellations;
 use super::linger::LingeringStreams;
+use super::task_pool::TaskPool;
 use crate::proxy::protocol::body::ClientBody;
 use crate::proxy::protocol::date::add_date;
 use crate::proxy::protocol::header::strip_hop_fields;
@@ -51,6 +52,18 @@ impl SharedState {
         output.set_writer(driver.clone());
         SharedState { output, lingering: LingeringStreams::default(), cancellations: Cancellations::default(), driver }
     }
+}
+
+/// The input of a stream's task.
+struct StreamJob {
+    connection: Rc<Connection>,
+    shared: Rc<SharedState>,
+    stream: AcceptedStream,
+}
+
+thread_local! {
+    /// This worker's idle tasks.
+    static TASKS: Rc<TaskPool<StreamJob>> = Rc::default();
 }
 
 /// A stream that was admitted and has not started.
@@ -92,8 +105,18 @@ impl AcceptedStream {
     }
 }
 
+pub fn spawn(connection: Rc<Connection>, shared: Rc<SharedState>, stream: AcceptedStream) {
+    TASKS.with(|tasks| tasks.spawn(StreamJob { connection, shared, stream }, run));
+}
+
+/// Releases the memory of the tasks that wait for another stream.
+pub fn end_idle_tasks() {
+    TASKS.with(|tasks| tasks.clear());
+}
+
 /// Runs a stream until it completes, times out or is aborted by a shutdown.
-pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: AcceptedStream) {
+async fn run(job: StreamJob) {
+    let StreamJob { connection, shared, stream } = job;
     let worker = Rc::clone(&connection.worker);
     let _open = worker.shutdown_guard();
     // Held while the request may still be sent to a replica.
@@ -105,8 +128,7 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
     let kind = ChannelKind::Http2(Rc::clone(&shared.output), waker);
     let channel = Rc::new(RequestChannel::new(connection, activity, None, kind));
 
-    // Boxed, because spawning a task copies its future several times.
-    let mut serving = Box::pin(serve(&channel, &shared, stream));
+    let mut serving = pin!(serve(&channel, &shared, stream));
     poll_fn(|context| {
         if worker.is_aborting() {
             return Poll::Ready(());
@@ -271,7 +293,8 @@ async fn send_body(
 ) {
     loop {
         let next = poll_fn(|context| {
-            if send.poll_reset(context).is_ready() {
+            // The waker is registered only before waiting. `h2` would also wake it for the capacity that this task reserves.
+            if send.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 return Poll::Ready(Err(Reason::CANCEL));
             }
 
@@ -279,12 +302,15 @@ async fn send_body(
             if output.is_blocked.get() {
                 activity.record_blocked();
                 output.mark(context.waker().clone());
-                return Poll::Pending;
+            } else {
+                let polled = Pin::new(&mut body).poll_frame(context);
+                activity.record_output(matches!(polled, Poll::Ready(Some(Ok(_)))));
+                if let Poll::Ready(frame) = polled {
+                    return Poll::Ready(frame.transpose().map_err(|_| Reason::INTERNAL_ERROR));
+                }
             }
 
-            let polled = Pin::new(&mut body).poll_frame(context);
-            activity.record_output(matches!(polled, Poll::Ready(Some(Ok(_)))));
-            polled.map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR))
+            send.poll_reset(context).map(|_| Err(Reason::CANCEL))
         });
 
         let (data, is_last) = match next.await {
