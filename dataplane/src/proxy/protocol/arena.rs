@@ -40,9 +40,12 @@ pub fn copy_value(bytes: &[u8]) -> Result<HeaderValue, InvalidHeaderValue> {
 mod tests {
     use super::*;
 
+    fn original(length: usize) -> Vec<u8> {
+        vec![length as u8; length]
+    }
+
     #[test]
     fn a_copy_is_not_changed_by_later_ones() {
-        let original = |length: usize| vec![length as u8; length];
         let copies = (0..2 * CHUNK_BYTES).map(|length| copy_bytes(&original(length)));
 
         // Some chunks have no remaining copy, and are reused.

@@ -134,15 +134,15 @@ impl Drop for Ring {
 
 /// The runtime of a worker, with or without a ring.
 pub fn new_runtime() -> io::Result<LocalRuntime> {
-    // To perform a receive, the kernel interrupts `epoll_wait`, which then reports no event. Taking the results at once
-    // saves a second call. The ring's task would also find them, and it retries after an error.
-    let deliver_results = || {
-        if let Some(driver) = DRIVER.with_borrow(Weak::upgrade) {
-            driver.borrow_mut().flush();
-        }
-    };
-
     Builder::new_current_thread().enable_all().on_thread_unpark(deliver_results).build_local(Default::default())
+}
+
+/// To perform a receive, the kernel interrupts `epoll_wait`, which then reports no event. Taking the results at once
+/// saves a second call. The ring's task would also find them, and it retries after an error.
+fn deliver_results() {
+    if let Some(driver) = DRIVER.with_borrow(Weak::upgrade) {
+        driver.borrow_mut().flush();
+    }
 }
 
 /// Also `true` if the question itself is refused. `EINVAL` means that the kernel has no seccomp.

@@ -1,14 +1,15 @@
 //! A client socket, with or without TLS. Only a plain socket supports splicing of large bodies.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufRead as _, AsyncRead, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
+use super::forwarding::forward_async_write;
 use super::h2_stream::H2Stream;
 use super::tcp::TcpSocket;
 
@@ -83,48 +84,4 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Socket::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Socket::Tls(stream) => Pin::new(&mut **stream).poll_write(context, bytes),
-            Socket::Stream(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Socket::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Socket::Tls(stream) => Pin::new(&mut **stream).poll_write_vectored(context, slices),
-            Socket::Stream(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Socket::Plain(stream) => stream.is_write_vectored(),
-            Socket::Tls(stream) => stream.is_write_vectored(),
-            Socket::Stream(stream) => stream.is_write_vectored(),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Socket::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Socket::Tls(stream) => Pin::new(&mut **stream).poll_flush(context),
-            Socket::Stream(stream) => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Socket::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Socket::Tls(stream) => Pin::new(&mut **stream).poll_shutdown(context),
-            Socket::Stream(stream) => Pin::new(stream).poll_shutdown(context),
-        }
-    }
-}
+forward_async_write!(Socket: Plain, Tls, Stream);

@@ -1,12 +1,10 @@
 //! A TCP socket to a client or a replica. It uses its worker's [ring](super::ring) if there is one, and epoll otherwise.
 
-use std::cell::{Ref, RefCell};
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -22,13 +20,6 @@ pub enum TcpSocket {
     Epoll(TcpStream),
     Ring(RingSocket),
 }
-
-#[derive(Debug)]
-pub struct TcpReader(Rc<RefCell<TcpSocket>>);
-
-/// Dropping it ends the stream. Holds `None` after the halves are reunited.
-#[derive(Debug)]
-pub struct TcpWriter(Option<Rc<RefCell<TcpSocket>>>);
 
 impl TcpSocket {
     /// Takes a non-blocking socket.
@@ -46,11 +37,6 @@ impl TcpSocket {
             TcpSocket::Epoll(stream) => Ok(stream),
             TcpSocket::Ring(socket) => TcpStream::from_std(socket.into_stream().ok_or(io::ErrorKind::ResourceBusy)?),
         }
-    }
-
-    pub fn into_split(self) -> (TcpReader, TcpWriter) {
-        let socket = Rc::new(RefCell::new(self));
-        (TcpReader(Rc::clone(&socket)), TcpWriter(Some(socket)))
     }
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -209,65 +195,5 @@ impl AsyncWrite for TcpSocket {
             TcpSocket::Epoll(stream) => Pin::new(stream).poll_shutdown(context),
             TcpSocket::Ring(socket) => socket.poll_shutdown(context),
         }
-    }
-}
-
-impl TcpReader {
-    pub fn socket(&self) -> Ref<'_, TcpSocket> {
-        self.0.borrow()
-    }
-
-    /// `None` if the halves belong to different sockets.
-    pub fn reunite(self, mut writer: TcpWriter) -> Option<TcpSocket> {
-        drop(writer.0.take());
-        Rc::into_inner(self.0).map(RefCell::into_inner)
-    }
-}
-
-impl AsyncRead for TcpReader {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.borrow_mut()).poll_read(context, buffer)
-    }
-}
-
-impl TcpWriter {
-    fn with<T>(&self, operation: impl FnOnce(Pin<&mut TcpSocket>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match &self.0 {
-            Some(socket) => operation(Pin::new(&mut *socket.borrow_mut())),
-            None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-        }
-    }
-}
-
-impl AsyncWrite for TcpWriter {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.with(|socket| socket.poll_write(context, bytes))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.with(|socket| socket.poll_write_vectored(context, slices))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|socket| socket.poll_flush(context))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|socket| socket.poll_shutdown(context))
-    }
-}
-
-impl Drop for TcpWriter {
-    fn drop(&mut self) {
-        // It fails only if the connection has already failed.
-        let _ = self.with(|socket| socket.poll_shutdown(&mut Context::from_waker(Waker::noop())));
     }
 }

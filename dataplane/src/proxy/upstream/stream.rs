@@ -1,12 +1,11 @@
 //! The byte stream to a replica: a local TCP socket, or a stream to another node through the kernel's tunnel or through
 //! the mesh, in which the Orca processes of both nodes relay it. Only a local socket supports splicing of large bodies.
 
-use std::cell::{Ref, RefCell};
+use std::cell::Ref;
 use std::fmt;
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -17,7 +16,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
-use crate::proxy::transport::tcp::{TcpReader, TcpSocket, TcpWriter};
+use crate::proxy::transport::forwarding::forward_async_write;
+use crate::proxy::transport::split::{Reader, Writer, split};
+use crate::proxy::transport::tcp::TcpSocket;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::tls::ReplicaTls;
@@ -44,22 +45,16 @@ pub enum Stream {
     Remote(Box<dyn Duplex>),
 }
 
-/// Used by one task, which never reads and writes concurrently.
-type Shared = Rc<RefCell<Box<dyn Duplex>>>;
-
 pub enum ReadHalf {
-    Socket(TcpReader),
-    Remote(Shared),
+    Socket(Reader<TcpSocket>),
+    Remote(Reader<Box<dyn Duplex>>),
 }
 
 /// The write half of a stream. Dropping it signals the end of the stream to the replica.
 pub enum WriteHalf {
-    Socket(TcpWriter),
-    Remote(RemoteWriter),
+    Socket(Writer<TcpSocket>),
+    Remote(Writer<Box<dyn Duplex>>),
 }
-
-/// Holds `None` after the halves are reunited.
-pub struct RemoteWriter(Option<Shared>);
 
 impl Destination {
     /// Also returns the lease of a mesh stream, which is revoked when the other node's Orca process stops. Other
@@ -104,12 +99,12 @@ impl Stream {
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self {
             Stream::Socket(stream) => {
-                let (from, to) = stream.into_split();
+                let (from, to) = split(stream);
                 (ReadHalf::Socket(from), WriteHalf::Socket(to))
             }
             Stream::Remote(stream) => {
-                let shared = Rc::new(RefCell::new(stream));
-                (ReadHalf::Remote(Rc::clone(&shared)), WriteHalf::Remote(RemoteWriter(Some(shared))))
+                let (from, to) = split(stream);
+                (ReadHalf::Remote(from), WriteHalf::Remote(to))
             }
         }
     }
@@ -119,7 +114,7 @@ impl ReadHalf {
     /// The TCP socket, if the stream is one.
     pub fn socket(&self) -> Option<Ref<'_, TcpSocket>> {
         match self {
-            ReadHalf::Socket(from) => Some(from.socket()),
+            ReadHalf::Socket(from) => Some(from.stream()),
             ReadHalf::Remote(_) => None,
         }
     }
@@ -127,7 +122,7 @@ impl ReadHalf {
     /// Whether the stream is open and has no unread data. Needs no system call unless an event has occurred.
     pub fn is_open_and_idle(&mut self) -> bool {
         match self {
-            ReadHalf::Socket(from) => from.socket().is_open_and_idle(),
+            ReadHalf::Socket(from) => from.stream().is_open_and_idle(),
             ReadHalf::Remote(_) => {
                 let mut context = Context::from_waker(Waker::noop());
                 Pin::new(self).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_pending()
@@ -147,22 +142,6 @@ impl WriteHalf {
     }
 }
 
-impl RemoteWriter {
-    fn with<T>(&self, operation: impl FnOnce(Pin<&mut Box<dyn Duplex>>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match &self.0 {
-            Some(shared) => operation(Pin::new(&mut *shared.borrow_mut())),
-            None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-        }
-    }
-}
-
-impl Drop for RemoteWriter {
-    fn drop(&mut self) {
-        // If the shutdown cannot complete immediately, the stream is reset when the other half is dropped.
-        let _ = self.with(|stream| stream.poll_shutdown(&mut Context::from_waker(Waker::noop())));
-    }
-}
-
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
@@ -172,112 +151,27 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Stream::Socket(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::Remote(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Stream::Socket(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Stream::Remote(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Stream::Socket(stream) => stream.is_write_vectored(),
-            Stream::Remote(stream) => stream.is_write_vectored(),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Stream::Socket(stream) => Pin::new(stream).poll_flush(context),
-            Stream::Remote(stream) => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Stream::Socket(stream) => Pin::new(stream).poll_shutdown(context),
-            Stream::Remote(stream) => Pin::new(stream).poll_shutdown(context),
-        }
-    }
-}
+forward_async_write!(Stream: Socket, Remote);
 
 impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             ReadHalf::Socket(from) => Pin::new(from).poll_read(context, buffer),
-            ReadHalf::Remote(shared) => Pin::new(&mut *shared.borrow_mut()).poll_read(context, buffer),
+            ReadHalf::Remote(from) => Pin::new(from).poll_read(context, buffer),
         }
     }
 }
 
-impl AsyncWrite for WriteHalf {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            WriteHalf::Socket(to) => Pin::new(to).poll_write(context, bytes),
-            WriteHalf::Remote(to) => to.with(|stream| stream.poll_write(context, bytes)),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            WriteHalf::Socket(to) => Pin::new(to).poll_write_vectored(context, slices),
-            WriteHalf::Remote(to) => to.with(|stream| stream.poll_write_vectored(context, slices)),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            WriteHalf::Socket(to) => to.is_write_vectored(),
-            WriteHalf::Remote(to) => to.0.as_ref().is_some_and(|stream| stream.borrow().is_write_vectored()),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            WriteHalf::Socket(to) => Pin::new(to).poll_flush(context),
-            WriteHalf::Remote(to) => to.with(|stream| stream.poll_flush(context)),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            WriteHalf::Socket(to) => Pin::new(to).poll_shutdown(context),
-            WriteHalf::Remote(to) => to.with(|stream| stream.poll_shutdown(context)),
-        }
-    }
-}
+forward_async_write!(WriteHalf: Socket, Remote);
 
 /// Rejoins the two halves of a stream.
 pub fn reunite(from: ReadHalf, to: WriteHalf) -> io::Result<Stream> {
-    match (from, to) {
-        (ReadHalf::Socket(from), WriteHalf::Socket(to)) => from
-            .reunite(to)
-            .map(Stream::Socket)
-            .ok_or_else(|| io::Error::other("the halves belong to different sockets")),
-        (ReadHalf::Remote(from), WriteHalf::Remote(mut to)) => {
-            drop(to.0.take());
-            let stream =
-                Rc::try_unwrap(from).map_err(|_| io::Error::other("the other half of the stream is still in use"))?;
-            Ok(Stream::Remote(stream.into_inner()))
-        }
-        _ => Err(io::Error::other("the halves belong to different streams")),
-    }
+    let stream = match (from, to) {
+        (ReadHalf::Socket(from), WriteHalf::Socket(to)) => from.reunite(to).map(Stream::Socket),
+        (ReadHalf::Remote(from), WriteHalf::Remote(to)) => from.reunite(to).map(Stream::Remote),
+        _ => None,
+    };
+    stream.ok_or_else(|| io::Error::other("the halves belong to different streams"))
 }
 
 impl fmt::Debug for Stream {

@@ -94,9 +94,16 @@ fn an_unknown_mode_is_an_error_that_lists_the_modes() {
     assert_eq!(error.to_string(), "ORCA_PROXY_IO is `uring`; set it to auto, epoll or io_uring");
 }
 
+fn step(code: u32, jf: u8, k: u32) -> libc::sock_filter {
+    libc::sock_filter { code: code as u16, jt: 0, jf, k }
+}
+
+fn refused() -> EpollReason {
+    Ring::start(IoMode::IoUring).unwrap_err()
+}
+
 /// Installs a seccomp filter for one system call on the current thread.
 fn filter(system_call: libc::c_long, action: u32) {
-    let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut steps = [
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
         step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, system_call as u32),
@@ -122,7 +129,6 @@ fn sockets_use_epoll_where_io_uring_is_missing_disabled_or_too_old() {
     ] {
         let test = async move {
             filter(system_call, libc::SECCOMP_RET_ERRNO | error as u32);
-            let refused = || Ring::start(IoMode::IoUring).unwrap_err();
             assert!(IoMode::IoUring.check(Some(refused())).unwrap_err().to_string().ends_with("unset ORCA_PROXY_IO"));
             assert!(matches!(IoMode::Auto.check(Some(refused())), Ok(Some(EpollReason::Refused(_)))));
             assert_epoll_works().await;
@@ -158,7 +164,8 @@ fn random_reads_writes_and_cancellations_preserve_both_streams() {
             let (mut from, mut to) = peer.into_split();
             let echo = tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
             let sent = pattern(200_000);
-            let (mut written, mut received) = (0, Vec::new());
+            let mut written = 0;
+            let mut received = Vec::new();
 
             while written < sent.len() {
                 let length = random.random_range(1..=1_usize << 16) >> random.random_range(0..10);
@@ -185,7 +192,7 @@ fn random_reads_writes_and_cancellations_preserve_both_streams() {
                 }
             }
 
-            let (reader, writer) = socket.into_split();
+            let (reader, writer) = crate::proxy::transport::split::split(socket);
             drop(writer);
             received.extend(read_all(reader).await.unwrap());
             assert!(received == sent, "seed {seed}");
