@@ -37,6 +37,8 @@ fn build_release(out: &Path) {
     let binary = orca_binary();
     let mut command = Command::new(binary.with_file_name("xtask"));
     command.args(["dist", "--binary"]).arg(&binary).arg("--out").arg(out);
+    // At the default level, compressing a debug binary is most of this test.
+    command.env("GZIP", "-1");
     let output = RunningCommand::start(command, b"").wait().assert_success();
     assert!(output.stderr.contains("NOT FOR PUBLICATION"), "{output}");
 }

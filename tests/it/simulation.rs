@@ -2,27 +2,12 @@
 
 use orca_tests::sim::{autoscale, gpus, hang, links, operations, rollouts, run_seed};
 
-/// The seeds are split into several tests, so that a test runner can spread them over cores, and a busy machine can
-/// finish each within the runner's time limit.
-const SEEDS_PER_TEST: u64 = 20;
-
-macro_rules! seed_tests {
-    ($($name:ident: $number:literal,)*) => {
-        $(
-            #[test]
-            fn $name() {
-                for seed in $number * SEEDS_PER_TEST..($number + 1) * SEEDS_PER_TEST {
-                    run_seed(seed);
-                }
-            }
-        )*
-    };
-}
-
-seed_tests! {
-    every_invariant_holds_in_seeds_0_to_19: 0,
-    every_invariant_holds_in_seeds_20_to_39: 1,
-    every_invariant_holds_in_seeds_40_to_59: 2,
+/// The nightly workflow runs 1,000 new seeds in an optimized build.
+#[test]
+fn every_invariant_holds_in_seeds_0_to_19() {
+    for seed in 0..20 {
+        run_seed(seed);
+    }
 }
 
 /// Each seed selects a combination of rollout strategy, phase and disturbance. Every third one is enough to include

@@ -2,9 +2,28 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+
+/// A command that runs beside other work, and is killed when this value is dropped.
+#[derive(Debug)]
+pub struct BackgroundCommand(Child);
+
+impl BackgroundCommand {
+    pub fn start(command: &mut Command) -> Result<BackgroundCommand> {
+        let child = command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))?;
+        Ok(BackgroundCommand(child))
+    }
+}
+
+impl Drop for BackgroundCommand {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
 
 /// Creates a cargo command that runs in the repository root.
 pub fn cargo(root: &Path, arguments: &[&str]) -> Command {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 
-use crate::cargo::{cargo, cargo_at_low_priority, run};
+use crate::cargo::{BackgroundCommand, cargo, cargo_at_low_priority, run};
 use crate::{ebpf, lint, test, tidy, wasm};
 
 /// The name of a check and the function that runs it.
@@ -23,6 +23,10 @@ const CHECKS: [Check; 6] = [
 ];
 
 pub fn run_all(root: &Path) -> Result<()> {
+    // The first checks and the installation of the test prerequisites use one core at most, so the build starts now.
+    // The test step repeats this command, which waits for Cargo's lock and reports any errors.
+    let _build = BackgroundCommand::start(&mut test::build_command(root))?;
+
     let mut durations = Vec::new();
     for (name, check) in CHECKS {
         eprintln!("== {name}");

@@ -87,17 +87,18 @@ fn start_engine() -> Result<()> {
 /// Builds the images of the test application: `orca-test/app:{1,2,3,wrongarch}` and `orca-test/bare:1`.
 pub fn build_app(root: &Path) -> Result<()> {
     let output = &root.join("target/images");
+    // A separate target directory has its own lock, so the workspace can be built meanwhile.
+    let build_directory = output.join("app-build");
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(root).args(["rustc", "--quiet", "--package", "orca-test-app"]);
-    cargo.arg("--target-dir").arg(root.join("target")).arg("--");
-    // The flags apply to this crate only, so that no dependency is rebuilt.
+    cargo.arg("--target-dir").arg(&build_directory).arg("--");
     cargo.args(["-C", "target-feature=+crt-static", "-C", "strip=symbols"]);
     run_quietly(&mut cargo)?;
 
     let files = output.join("app");
     recreate_directory(&files)?;
     let program = files.join("orca-test-app");
-    fs::copy(root.join("target/debug/orca-test-app"), &program).context("cannot copy orca-test-app")?;
+    fs::copy(build_directory.join("debug/orca-test-app"), &program).context("cannot copy orca-test-app")?;
     fs::create_dir(files.join("tmp"))?;
 
     let inputs = hash_file(&program)?;

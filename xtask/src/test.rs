@@ -26,7 +26,7 @@ const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
 /// The environment variable with the path of the `orca` binary that end-to-end tests start.
 pub const ORCA_BINARY_VARIABLE: &str = "ORCA_TEST_BINARY";
 /// The number of simulator seeds that `tests/it/simulation.rs` runs.
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 20;
 
 /// Installs the prerequisites of a group of tests, given the repository root.
 type Installer = fn(&Path) -> Result<()>;
@@ -36,7 +36,7 @@ pub struct Arguments {
     /// Skip the tests that need Docker or create machines, and the slowest remaining tests
     #[arg(long)]
     quick: bool,
-    /// Number of simulator seeds; those after the first 60 run in an optimized build
+    /// Number of simulator seeds; those after the first 20 run in an optimized build
     #[arg(long, default_value_t = SEEDS, value_parser = clap::value_parser!(u64).range(SEEDS..))]
     seeds: u64,
     /// Arguments for the test runner, such as a filter or `--no-capture`
@@ -66,9 +66,7 @@ pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<
         eprintln!("the JavaScript tools were not installed: {error:#}");
     }
 
-    // Build the binaries together with the tests. On their own, their dependencies would be rebuilt with fewer
-    // features.
-    run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
+    run(&mut build_command(root))?;
 
     let skipped = target(root).join("tests-skipped");
     fs::write(&skipped, "").with_context(|| format!("cannot write {}", skipped.display()))?;
@@ -88,6 +86,11 @@ pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<
     outcome?;
     ensure!(count == 0 || *quick || !in_ci(), "no test may be skipped in continuous integration");
     if *seeds > SEEDS { sim::run_range(root, SEEDS, seeds - SEEDS) } else { Ok(()) }
+}
+
+/// Builds the binaries together with the tests. On their own, their dependencies would be rebuilt with fewer features.
+pub fn build_command(root: &Path) -> Command {
+    cargo(root, &["build", "--workspace", "--bins", "--tests"])
 }
 
 /// Installs the prerequisites of each group of tests. If that fails, it sets the variable that makes `tests` skip the

@@ -31,6 +31,9 @@ pub use self::machine::{Init, Machine, MachinePart};
 
 /// The awaited operations take a second or two, and a few more on a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most conditions start several processes. The interval grows with the wait, so that polling does not slow a boot.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+const INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// The directory of named network namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// Each switch drops the traffic between the listed pairs of ports.
@@ -280,6 +283,6 @@ fn wait_for_up_to<T>(
             return Ok(value);
         }
         ensure!(started.elapsed() < timeout, "not within {timeout:?}: {description}");
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep((started.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX));
     }
 }
