@@ -68,6 +68,55 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.host }} expires in {{ $value | humanizeDuration }} and was not renewed"
           description: "`orca certs` shows the cause."
+      - alert: OrcaOwnCertificateExpires
+        expr: max by (project, service) (orca_service_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.project }}/{{ $labels.service }} expires in {{ $value | humanizeDuration }}"
+          description: "Store a new certificate and key in the secrets that its `tls` setting names."
+      # A node renews its certificate 56 hours before the expiry.
+      - alert: OrcaNodeCertificateExpires
+        expr: max by (node) (orca_node_certificate_expiry_timestamp_seconds) - time() < 36 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of node {{ $labels.node }} expires in {{ $value | humanizeDuration }} and was not renewed"
+          description: "Check the node's clock, and look for renewal errors in its log."
+      - alert: OrcaCaExpires
+        expr: max by (ca) (orca_ca_certificate_expiry_timestamp_seconds) - time() < 90 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.ca }} CA expires in {{ $value | humanizeDuration }}"
+      - alert: OrcaJobFailed
+        expr: max by (project, service) (orca_job_last_run_success) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last run of {{ $labels.project }}/{{ $labels.service }} failed"
+          description: "`orca why {{ $labels.project }}/{{ $labels.service }}` shows the cause."
+      - alert: OrcaReplicaRestarts
+        expr: sum by (project, service) (increase(orca_replica_restarts_total[15m])) > 3
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The replicas of {{ $labels.project }}/{{ $labels.service }} restart repeatedly"
+          description: "`orca why {{ $labels.project }}/{{ $labels.service }}` shows the cause."
+      - alert: OrcaReplicaMemoryHigh
+        expr: max by (project, service) (orca_replica_memory_usage_bytes / orca_replica_memory_limit_bytes) > 0.95
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica of {{ $labels.project }}/{{ $labels.service }} uses {{ $value | humanizePercentage }} of its memory limit"
+          description: "Raise `memory` in [service.resources], and deploy."
+      - alert: OrcaNodeMemoryHigh
+        expr: max by (node) (orca_node_memory_usage_bytes / orca_node_memory_bytes) > 0.95
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.node }} uses {{ $value | humanizePercentage }} of its memory"
+          description: "`orca top` shows the use of each service."
       - alert: OrcaBackupFailed
         expr: max by (project, volume) (orca_backup_failing) == 1
         for: 5m

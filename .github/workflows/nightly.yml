@@ -28,6 +28,7 @@ jobs:
           - long init
           - long templates
           - long recovery
+          - long advice
           - long ai
           - long arm64
           - long compose

@@ -70,7 +70,7 @@ pub use self::attach::{AttachedInput, Attachment, RunState};
 pub use self::build::CacheRecord;
 pub use self::events::{ContainerEvent, Events};
 pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
-pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
+pub use self::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
 pub use self::network::{DnsMode, NetworkMember};
 pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
 pub use self::running::{RunningContainer, StartedContainer};

@@ -37,6 +37,7 @@ use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
 use crate::host::facts;
 use crate::host::gpu::HostGpus;
+use crate::host::load::LoadSampler;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
 use crate::network::paths::PeerPaths;
@@ -57,6 +58,7 @@ pub struct Driver {
     pub usage: Measurements,
     pub symptoms: watch::Receiver<Option<Arc<Symptoms>>>,
     pub gpus: watch::Receiver<HostGpus>,
+    pub load: LoadSampler,
     pub dataplane: DataPlane,
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
@@ -163,7 +165,8 @@ impl Driver {
                 }
                 Some((id, result)) = self.results.recv() => self.reconciler.handle_finished(id, result, monotonic_now()),
                 event = self.events.next() => match event {
-                    ContainerEvent::Runtime(runtime_event) => {
+                    ContainerEvent::Runtime(mut runtime_event) => {
+                        self.executor.redact_event(&mut runtime_event, self.reconciler.desired());
                         if let RuntimeEvent::Running { replica, .. } = &runtime_event {
                             self.tunnel.request_scan(Some(*replica));
                         } else if matches!(runtime_event, RuntimeEvent::ReplicaList(_) | RuntimeEvent::Found(_)) {
@@ -236,7 +239,7 @@ impl Driver {
             self.inherited_traffic.add_to(&mut traffic, &counters.traffic);
         }
 
-        let facts = self.facts(engine, checkpoint_error);
+        let facts = HostFacts { load: self.load.poll(now), ..self.facts(engine, checkpoint_error) };
         let symptoms = self.symptoms.borrow().clone();
         let observed = NodeReport {
             at: now,
@@ -358,6 +361,7 @@ mod tests {
 
         let (_server, _accepted, endpoint) = control_and_agent_endpoints();
         let session = Session::new(endpoint, None);
+        let logs = Logs::open(directory.join("logs"));
         let (executor, results) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: orca_wasm::Engine::new(
@@ -369,7 +373,8 @@ mod tests {
             .unwrap(),
             replicas: Arc::default(),
             mesh: Arc::default(),
-            logs: Logs::open(directory.join("logs")),
+            collector: crate::log_store::Collector::new(docker.clone(), logs.clone()),
+            logs,
             anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
             session: session.clone(),
@@ -395,6 +400,7 @@ mod tests {
             usage: docker.measure(USAGE_INTERVAL),
             symptoms: watch::channel(None).1,
             gpus: watch::channel(HostGpus::default()).1,
+            load: LoadSampler::default(),
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),

@@ -1,6 +1,7 @@
 //! Executes the reconciler's actions, each in its own task. Every action produces exactly one result, even on failure,
 //! so none stays pending forever.
 
+mod exit_output;
 mod image;
 mod proxy_secrets;
 pub mod run_once;
@@ -10,16 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use http::{HeaderName, HeaderValue};
 use orca_cluster::reconciler::{Action, ActionId, ActionResult, Keys, Secrets, Task};
 use orca_dataplane::{DataPlane, DecryptedSecrets};
-use orca_logs::{Line, LogTail, Logs, PAST_LINES_MAX, Source};
+use orca_logs::{Logs, Source};
 use orca_model::certificate::KeyName;
 use orca_model::desired::{DesiredModule, DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
@@ -36,7 +35,6 @@ use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
 use tracing::{Span, debug, error, field, info, info_span, warn};
 use zeroize::Zeroizing;
 
@@ -44,8 +42,9 @@ use self::proxy_secrets::{ProxySecrets, SealedValues};
 use self::run_once::RunOnceMarkers;
 use self::secret_sets::SecretSets;
 use crate::clock::monotonic_now;
-use crate::docker::{Docker, LogRequest, UnsealError, arguments, redact_secrets, resolve_all};
+use crate::docker::{Docker, UnsealError, arguments, redact_secrets, resolve_all};
 use crate::health::{ContainerProbe, HttpGet, ProbeRequest, probe};
+use crate::log_store::Collector;
 use crate::logs::{HeaderError, LogExporter};
 use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
@@ -55,8 +54,6 @@ use crate::{docker, in_span, write_error};
 
 /// A module's file name is its digest plus this suffix.
 const MODULE_SUFFIX: &str = ".wasm";
-/// The number of containers whose logs are read concurrently before removal; each log may take megabytes.
-const LOG_SAVES_MAX: usize = 4;
 /// The longest a removal waits for the container's log to be saved. The replacement replica may be waiting for the
 /// removal, and requests may be waiting for the replacement.
 const LOG_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,6 +68,7 @@ pub struct ExecutorConfig {
     pub replicas: Arc<orca_wasm::Replicas>,
     pub mesh: Arc<Mesh>,
     pub logs: Logs,
+    pub collector: Collector,
     pub dataplane: DataPlane,
     pub discovery: Discovery,
     pub exposed_ports: ExposedPorts,
@@ -99,8 +97,6 @@ pub struct Executor {
     pulls: Mutex<BTreeMap<ActionId, PullProgress>>,
     /// Why the last fetched module could not be saved.
     module_save_error: Mutex<Option<String>>,
-    /// Limits how many container logs are held in memory.
-    log_saves: Semaphore,
     proxy_secrets: Mutex<ProxySecrets>,
     results: mpsc::UnboundedSender<(ActionId, ActionResult)>,
 }
@@ -123,7 +119,6 @@ impl Executor {
             transfers: Semaphore::new(TRANSFERS_MAX),
             pulls: Mutex::default(),
             module_save_error: Mutex::default(),
-            log_saves: Semaphore::new(LOG_SAVES_MAX),
             proxy_secrets: Mutex::default(),
             results: sender,
         };
@@ -155,6 +150,7 @@ impl Executor {
         self.config.docker.set_overlay(&desired.tables);
         self.config.docker.set_copy_labels(&desired.volumes);
         self.config.discovery.announce(desired.tables.number);
+        self.config.collector.apply(desired);
         self.configure_log_export(desired);
     }
 
@@ -275,7 +271,12 @@ impl Executor {
                     Workload::Container(_) => {
                         let stored = self.config.secret_sets.read(replica, &desired);
                         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, &secrets, name);
-                        self.config.docker.start(replica, &desired, &unseal).await
+                        let mut started = self.config.docker.start(replica, &desired, &unseal).await;
+                        if let ActionResult::Ended(exited) = &mut started {
+                            self.redact_exit(replica, exited, &desired, &secrets);
+                        }
+                        self.config.collector.notify(&desired.service, replica);
+                        started
                     }
                     Workload::Module(module) => {
                         self.start_module(replica, &desired, module, &secrets).unwrap_or_else(ActionResult::Failed)
@@ -307,6 +308,7 @@ impl Executor {
                 let removed = self.remove(replica, &service, desired.as_deref(), erase).await;
                 if removed == ActionResult::Removed {
                     self.config.secret_sets.remove(replica);
+                    self.config.collector.notify_removed(replica);
                 }
                 removed
             }
@@ -619,7 +621,7 @@ impl Executor {
             warn!(%replica, error = docker::cause_message(&cause), "cannot store the secrets of a replica");
         }
 
-        let log = self.config.logs.writer(replica);
+        let log = self.config.logs.writer(&desired.service, replica);
         log.line(Source::Orca, &format!("{} {} starts", desired.service, desired.revision));
         let replica_config = orca_wasm::ReplicaConfig {
             replica,
@@ -668,56 +670,17 @@ impl Executor {
                 if let Some(module) = self.config.replicas.remove(replica) {
                     module.stop();
                 }
-                if let Err(error) = self.config.logs.retire(service, replica) {
-                    warn!(%replica, %error, "cannot save the replica's log");
-                }
+                self.config.logs.import_module_log(service, replica);
                 ActionResult::Removed
             }
         }
     }
 
-    /// Saves the newest lines of a container that is about to be removed. The removal proceeds even if this fails.
+    /// Stores the remaining output of a container that is about to be removed. The removal proceeds even if this fails.
     async fn save_last_log_lines(&self, replica: ReplicaId, service: &ServiceName) {
-        let saving = async {
-            let _permit = self.log_saves.acquire().await;
-            let request = LogRequest { tail: Some(PAST_LINES_MAX), ..LogRequest::default() };
-            let lines = match self.config.docker.logs(replica, request).await {
-                Ok(lines) => lines,
-                Err(docker::Error::NoReplica(_)) => return Ok(()),
-                Err(error) => return Err(error_chain(&error)),
-            };
-
-            let mut lines = pin!(lines);
-            let mut tail = LogTail::default();
-            // On error, keep the lines received so far.
-            while let Some(line) = lines.next().await {
-                let line = match line {
-                    Ok(line) => line,
-                    Err(error) => {
-                        let text = format!("orca: an unknown number of lines were lost after this one: {error}");
-                        tail.add(&Line { at: crate::clock::now(), source: Source::Orca, text });
-                        break;
-                    }
-                };
-                let source = match line.source {
-                    docker::Source::Stdout => Source::Stdout,
-                    docker::Source::Stderr => Source::Stderr,
-                };
-                tail.add(&Line { at: line.at, source, text: line.text });
-            }
-
-            let logs = self.config.logs.clone();
-            let service = service.clone();
-            let written = in_span::spawn_blocking(move || logs.keep(&service, replica, &tail)).await;
-            written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
-        };
-
-        let reason = match timeout(LOG_SAVE_TIMEOUT, saving).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error,
-            Err(_) => format!("timed out after {} s", LOG_SAVE_TIMEOUT.as_secs()),
-        };
-        warn!(%replica, %service, why = reason, "cannot save the replica's log");
+        if let Err(reason) = self.config.collector.catch_up_replica(service, replica, LOG_SAVE_TIMEOUT).await {
+            warn!(%replica, %service, why = %reason, "cannot save the replica's log");
+        }
     }
 
     async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> ActionResult {
@@ -826,14 +789,17 @@ mod tests {
         let config =
             orca_dataplane::Config { http: vec![(Ipv4Addr::LOCALHOST, 0).into()], workers: 1, ..Default::default() };
         let root = directory.path();
+        let docker = Docker::new(docker::Config {
+            socket: root.join("docker.sock"),
+            cluster: "c".to_owned(),
+            runtime_directory: PathBuf::new(),
+            state_directories: Vec::new(),
+            restore_journal: Default::default(),
+        });
+        let logs = Logs::open(root.join("logs"));
         let (executor, results) = Executor::new(ExecutorConfig {
-            docker: Docker::new(docker::Config {
-                socket: root.join("docker.sock"),
-                cluster: "c".to_owned(),
-                runtime_directory: PathBuf::new(),
-                state_directories: Vec::new(),
-                restore_journal: Default::default(),
-            }),
+            collector: Collector::new(docker.clone(), logs.clone()),
+            docker,
             anonymous_volumes: docker::AnonymousVolumes::in_directory(root.join("leftovers")),
             wasm: orca_wasm::Engine::new(
                 root.join("compiled"),
@@ -845,7 +811,7 @@ mod tests {
             replicas: Arc::default(),
             log_exporter: LogExporter::default(),
             mesh: Arc::default(),
-            logs: Logs::open(root.join("logs")),
+            logs,
             dataplane: DataPlane::start(config, Arc::new(NoModules)).unwrap(),
             session: Session::connected_to(agent, server.local_address().unwrap()).await,
             discovery: Discovery::default(),

@@ -4,6 +4,7 @@ pub(crate) mod changes;
 pub mod facts;
 pub mod gpu;
 pub(crate) mod ipv6_routes;
+pub mod load;
 pub(crate) mod mtu;
 pub(crate) mod resolv_conf;
 pub(crate) mod routes;

@@ -29,6 +29,7 @@ pub mod health;
 mod history;
 mod symptoms;
 
+pub mod log_store;
 pub mod logs;
 
 pub mod host;

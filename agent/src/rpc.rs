@@ -3,13 +3,14 @@
 
 pub mod attach;
 mod image;
+mod log_search;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use orca_logs::Logs;
+use orca_logs::{LogName, Logs};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
@@ -17,6 +18,7 @@ use orca_wire::cause::error_chain;
 use orca_wire::message::agent::{
     AgentRpc, DataPlaneSwitched, ExecInput, ExecOutput, ExecRpc, Images, LogLine, LogRead, LogStream, LogsRpc, PastLogs,
 };
+use orca_wire::message::logs::NodeLogSearch;
 use orca_wire::stream::StreamError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -26,17 +28,21 @@ use tracing::debug;
 use self::attach::Attachments;
 use crate::build::Builds;
 use crate::docker::{self, Docker};
+use crate::log_store::Collector;
 use crate::network::expose::ExposedPorts;
 use crate::volumes::{backup, transfer};
 
 /// The size of one read from a replica.
 const CHUNK_SIZE: usize = 32 * 1024;
+/// The newest replicas that a list of stored logs names, because the caller opens a stream for each.
+const PAST_LOGS_MAX: usize = 64;
 
 /// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct RpcHandler {
     pub docker: Docker,
     pub logs: Logs,
+    pub collector: Collector,
     pub node: NodeId,
     pub exposed_ports: ExposedPorts,
     pub attachments: Attachments,
@@ -52,6 +58,7 @@ impl RpcHandler {
             AgentRpc::Logs(rpc) if rpc.module => self.module_logs(rpc, stream).await,
             AgentRpc::Logs(rpc) => self.container_logs(rpc, stream).await,
             AgentRpc::PastLogs(service) => self.past_logs(service, stream).await,
+            AgentRpc::SearchLogs(request) => Box::pin(self.search_logs(*request, stream)).await,
             AgentRpc::Images(names) => self.images(&names, stream).await,
             AgentRpc::Image(rpc) => Box::pin(image::serve(&self.docker, rpc, stream)).await,
             AgentRpc::Build(rpc) => Box::pin(self.builds.serve(&self.docker, rpc, stream)).await,
@@ -71,30 +78,25 @@ impl RpcHandler {
         }
     }
 
+    async fn search_logs(&self, request: NodeLogSearch, stream: Stream) -> Result<(), StreamError> {
+        let catch_up = log_search::catch_up(&self.collector, &request.source);
+        log_search::serve(&self.logs, catch_up, self.node, &request, stream).await
+    }
+
     async fn module_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
+        let name = LogName::Output(rpc.service);
         let query = orca_logs::Query {
+            replicas: [rpc.replica].into(),
             since: rpc.since,
             tail: rpc.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX)),
+            ..orca_logs::Query::default()
         };
 
         // A replica that never printed has no log, which is not an error. An existing log that cannot be read is one.
-        if !rpc.follow {
-            let lines = match self.logs.read(rpc.replica, query) {
-                Ok(lines) => lines,
-                Err(error) => return stream.respond(&log_failure(&error)).await,
-            };
-            for line in lines {
-                stream.send(&self.module_log_line(rpc.replica, line)).await?;
-            }
-            return stream.finish().await;
-        }
-
-        let lines = match self.logs.follow(rpc.replica, query) {
-            Ok(lines) => lines,
-            Err(error) => return stream.respond(&log_failure(&error)).await,
+        let mut lines = match rpc.follow {
+            true => self.logs.follow(name, query).boxed(),
+            false => self.logs.stream(name, query).boxed(),
         };
-
-        let mut lines = std::pin::pin!(lines);
         let closed = stream.closed();
         let mut closed = std::pin::pin!(closed);
         loop {
@@ -112,7 +114,7 @@ impl RpcHandler {
     fn module_log_line(&self, replica: ReplicaId, line: orca_logs::Line) -> LogRead {
         let stream = match line.source {
             orca_logs::Source::Stdout => LogStream::Stdout,
-            orca_logs::Source::Stderr | orca_logs::Source::Orca => LogStream::Stderr,
+            orca_logs::Source::Stderr | orca_logs::Source::Orca | orca_logs::Source::Loss => LogStream::Stderr,
         };
         LogRead::Line(LogLine { at: line.at, replica, node: self.node, stream, text: line.text })
     }
@@ -156,8 +158,8 @@ impl RpcHandler {
 
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
-        let response = match tokio::task::spawn_blocking(move || logs.retained_replicas(&service)).await {
-            Ok(Ok(replicas)) => PastLogs::Found(replicas),
+        let response = match tokio::task::spawn_blocking(move || logs.replicas(&service)).await {
+            Ok(Ok(replicas)) => PastLogs::Found(replicas.into_iter().rev().take(PAST_LOGS_MAX).collect()),
             Ok(Err(error)) => PastLogs::Failed { reason: error.to_string() },
             Err(error) => PastLogs::Failed { reason: error.to_string() },
         };
@@ -188,7 +190,8 @@ impl RpcHandler {
             stdin: rpc.stdin,
             env: Vec::new(),
         };
-        let docker::Exec { control, mut input, mut output } = match self.docker.exec(rpc.replica, request).await {
+        let started = self.docker.exec_as(rpc.replica, rpc.user, request).await;
+        let docker::Exec { control, mut input, mut output } = match started {
             Ok(exec) => exec,
             Err(error) => {
                 stream.send(&ExecOutput::Failed { reason: error_chain(&error) }).await?;
@@ -367,6 +370,7 @@ mod tests {
         agent_stream.next_with_timeout::<()>(TIMEOUT).await.unwrap();
 
         let rpc_handler = RpcHandler {
+            collector: Collector::new(docker.clone(), logs.clone()),
             docker,
             logs,
             node: NodeId(2),
@@ -388,11 +392,9 @@ mod tests {
         const LINES: usize = 4_000;
         let Fixture { directory: _directory, rpc_handler, mut control_stream, mut agent_stream, _connection } =
             start_fixture().await;
-        for _ in 0..LINES / 400 {
-            // Each writer prints as much as its per-second limit allows.
-            let writer = rpc_handler.logs.writer(REPLICA);
-            (0..400).for_each(|_| writer.line(orca_logs::Source::Stdout, &"x".repeat(1_000)));
-        }
+        let mut batch = orca_logs::Batch::default();
+        (0..LINES).for_each(|_| batch.push(crate::clock::now(), orca_logs::Source::Stdout, &"x".repeat(1_000)));
+        rpc_handler.logs.writer(&"shop/web".parse().unwrap(), REPLICA).write(&batch);
 
         agent_stream.sender.set_stall_timeout(Duration::from_millis(1));
         let mut running = tokio::spawn(rpc_handler.run(logs_request(true, false), agent_stream));
@@ -419,8 +421,8 @@ mod tests {
     async fn an_unreadable_log_is_an_error() {
         for (module, follow) in [(true, false), (true, true), (false, false), (false, true)] {
             let Fixture { directory, rpc_handler, control_stream, agent_stream, _connection } = start_fixture().await;
-            // The log can be opened but not read. Docker's socket does not exist.
-            std::fs::create_dir_all(directory.path().join(format!("logs/{REPLICA}.log"))).unwrap();
+            // The store is not a directory, and Docker's socket does not exist.
+            std::fs::write(directory.path().join("logs"), "").unwrap();
             rpc_handler.run(logs_request(module, follow), agent_stream).await;
             let read = read_all(control_stream).await;
             let [LogRead::Failed { reason: failed }] = read.as_slice() else { panic!("{read:?}") };

@@ -421,7 +421,7 @@ impl Session {
         let address = self.address.clone();
         let instance = self.fence.instance_id();
         let is_clone = self.fence.is_clone();
-        let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
+        let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone, searches_logs: true });
         let stream = match connection.open(&attach).await {
             Ok(stream) => stream,
             Err(error) => return error_chain(&error),
@@ -591,6 +591,7 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
         let rpc_handler = RpcHandler {
+            collector: crate::log_store::Collector::new(docker.clone(), logs.clone()),
             docker,
             logs,
             node: NodeId(2),

@@ -34,6 +34,7 @@ use crate::executor::{Executor, ExecutorConfig};
 use crate::fence::Fence;
 use crate::history::HistoryFile;
 use crate::host::gpu::{self, HostGpus};
+use crate::log_store::Collector;
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, SocketStore};
@@ -47,7 +48,7 @@ use crate::rpc::RpcHandler;
 use crate::rpc::attach::Attachments;
 use crate::session::{Servers, Session};
 use crate::shutdown::MachineShutdown;
-use crate::symptoms::Sampler;
+use crate::symptoms::{LineCounter, Sampler};
 use crate::volumes::backup;
 
 /// The delay before a failed certificate renewal is retried; a third of the lifetime remains at that point.
@@ -66,6 +67,7 @@ const DESIRED_STATES_MAX: usize = 4;
 pub struct Config {
     /// The agent's own part of the data directory: checkpoint, modules, logs.
     pub directory: PathBuf,
+    pub logs: Logs,
     /// The directory that contains the node's sealing key.
     pub keys: PathBuf,
     /// Directories that no container may mount any part of.
@@ -188,6 +190,7 @@ impl Agent {
     pub async fn start(config: Config, modules: Modules, dataplane: DataPlane) -> Result<Agent, StartError> {
         let Config {
             directory,
+            logs,
             keys,
             state_directories,
             runtime_directory,
@@ -224,7 +227,8 @@ impl Agent {
             );
         }
 
-        let logs = Logs::open(directory.join("logs"));
+        let lines = Arc::new(LineCounter::new(crate::clock::now()));
+        logs.observe(Arc::<LineCounter>::clone(&lines));
         let docker = Docker::new(docker::Config {
             socket: docker_socket,
             cluster: cluster.to_string(),
@@ -281,9 +285,12 @@ impl Agent {
         let exposed_ports = ExposedPorts::start(dataplane.services(), kernel, ports, &mut network_tasks);
         let resolver = Resolver { discovery: discovery.clone(), network_tasks, handed_over, forwarded };
 
+        let collector = Collector::new(docker.clone(), logs.clone());
+        let log_collection = collector.run();
         let rpc_handler = RpcHandler {
             docker: docker.clone(),
             logs: logs.clone(),
+            collector: collector.clone(),
             node,
             exposed_ports: exposed_ports.clone(),
             attachments: Attachments::default(),
@@ -297,6 +304,7 @@ impl Agent {
             replicas,
             mesh: mesh.clone(),
             logs: logs.clone(),
+            collector,
             dataplane: dataplane.clone(),
             discovery,
             exposed_ports,
@@ -321,6 +329,7 @@ impl Agent {
             dataplane: dataplane.clone(),
             docker: docker.clone(),
             discovery: resolver.discovery.clone(),
+            lines,
             identity: identity.subscribe(),
             reports: reports.subscribe(),
             symptoms: symptom_sender,
@@ -342,6 +351,7 @@ impl Agent {
             checkpoint: Checkpoint::in_directory(&directory),
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
+            load: Default::default(),
             symptoms,
             gpus,
             dataplane,
@@ -375,6 +385,7 @@ impl Agent {
             report_receiver
         };
         tasks.spawn(driver.run());
+        tasks.spawn(log_collection);
         tasks.spawn(log_export);
         tasks.spawn(history_writer);
         tasks.spawn(sampler.run());

@@ -1,12 +1,15 @@
-//! Samples the node's [`Symptoms`] for its reports: recent counts of failures, throttling and OOM kills, and the state
-//! of its DNS, certificate and clock. It runs outside the agent's event loop, which must not wait for Docker.
+//! Samples the node's [`Symptoms`] for its reports: recent requests, error lines, throttling and OOM kills, and the
+//! state of its DNS, certificate and clock. It runs outside the agent's event loop, which must not wait for Docker.
 
+mod error_lines;
 mod replicas;
+mod requests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_dataplane::DataPlane;
+use orca_model::report::error_lines::ErrorLineHistory;
 use orca_model::report::replica::NodeReport;
 use orca_model::report::symptoms::{NodeCertificate, Observation, Observations, Symptoms, Window};
 use orca_model::report::traffic::Traffic;
@@ -15,7 +18,9 @@ use orca_model::time::Timestamp;
 use orca_wire::identity::Identity;
 use tokio::sync::watch;
 
-use self::replicas::ReplicaMeter;
+pub use self::error_lines::LineCounter;
+use self::replicas::{ReplicaMeter, is_running};
+use self::requests::RequestMeter;
 use crate::clock::{monotonic_now, now};
 use crate::docker::Docker;
 use crate::network::discovery::Discovery;
@@ -29,6 +34,7 @@ pub struct Sampler {
     pub dataplane: DataPlane,
     pub docker: Docker,
     pub discovery: Discovery,
+    pub lines: Arc<LineCounter>,
     pub identity: watch::Receiver<Identity>,
     /// The node's reports, which list the running replicas.
     pub reports: watch::Receiver<Option<Arc<NodeReport>>>,
@@ -40,20 +46,29 @@ impl Sampler {
     pub async fn run(self) {
         let mut window = Window::new(monotonic_now());
         let mut meter = ReplicaMeter::default();
+        let mut request_meter = RequestMeter::default();
+        let mut error_lines = ErrorLineHistory::default();
         let mut previous = Traffic::default();
         loop {
+            // The diagnosis subtracts the sampled requests from the counts, so both must expire together.
+            let sampled_at = monotonic_now();
             let mut observations = self.dataplane.take_observations();
-            let current = self.dataplane.traffic(monotonic_now());
+            let current = self.dataplane.traffic(sampled_at);
             add_increases(&previous, &current, &mut observations);
+            let requests = request_meter.sample(&self.dataplane, &previous, &current, sampled_at);
             previous = current;
 
             let report = self.reports.borrow().clone();
-            if let Some(report) = report {
-                meter.sample(&self.docker, &report, &mut observations).await;
+            let replicas = report.iter().flat_map(|report| &report.replicas);
+            let lines = self.lines.take(replicas.filter(|(_, replica)| is_running(replica)).map(|(id, _)| *id), now());
+            if let Some(report) = &report {
+                meter.sample(&self.docker, report, &mut observations).await;
             }
 
-            let mut symptoms = window.advance(observations, monotonic_now());
+            let mut symptoms = window.advance(observations, sampled_at);
             meter.mark_measured(&mut symptoms.replicas);
+            symptoms.requests = requests;
+            symptoms.error_lines = error_lines.advance(&lines, sampled_at);
             symptoms.resolver = self.discovery.resolver_checks();
             symptoms.host_network = self.docker.host_state().report();
             symptoms.certificate = Some(self.certificate());

@@ -15,7 +15,7 @@ use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use orca_model::diagnosis::health::{BACKUP_FAILED, Health};
 use orca_model::id::Generation;
 use orca_model::status::ServiceStatus;
-use orca_model::status::metrics::MetricSubject;
+use orca_model::status::metrics::{MetricPeriod, MetricSubject};
 use orca_tui::{DisplayOptions, Model, ModelUpdate};
 use ratatui::backend::CrosstermBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent};
@@ -78,7 +78,7 @@ impl Dashboard {
         for key in keys.chars() {
             model.press(KeyEvent::from(if key == '\n' { KeyCode::Enter } else { KeyCode::Char(key) }));
         }
-        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, resources::history(360)));
+        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, MetricPeriod::Hour, resources::history(360)));
 
         let viewport = Viewport::Fixed(Rect::new(0, 0, WIDTH, HEIGHT));
         let terminal = Terminal::with_options(CrosstermBackend::new(io::sink()), TerminalOptions { viewport }).unwrap();

@@ -137,7 +137,7 @@ fn replica_config(logs: &Logs) -> ReplicaConfig {
             outbound: Default::default(),
             host: Default::default(),
         },
-        log: logs.writer(ReplicaId(1)),
+        log: logs.writer(&"hello/web".parse().expect("a name"), ReplicaId(1)),
         services: Services::default(),
     }
 }

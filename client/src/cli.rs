@@ -30,9 +30,11 @@ use crate::commands::security::certs::CertsCommand;
 use crate::commands::security::secrets::SecretsCommand;
 use crate::commands::security::token::TokenCommand;
 use crate::commands::service::change::{ChangeArgs, PromoteArgs, RmArgs, RollbackArgs, ScaleArgs};
+use crate::commands::service::events::EventsArgs;
 use crate::commands::service::exec::ExecArgs;
+use crate::commands::service::export::ExportArgs;
 use crate::commands::service::job::{JobCommand, RunArgs};
-use crate::commands::service::logs::{EventsArgs, LogsArgs};
+use crate::commands::service::logs::LogsArgs;
 use crate::commands::service::maintenance::MaintenanceCommand;
 use crate::commands::service::proxy::ProxyArgs;
 use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
@@ -99,7 +101,7 @@ pub enum ClientCommand {
     Ps(PsArgs),
     /// List projects
     Ls,
-    /// Show the logs of a service or project
+    /// Show or search the logs of services, requests or a node
     Logs(LogsArgs),
     /// Run a command in a running replica
     Exec(ExecArgs),
@@ -135,8 +137,12 @@ pub enum ClientCommand {
     Promote(PromoteArgs),
     /// Roll back to an earlier revision
     Rollback(RollbackArgs),
-    /// List the revisions of a service with rollout statistics
+    /// List the revisions of a service with changes and statistics
     History(ServiceArgs),
+    /// Print the running configuration as a service.toml
+    ///
+    /// Deploying the result changes nothing. Secrets remain references, and a service is followed by those that it depends on
+    Export(ExportArgs),
     /// Manage preview environments (temporary project copies)
     Env {
         #[command(subcommand)]
@@ -301,6 +307,7 @@ impl Command {
             | ClientCommand::Promote(_)
             | ClientCommand::Rollback(_)
             | ClientCommand::History(_)
+            | ClientCommand::Export(_)
             | ClientCommand::Env { .. }
             | ClientCommand::Secrets { .. }
             | ClientCommand::Token { .. }
@@ -339,6 +346,8 @@ pub fn command() -> clap::Command {
     help::add_help_texts(Cli::command())
 }
 
+#[cfg(test)]
+mod advice_tests;
 #[cfg(test)]
 mod reference;
 

@@ -434,6 +434,13 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     READ_OPTIONS.text(path)
 }
 
+/// Parses the text of one service file, together with its `.env` and the other files that it refers to.
+pub fn parse_project(file: SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
+    let files = [(file, default_name.clone())];
+    let mut projects = toml::projects(&files, &|file, path| READ_OPTIONS.read_referenced_file(file, path))?;
+    Ok(projects.pop().expect("a valid file has a project"))
+}
+
 /// A project without an explicit name is named after its directory.
 pub fn default_project_name(path: &Path) -> Result<Label, Failure> {
     Ok(orca_config::files::default_name(path)?)

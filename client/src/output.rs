@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod history;
 pub mod live_block;
+mod load;
 pub mod progress;
 #[cfg(test)]
 pub mod sample;
@@ -126,13 +127,13 @@ impl Output {
     /// The rendering context for standard output.
     pub fn screen(&self, now: Timestamp) -> Screen {
         let width = if self.stdout_is_terminal { terminal_width(io::stdout()) } else { piped_width() };
-        Screen { width, colour: self.stdout_colour, now, zone: TimeZone::system() }
+        Screen { width, colour: self.stdout_colour, now, zone: crate::time::local_zone() }
     }
 
     /// The rendering context for standard error.
     pub fn stderr_screen(&self, now: Timestamp) -> Screen {
         let width = if self.can_redraw { terminal_width(io::stderr()) } else { DEFAULT_WIDTH };
-        Screen { width, colour: self.stderr_colour, now, zone: TimeZone::system() }
+        Screen { width, colour: self.stderr_colour, now, zone: crate::time::local_zone() }
     }
 
     /// Prints human-readable results.

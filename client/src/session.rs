@@ -368,6 +368,7 @@ impl Session {
     /// Opens a stream on a server that has a quorum.
     pub async fn stream(&self, request: &Request) -> Result<Stream, Failure> {
         if let Some(marker) = self.stale_marker(request) {
+            Box::pin(self.check_server(request)).await?;
             return Box::pin(self.stale_stream(request, marker)).await;
         }
         if !request.is_local() {

@@ -9,7 +9,8 @@ fn is_shell_safe(c: char) -> bool {
     c.is_ascii_alphanumeric() || "/.,:=_-+@".contains(c)
 }
 
-fn quote(word: &str) -> String {
+/// Quotes a word, if necessary.
+pub fn quote(word: &str) -> String {
     match !word.is_empty() && word.chars().all(is_shell_safe) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),

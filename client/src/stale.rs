@@ -40,6 +40,7 @@ impl StalePolicy {
             | ClientCommand::Why(_)
             | ClientCommand::Ask(_)
             | ClientCommand::History(_)
+            | ClientCommand::Export(_)
             | ClientCommand::Job { command: JobCommand::Ls | JobCommand::History(_) }
             | ClientCommand::Env { command: EnvCommand::List }
             | ClientCommand::Secrets { command: SecretsCommand::List(_) }

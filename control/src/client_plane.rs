@@ -22,7 +22,7 @@ use orca_wire::{Connection, Peer, Stream};
 use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::streaming::{reply, send_items, send_mapped_items};
-use crate::api::rollback::roll_back_project;
+use crate::api::rollback::{preview_project, preview_service, roll_back_project};
 use crate::api::{
     ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, operation, preview,
     secret, service, status, token, update, volume,
@@ -161,7 +161,7 @@ async fn dispatch(
         }
         Request::Why { service } => boxed(|| status::why(core, caller, service)).await,
         Request::History { service } => boxed(|| status::history(core, caller, service)).await,
-        Request::Metrics { subject } => boxed(|| metrics::history(core, caller, subject)).await,
+        Request::Metrics { subject, period } => boxed(|| metrics::history(core, caller, subject, period)).await,
         Request::Nodes => boxed(|| status::nodes(core, caller)).await,
         Request::Events(query) => {
             let events = boxed(|| status::events::events(core, caller, query)).await;
@@ -172,6 +172,10 @@ async fn dispatch(
         }
         Request::Logs(query) => {
             return send_items::<ItemOf<call::Logs>>(stream, boxed(|| logs::logs(core, caller, query)).await).await;
+        }
+        Request::SearchLogs(search) => {
+            let records = boxed(|| logs::search(core, caller, *search)).await;
+            return send_items::<ItemOf<call::SearchLogs>>(stream, records).await;
         }
         Request::Exec(exec) => return boxed(|| exec::exec(core, caller, exec, stream)).await,
         Request::Connect(connect) => return boxed(|| exec::connect(core, caller, connect, stream)).await,
@@ -202,6 +206,12 @@ async fn dispatch(
         }
         Request::RollbackProject { project, allow_empty_volumes } => {
             boxed(|| roll_back_project(core, caller, project, allow_empty_volumes, DeployOrigin::Cli)).await
+        }
+        Request::PlanRollback { service, to, allow_empty_volumes } => {
+            boxed(|| preview_service(core, caller, service, to, allow_empty_volumes)).await
+        }
+        Request::PlanProjectRollback { project, allow_empty_volumes } => {
+            boxed(|| preview_project(core, caller, project, allow_empty_volumes)).await
         }
         Request::SetSecrets { secrets } => boxed(|| secret::set(core, caller, secrets)).await,
         Request::SetBinarySecret { name, value } => boxed(|| secret::set_bytes(core, caller, name, value.0)).await,
@@ -256,6 +266,9 @@ async fn dispatch(
         Request::Whoami => token::whoami(core, caller),
         Request::Doctor => boxed(|| doctor::doctor(core, caller)).await,
         Request::Spec { service } => boxed(|| status::spec(core, caller, service)).await,
+        Request::RevisionSpec { service, revision } => {
+            boxed(|| status::revision_spec(core, caller, service, revision)).await
+        }
         Request::Ask(question) => boxed(|| ask::ask(core, caller, *question)).await,
         Request::Generate(request) => boxed(|| ask::generate(core, caller, request)).await,
         Request::Operations => boxed(|| operation::list(core, caller)).await,

@@ -118,6 +118,11 @@ impl Layout {
         self.admin_dir().join("untold")
     }
 
+    /// The metric history.
+    pub fn metrics_dir(&self) -> PathBuf {
+        self.root.join("metrics")
+    }
+
     pub fn modules_dir(&self) -> PathBuf {
         self.root.join("modules")
     }

@@ -1,6 +1,7 @@
 //! The state that request handlers and background tasks share, and their access to the replicated state.
 
 pub mod leader_client;
+pub mod log_cache;
 pub mod operations;
 pub mod stale;
 mod state_access;
@@ -67,6 +68,8 @@ pub struct Core {
     /// The leader's latest view of the cluster state and the nodes' reports.
     pub overview: watch::Receiver<Arc<Overview>>,
     pub metrics: Mutex<MetricRecorder>,
+    /// The log lines that the diagnosis uses as evidence.
+    pub log_cache: Mutex<log_cache::LogCache>,
     /// A cache for checking the cluster's size limits.
     pub service_sizes: Mutex<ServiceSizes>,
     /// Counts and rate-limits failed authentication and authorization.

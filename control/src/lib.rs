@@ -16,6 +16,7 @@
 //!   api                         one handler for each client request
 //!   backup                      backups, restores and test restores
 //!   git, llm, volume            repository mirrors, the language model client, and volume transfers
+//!   metrics                     the copies of the metric history on disk and on other servers
 //!   operation                   the driver of long operations, such as backups and volume moves
 //!   reader, work                the child process that reads checkouts, and the count of crashes during stored work
 //!   core                        shared state, authorization, reads and proposals
@@ -47,6 +48,7 @@ mod rehearsal;
 mod backup;
 mod git;
 pub mod llm;
+mod metrics;
 pub mod operation;
 pub mod reader;
 mod volume;

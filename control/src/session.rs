@@ -74,6 +74,8 @@ struct Session {
     instance: Option<String>,
     /// Whether the node only votes in Raft, and runs no replicas.
     is_witness: bool,
+    /// See [`Attach::searches_logs`].
+    searches_logs: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -124,6 +126,11 @@ impl Sessions {
         })
     }
 
+    /// Whether the node's agent serves [`AgentRpc::SearchLogs`], or `None` if it is not connected.
+    pub fn searches_logs(&self, node: NodeId) -> Option<bool> {
+        self.with_table(|table| table.sessions.get(&node).map(|session| session.searches_logs))
+    }
+
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
     pub async fn rpc(&self, node: NodeId, name: &str, rpc: &AgentRpc) -> Result<Stream, AgentRpcError> {
         self.expected_agents.wait_for(node).await;
@@ -144,11 +151,13 @@ impl Sessions {
         node: NodeId,
         connection: Connection,
         is_witness: bool,
+        searches_logs: bool,
     ) -> (u64, watch::Receiver<Option<Arc<DesiredState>>>) {
         let (desired, desired_states) = watch::channel(None);
         let (serial, older) = self.with_table(|table| {
             table.last_serial += 1;
-            let session = Session { serial: table.last_serial, connection, desired, instance: None, is_witness };
+            let session =
+                Session { serial: table.last_serial, connection, desired, instance: None, is_witness, searches_logs };
             (table.last_serial, table.sessions.insert(node, session))
         });
 
@@ -259,12 +268,12 @@ impl AgentServer {
     async fn attach(
         &self,
         node: NodeId,
-        Attach { address, instance, .. }: Attach,
+        Attach { address, instance, searches_logs, .. }: Attach,
         connection: Connection,
         stream: Stream,
     ) -> Result<(), StreamError> {
         let is_witness = self.raft.state().is_witness(node);
-        let (serial, mut desired_states) = self.sessions.open(node, connection.clone(), is_witness);
+        let (serial, mut desired_states) = self.sessions.open(node, connection.clone(), is_witness, searches_logs);
         self.sessions.with_table(|table| {
             if let Some(session) = table.sessions.get_mut(&node).filter(|session| session.serial == serial) {
                 session.instance = instance;
@@ -544,7 +553,7 @@ pub mod tests {
         });
 
         let sessions = Sessions::new(&State::default(), Duration::ZERO);
-        sessions.open(NODE, server, false);
+        sessions.open(NODE, server, false, false);
 
         let requesting = async {
             let service: ServiceName = "shop/web".parse().unwrap();

@@ -13,6 +13,7 @@ use orca_model::secret::SecretName;
 use zeroize::Zeroizing;
 
 use crate::mesh::MeshConnector;
+use crate::request_log::RequestSink;
 
 #[derive(Debug, Default)]
 pub struct Config {
@@ -25,6 +26,8 @@ pub struct Config {
     /// The number of shared-nothing worker threads; one for each usable core.
     pub workers: usize,
     pub access_log: AccessLog,
+    /// Receives every request, for the node's log store.
+    pub request_log: Option<Arc<dyn RequestSink>>,
     pub limits: Limits,
     /// Upstream proxies whose client headers are trusted: `X-Forwarded-For`, to which their address is appended,
     /// `X-Forwarded-Proto` and `X-Forwarded-Host`. For all other clients, this proxy sets these headers.

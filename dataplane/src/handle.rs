@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use orca_model::id::ServiceName;
+use orca_model::report::requests::{SampleSource, SampledRequests};
 use orca_model::report::symptoms::Observations;
 use orca_model::report::traffic::{HandoverCounters, Traffic};
 use orca_model::route::Tables;
@@ -28,6 +30,7 @@ use crate::proxy::server::serve::Scheme;
 use crate::proxy::server::{accept, worker};
 use crate::proxy::telemetry::access_log::{Log, WriteStatus};
 use crate::proxy::telemetry::metrics::{MetricsRegistry, TrafficSnapshot};
+use crate::proxy::telemetry::trace::sample_time;
 use crate::proxy::transport::ring::{EpollReason, IO_MODE_VARIABLE, IoMode, RING_FILES_MAX, Ring, new_runtime};
 use crate::proxy::transport::splice::PIPES_MAX;
 use crate::proxy::transport::window::WindowBudget;
@@ -131,6 +134,7 @@ impl DataPlane {
                 admission: Arc::clone(&admission),
                 window_budget: Arc::clone(&window_budget),
                 log: log.clone(),
+                request_sink: config.request_log.clone(),
                 https_port,
                 api: config.api,
             };
@@ -237,6 +241,24 @@ impl DataPlane {
             worker.metrics.take_rejections(&mut observations);
         }
         observations
+    }
+
+    /// The requests since the last call: those that the proxy has forwarded to these services, and all calls to and
+    /// from modules. `now` is the time on the clock that the records should use. A service's buffers are freed by the
+    /// first call that finds them empty.
+    pub fn take_request_samples<'a>(
+        &self,
+        services: impl IntoIterator<Item = &'a ServiceName>,
+        now: Timestamp,
+    ) -> Vec<(SampleSource, SampledRequests)> {
+        let sample_now = sample_time(Instant::now());
+        let mut samples = self.0.services.take_samples(sample_now, now);
+        for service in services {
+            for worker in &self.0.workers {
+                worker.metrics.take_samples(service, sample_now, now, &mut samples);
+            }
+        }
+        samples
     }
 
     /// The counters and unfinished work that the successor needs until this proxy has [shut down](DataPlane::shutdown).

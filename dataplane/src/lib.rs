@@ -17,6 +17,7 @@ pub mod mesh;
 pub mod netlink;
 pub mod nftables;
 mod proxy;
+mod request_log;
 mod services;
 pub mod splice;
 pub mod tproxy;
@@ -50,8 +51,10 @@ pub use self::proxy::routing::retry::Attempts;
 pub use self::proxy::server::client_limit::{ClientLimiter, ClientRate, ConnectionLimit};
 pub use self::proxy::server::listen::Families;
 pub use self::proxy::telemetry::metrics::InFlightGuard;
+pub use self::proxy::telemetry::trace::RequestTrace;
 pub use self::proxy::upstream::tls::{HandshakeFailure, ReplicaTls};
 pub use self::proxy::upstream::wasm::{CallResult, ModuleError, ModuleResponse, Modules, NoModules, WhenBusy};
+pub use self::request_log::{LoggedRequest, RequestBatch, RequestSink, ResponseSummary};
 pub use self::services::{LocalTarget, ReplicaStream, SelectedReplica, Services};
 
 /// The wall-clock time. A time before 1970 is clamped to 1970.

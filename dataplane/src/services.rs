@@ -14,9 +14,11 @@ use std::{fmt, io};
 use http::StatusCode;
 use ipnet::Ipv4Net;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::requests::{RequestSample, SampleSource, SampledRequests};
 use orca_model::report::symptoms::{Observation, Observations};
 use orca_model::route::Tables;
 use orca_model::spec::Protocol;
+use orca_model::time::Timestamp;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -33,6 +35,7 @@ use crate::proxy::server::accept::WorkerCommand;
 use crate::proxy::telemetry::metrics::{
     CounterSet, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
 };
+use crate::proxy::telemetry::trace::{RequestEnd, RequestTrace};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
@@ -59,8 +62,9 @@ pub struct SelectedReplica {
     target: Target,
     revision: Revision,
     selection: Selection,
-    /// The request's counters and start time, while a canary is measured.
-    measured: Option<(Arc<CounterSet>, Instant)>,
+    selected_at: Instant,
+    /// The request's counters, while a canary is measured.
+    measured: Option<Arc<CounterSet>>,
     services: Arc<Shared>,
     _in_flight: InFlightGuard,
     _active: ActivityGuard,
@@ -81,6 +85,8 @@ struct Shared {
     registry: MetricsRegistry,
     /// Observations since they were last collected.
     observations: Mutex<Observations>,
+    /// The HTTP requests that did not pass through the proxy, since they were last collected.
+    samples: Mutex<BTreeMap<ReplicaId, (SampleSource, RequestSample)>>,
     /// How long a request may wait for a replica if the tables specify no limit.
     hold_time_max: Duration,
     started_at: Instant,
@@ -153,6 +159,7 @@ type Backend = BackendEntry<Arc<Replica>, Option<Arc<CounterSet>>>;
 #[derive(Debug)]
 struct Replica {
     id: ReplicaId,
+    service: ServiceName,
     health: Mutex<Health>,
     replica_traffic: Arc<ReplicaTraffic>,
 }
@@ -195,6 +202,7 @@ impl Services {
             changed: Notify::default(),
             registry,
             observations: Mutex::default(),
+            samples: Mutex::default(),
             hold_time_max,
             started_at: Instant::now(),
             modules,
@@ -277,6 +285,17 @@ impl Services {
         std::mem::take(&mut *self.0.observations.lock())
     }
 
+    /// Takes the sampled requests, and frees the samples that have none.
+    pub(crate) fn take_samples(&self, sample_now: Timestamp, now: Timestamp) -> Vec<(SampleSource, SampledRequests)> {
+        let mut taken = Vec::new();
+        self.0.samples.lock().retain(|_, (source, sample)| {
+            let Some(requests) = sample.take(sample_now, now) else { return false };
+            taken.push((source.clone(), requests));
+            true
+        });
+        taken
+    }
+
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other. `None` if
     /// none is ready.
     pub fn choose(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
@@ -315,7 +334,8 @@ impl Services {
         avoid: &[ReplicaId],
         selection: Selection,
     ) -> Option<SelectedReplica> {
-        let now = millis_since(self.0.started_at);
+        let selected_at = Instant::now();
+        let now = u64::try_from(selected_at.duration_since(self.0.started_at).as_millis()).unwrap_or(u64::MAX);
         let (locality, traffic_kind) = match purpose {
             Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, TrafficKind::Request),
             Purpose::L4(Channel::Stream) => (Locality::Preferred, TrafficKind::Connection),
@@ -327,7 +347,7 @@ impl Services {
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
 
         let Backend { replica, target, revision, data: counter_set, .. } = backends[chosen];
-        let measured = counter_set.clone().map(|counter_set| (counter_set, Instant::now()));
+        let measured = counter_set.clone();
         // This happens under the lock, so that every selection from these tables is visible as in flight once newer
         // tables are applied.
         let in_flight = replica.replica_traffic.begin_in_flight(traffic_kind);
@@ -340,6 +360,7 @@ impl Services {
             target: *target,
             revision: *revision,
             selection,
+            selected_at,
             measured,
             services,
             _in_flight: in_flight,
@@ -435,6 +456,7 @@ impl Table {
                     // Earlier failures must not count against a replica when it becomes ready again.
                     Some(_) | None => Arc::new(Replica {
                         id,
+                        service: name.clone(),
                         health: Mutex::default(),
                         replica_traffic: registry.replica_traffic(id),
                     }),
@@ -587,17 +609,24 @@ impl SelectedReplica {
         }
     }
 
-    /// Counts the request if its service's canary is measured. Without a response it counts as 502.
-    pub fn count(&self, status: Option<StatusCode>) {
-        if let Some((counter_set, started_at)) = &self.measured {
-            let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
-            counter_set.count(FinishedRequest {
-                status,
-                is_interrupted: false,
-                is_drained_websocket: false,
-                latency: started_at.elapsed(),
-            });
+    /// Records the request for the diagnosis, and counts it if its service's canary is measured. Without a response it
+    /// counts as 502.
+    pub fn count(&self, trace: &RequestTrace, status: Option<StatusCode>) {
+        let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
+        let at = Instant::now();
+        let latency = at.duration_since(self.selected_at);
+        if let Some(counter_set) = &self.measured {
+            counter_set.count(FinishedRequest { status, is_interrupted: false, is_drained_websocket: false, latency });
         }
+
+        let record =
+            trace.finish(RequestEnd { at, status, wait: latency, client_left_after: None, is_truncated: false });
+        let mut samples = self.services.samples.lock();
+        let (_, sample) = samples.entry(self.replica.id).or_insert_with(|| {
+            let replica = Some((self.replica.id, self.revision));
+            (SampleSource { service: self.replica.service.clone(), replica }, RequestSample::default())
+        });
+        sample.record(&record);
     }
 
     /// Records that the replica responded.

@@ -14,6 +14,7 @@ pub mod handover;
 pub mod isolation;
 mod limits;
 mod listeners;
+pub(crate) mod logs;
 mod machine_shutdown;
 mod memory;
 pub(crate) mod rejoin;
@@ -35,7 +36,6 @@ use std::sync::Arc;
 use orca_agent::{Agent, Mesh};
 use orca_client::exit::{Exit, Failure};
 use orca_client::host::ServerArgs;
-use orca_client::log;
 use orca_client::output::Output;
 use orca_client::signals::Signals;
 use orca_control::BootstrapInfo;
@@ -82,7 +82,7 @@ pub struct Server {
 
 pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
     memory::set_allocator_thresholds();
-    log::init_for_server(args.log_format, Level::INFO);
+    logs::init(args.log_format, Level::INFO);
     block_on(async {
         let mut server = Box::pin(Server::start(args)).await?;
         if let Some(bootstrap_info) = server.bootstrap_info.take() {

@@ -225,6 +225,7 @@ fn every_command_supports_json_output() {
         );
     }
     wait_until("the redeploy", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
+    check_revisions(&node);
 
     for arguments in [&["stop", &web][..], &["start", &web]] {
         assert_eq!(last_line(&run_json(&node, &mut covered, arguments, ""))["type"], "result");
@@ -252,6 +253,7 @@ fn every_command_supports_json_output() {
         (&["notify", "test"], "notify"),
         (&["webhooks", "list"], "webhooks"),
         (&["history", &web], "history"),
+        (&["export", &web], "export"),
         (&["events"], "result"),
         (&["logs", &web], "result"),
         (&["top", "--once"], "status"),
@@ -320,6 +322,29 @@ fn every_command_supports_json_output() {
     assert!(node.orca(&["completions", "bash"]).assert_success().stdout.contains("orca"));
 }
 
+/// Checks the history, the export and the rollback preview of `web`, whose VERSION was 1 in v1, 2 in v2, and is 1 now.
+fn check_revisions(node: &Node) {
+    let web = node.qualified_name("web");
+    let project = format!("{}/", node.project());
+    let revisions = node.history("web")["revisions"].clone();
+    assert_eq!(revisions[1]["compared_with"], 1);
+    assert_eq!(revisions[1]["changes"], serde_json::json!(["env VERSION changed"]));
+
+    for (arguments, plan_code) in [(&["export", &project][..], 0), (&["export", &web, "--revision", "v2"], 3)] {
+        let file = node.write(&node.orca(arguments).assert_success().stdout);
+        node.orca(&["plan", "--exit-code", "-f", file.to_str().unwrap()]).assert_exit_code(plan_code);
+    }
+
+    node.orca(&["rollback", &web, "--to", "v2", "--dry-run"])
+        .assert_success()
+        .assert_stdout_contains(&["to v2; its replicas are replaced", "env VERSION changed"]);
+    assert_eq!(node.json(&["rollback", &project, "--dry-run"])["services"][0]["service"], *web);
+
+    let refused = node.orca(&["rollback", &web, "--to", "v99"]).assert_exit_code(5);
+    assert_eq!(node.orca(&["rollback", &web, "--to", "v99", "--dry-run"]).assert_exit_code(5).stderr, refused.stderr);
+    assert_eq!(node.history("web")["revisions"], revisions);
+}
+
 fn last_line(lines: &[Value]) -> Value {
     lines.last().unwrap().clone()
 }
@@ -369,6 +394,19 @@ fn logs_are_read_filtered_and_followed() {
     assert!(found.contains("EARLY-ONE") && !found.contains("early-one") && !found.contains("late"), "{found}");
     assert_eq!(read_logs(&node, &web, &["--tail", "1"]).lines().count(), 1);
     assert!(read_logs(&node, &web, &["--tail", "all", "--since", "2020-01-31"]).lines().count() > 1);
+
+    let earlier =
+        read_logs(&node, &web, &["-i", "-E", "^(early|late)-one$", "--since", "yesterday", "--until", &since]);
+    assert!(earlier.lines().count() == 2 && earlier.contains("EARLY-ONE") && !earlier.contains("late"), "{earlier}");
+    assert!(read_logs(&node, &web, &["--grep", "EARLY", "-C", "1"]).contains(" - early-one"));
+    node.orca(&["logs", &web, "--grep", "early|late"]).assert_success().assert_stderr_contains(&["--regex"]);
+    node.orca(&["logs", &web, "-E", "(early"]).assert_exit_code(2).assert_stderr_contains(&["unclosed group"]);
+
+    let both = read_logs(&node, &web, &[&node.qualified_name("box")]);
+    assert!(both.contains("web/r") && both.contains("box/r"), "{both}");
+    wait_until("the request in the log", WAIT_TIMEOUT, || {
+        read_logs(&node, &web, &["--requests", "--status", "2xx"]).contains(" /log 200 ")
+    });
 
     let lines = node.json_lines(&["logs", &web]);
     assert_eq!(
@@ -449,6 +487,9 @@ fn exec_forwards_input_output_exit_code_and_terminal() {
         exec_test_app(&node, &web, &["exit", &code.to_string()], "").assert_exit_code(code);
     }
     assert_eq!(exec_test_app(&node, &web, &["size"], "").assert_success().stdout, "no terminal\n");
+
+    let unprivileged = node.orca(&["exec", &web, "--user", "1234", "--", "/orca-test-app", "write", "/etc/hosts"]);
+    unprivileged.assert_exit_code(1).assert_stderr_contains(&["Permission denied"]);
 
     let absent = node.orca(&["exec", &web, "--", "/no/such/program"]);
     eprintln!("{absent}");

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod acceptance;
+mod advice;
 mod announced_restart;
 mod attach;
 mod backup;

@@ -81,13 +81,14 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 /// The start of an endpoint's response. Some responses never finish.
 fn response_prefix(node: &Node, path: &str) -> Vec<u8> {
     let mut stream = TcpStream::connect(node.control_address()).unwrap();
-    stream.set_read_timeout(Some(STREAM_READ)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!("GET {path} HTTP/1.0\r\nhost: x\r\nauthorization: Bearer {}\r\n\r\n", node.token());
     stream.write_all(head.as_bytes()).unwrap();
     let mut bytes = Vec::new();
     let mut block = [0; 4096];
     while let Ok(count @ 1..) = stream.read(&mut block) {
         bytes.extend(&block[..count]);
+        stream.set_read_timeout(Some(STREAM_READ)).unwrap();
     }
     bytes
 }

@@ -25,7 +25,9 @@ use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use orca_dataplane::mesh::Duplex;
-use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, SelectedReplica, Services, WhenBusy};
+use orca_dataplane::{
+    Attempts, Body, BodyError, ModuleError, ModuleResponse, RequestTrace, SelectedReplica, Services, WhenBusy,
+};
 use orca_model::id::{Label, ServiceName};
 use orca_model::network::path;
 use orca_model::network::path::PathProblem;
@@ -109,6 +111,7 @@ impl Policy {
             }
         }
 
+        let trace = RequestTrace::new(&request);
         let routing = async {
             match destination {
                 Destination::Service(service) => {
@@ -135,7 +138,7 @@ impl Policy {
         };
 
         if let Some(selected) = &selected {
-            selected.count(result.as_ref().ok().map(|(response, _)| response.status()));
+            selected.count(&trace, result.as_ref().ok().map(|(response, _)| response.status()));
         }
 
         let (response, driver) = result?;
@@ -184,6 +187,7 @@ impl Policy {
         service: &ServiceName,
         mut request: Request<Body>,
     ) -> Result<(RoutedRequest, SelectedReplica), Error> {
+        let trace = RequestTrace::new(&request);
         let started = Instant::now();
         let mut attempts = Attempts::default();
         loop {
@@ -221,7 +225,7 @@ impl Policy {
 
                     selected.record_connect_failure(&error);
                     if is_repeated || attempts.is_last(Attempts::CONNECTS_MAX) {
-                        selected.count(None);
+                        selected.count(&trace, None);
                         return Err(Error::Connect(error));
                     }
                     attempts.avoid(selected.replica());

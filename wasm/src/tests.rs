@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 use super::config::EPOCH_TICK;
 use super::replica::ADMISSION_WAIT_MAX;
 use super::*;
-use orca_logs::{Line, Logs, Query, Source};
+use orca_logs::{Line, LogName, Logs, Query, Source};
 
 const REPLICA: ReplicaId = ReplicaId(7);
 /// Timeout for events that should occur immediately.
@@ -79,7 +79,7 @@ impl Fixture {
             service: "shop/web".parse().expect("a name"),
             env: Vec::new(),
             limits: limits(),
-            log: self.logs.writer(REPLICA),
+            log: self.logs.writer(&"shop/web".parse().expect("a name"), REPLICA),
             services: Services::default(),
         };
 
@@ -93,7 +93,7 @@ impl Fixture {
     }
 
     fn lines(&self) -> Vec<Line> {
-        self.logs.read(REPLICA, Query::default()).expect("a log")
+        self.logs.read(&LogName::Output("shop/web".parse().expect("a name")), Query::default()).expect("a log")
     }
 
     /// Waits until a line of the log contains `text`.
@@ -234,11 +234,11 @@ async fn output_over_the_rate_limit_is_dropped_without_failing_the_module() {
     assert_eq!(fetch(&module, &format!("/flood?{LINES}")).await, (StatusCode::OK, "flooded\n".to_owned()));
 
     drop(module);
-    fixture.wait_for_log_line("were dropped").await;
+    fixture.wait_for_log_line("were lost").await;
     let mut lines = fixture.lines();
     let notice = lines.pop().expect("the notice").text;
     assert!(!lines.is_empty() && lines.iter().all(|line| line.source == Source::Stdout));
-    assert!(notice.starts_with(&format!("{} lines (", LINES - lines.len())), "{notice}");
+    assert!(notice.replace(',', "").starts_with(&format!("orca: {} lines were lost", LINES - lines.len())), "{notice}");
 }
 
 /// Checks that at least `served_min` other requests are served before the first call to `path` finishes.

@@ -71,6 +71,13 @@ pub enum Task {
     },
     /// Check the GitHub workflows with actionlint, which is installed with micromamba if it is missing
     Workflows,
+    /// Apply the advice of `orca why` to real faults, and check that each disappears. Tests the `orca` in
+    /// ORCA_TEST_BINARY if it is set
+    Advice {
+        /// Run only the cases whose name contains this
+        #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
     /// Test `[ai]` against a llama.cpp server. Downloads the server with micromamba, and a small model
     Ai,
     /// Build for ARM64, and test the release under qemu-user. Tests the `orca` in ORCA_TEST_ARM64_BINARY if it is set
@@ -137,6 +144,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::NodeAdd => test_node_add(root),
         Task::Init => test_init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),
+        Task::Advice { only } => test_advice(root, &only),
         Task::Ai => ai::test(root),
         Task::Arm64 => arm64::test(root),
         Task::Compose { only, corpus } => compose::test(root, only.as_deref(), &corpus),
@@ -162,6 +170,14 @@ fn orca_under_test(root: &Path, test_target: &str) -> Result<PathBuf> {
 
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", test_target]))?;
     Ok(std::path::absolute(root.join(target(root)).join("debug/orca"))?)
+}
+
+fn test_advice(root: &Path, only: &str) -> Result<()> {
+    image::build(root)?;
+    let orca = orca_under_test(root, "it")?;
+
+    let mut test = cargo(root, &["test", "--workspace", "--test", "it", "advice::", "--", "--nocapture"]);
+    run(test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_ADVICE", only))
 }
 
 fn test_node_add(root: &Path) -> Result<()> {

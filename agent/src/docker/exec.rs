@@ -110,7 +110,7 @@ impl Docker {
         self.exec_as(replica, None, request).await
     }
 
-    /// As [`exec`](Docker::exec), with `UID:GID` instead of the container's user.
+    /// As [`exec`](Docker::exec), with `USER[:GROUP]` instead of the container's user.
     pub async fn exec_as(&self, replica: ReplicaId, user: Option<String>, request: ExecRequest) -> Result<Exec, Error> {
         let container = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let is_terminal = request.terminal.is_some();

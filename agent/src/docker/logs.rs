@@ -7,6 +7,7 @@
 mod api;
 mod files;
 mod record;
+mod tailer;
 mod watch;
 
 use std::io;
@@ -26,6 +27,7 @@ use tracing::debug;
 
 use self::record::{Assembler, Limits, Piece};
 pub use self::record::{LogEntry, LogLine, Source};
+pub use self::tailer::{LogAccess, LogTailer};
 use self::watch::Watch;
 use super::error::status;
 use super::{Docker, Error, is_running, now, timestamp};

@@ -45,16 +45,9 @@ pub struct AvailableResources {
 impl AvailableResources {
     /// Reads the current values.
     pub fn read() -> AvailableResources {
-        // The process's cgroups do not change while it runs, but their limits can.
-        static GROUPS: OnceLock<Cgroups> = OnceLock::new();
         let read = |path: &Path| fs::read_to_string(path).ok();
-        let groups = GROUPS.get_or_init(|| {
-            let read_or_empty = |path: &str| read(Path::new(path)).unwrap_or_default();
-            Cgroups::parse(&read_or_empty("/proc/self/cgroup"), &read_or_empty("/proc/self/mountinfo"))
-        });
-
         let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
-        AvailableResources::new(&meminfo, allowed_cpu_count(), groups.limits(read))
+        AvailableResources::new(&meminfo, allowed_cpu_count(), own_cgroups().limits(read))
     }
 
     fn new(meminfo: &str, processors: usize, limits: Limits) -> AvailableResources {
@@ -70,6 +63,16 @@ impl AvailableResources {
     pub fn threads(&self) -> NonZero<usize> {
         NonZero::new(self.cpu.0.div_ceil(1000) as usize).unwrap_or(NonZero::<usize>::MIN)
     }
+}
+
+/// The cgroups of this process. They do not change while it runs, but their limits can.
+pub(crate) fn own_cgroups() -> &'static Cgroups {
+    static GROUPS: OnceLock<Cgroups> = OnceLock::new();
+    GROUPS.get_or_init(|| {
+        let [cgroups, mounts] =
+            ["/proc/self/cgroup", "/proc/self/mountinfo"].map(|path| fs::read_to_string(path).unwrap_or_default());
+        Cgroups::parse(&cgroups, &mounts)
+    })
 }
 
 /// The smaller of the machine's amount and the cgroup's, or zero if neither is known.

@@ -1,10 +1,11 @@
 //! Follows one replica's log from its last position until the replica is removed.
 
+use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use orca_logs::{Logs, Query};
+use futures_util::{Stream, StreamExt as _};
+use orca_logs::{LogName, Logs, Query};
 use orca_model::id::ReplicaId;
 use orca_model::report::log_export::{BATCH_BYTES, ExportPosition, Line, LogStream};
 use orca_model::time::Timestamp;
@@ -101,36 +102,29 @@ impl Follower {
         if !is_desired {
             return EndOfLog::Absent;
         }
-        let lines = match self.logs.follow(self.replica, Query { since: Some(self.position.at), tail: None }) {
-            Ok(lines) => lines,
-            Err(error) => {
-                debug!(replica = %self.replica, %error, "cannot read the replica's log");
-                return EndOfLog::Idle;
-            }
-        };
-
-        let mut lines = pin!(lines);
-        let mut resume = ResumePosition::after(self.position);
-        while let Some(Ok(line)) = lines.next().await {
-            self.export_line(&mut resume, line.at, log_stream(line.source), &line.text);
-        }
+        let lines = self.logs.follow(LogName::Output(self.source.service.clone()), self.remaining_lines());
+        self.export_stored_lines(lines).await;
         EndOfLog::Idle
     }
 
-    /// Exports the lines that were saved when the replica was removed.
+    /// Exports the lines of a removed replica.
     async fn export_saved_lines(&mut self) {
-        let logs = self.logs.clone();
-        let replica = self.replica;
-        let query = Query { since: Some(self.position.at), tail: None };
-        match tokio::task::spawn_blocking(move || logs.read(replica, query)).await {
-            Ok(Ok(lines)) => {
-                let mut resume = ResumePosition::after(self.position);
-                for line in lines {
-                    self.export_line(&mut resume, line.at, log_stream(line.source), &line.text);
-                }
+        let lines = self.logs.stream(LogName::Output(self.source.service.clone()), self.remaining_lines());
+        self.export_stored_lines(lines).await;
+    }
+
+    fn remaining_lines(&self) -> Query {
+        Query { replicas: [self.replica].into(), since: Some(self.position.at), ..Query::default() }
+    }
+
+    async fn export_stored_lines(&mut self, lines: impl Stream<Item = io::Result<orca_logs::Line>>) {
+        let mut lines = Box::pin(lines);
+        let mut resume = ResumePosition::after(self.position);
+        while let Some(line) = lines.next().await {
+            match line {
+                Ok(line) => self.export_line(&mut resume, line.at, log_stream(line.source), &line.text),
+                Err(error) => debug!(replica = %self.replica, %error, "cannot read the replica's log"),
             }
-            Ok(Err(error)) => debug!(%replica, %error, "cannot read the last lines of the replica's log"),
-            Err(error) => debug!(%replica, %error, "cannot read the last lines of the replica's log"),
         }
     }
 
@@ -156,7 +150,7 @@ impl Follower {
 fn log_stream(source: orca_logs::Source) -> LogStream {
     match source {
         orca_logs::Source::Stdout => LogStream::Stdout,
-        orca_logs::Source::Stderr | orca_logs::Source::Orca => LogStream::Stderr,
+        orca_logs::Source::Stderr | orca_logs::Source::Orca | orca_logs::Source::Loss => LogStream::Stderr,
     }
 }
 

@@ -101,7 +101,7 @@ impl Container {
     }
 }
 
-fn is_running(replica: &ReplicaReport) -> bool {
+pub(super) fn is_running(replica: &ReplicaReport) -> bool {
     matches!(replica.phase, Phase::Starting | Phase::Ready | Phase::Unready)
 }
 

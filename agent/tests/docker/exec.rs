@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_agent::docker::{Error, ExecRequest, LogLine, LogRequest, Size, Source};
+use orca_agent::log_store::Collector;
+use orca_logs::{LogName, Logs, Query};
 use orca_model::id::ReplicaId;
 use orca_model::resource::Cpu;
 use orca_model::time::Timestamp;
@@ -61,7 +63,29 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     assert_eq!(texts(&since).last(), Some(&"told to be ready"));
     assert!(since.iter().all(|line| line.at >= all[2].at));
 
+    // The output reaches the store without a request, and a second process continues after the first one's last line.
+    let directory = tempfile::tempdir().unwrap();
+    let name = LogName::Output(desired.service.clone());
+    let first_logs = Logs::open(directory.path());
+    let first_collector = Collector::new(bed.docker.clone(), first_logs.clone());
+    let first_process = first_collector.run();
+    first_collector.catch_up_replica(&desired.service, R1, WAIT_TIMEOUT).await.unwrap();
+    get(address, "/say?3").await.unwrap();
+    let followed = first_logs.follow(name.clone(), Query::default()).take(all.len() + 3).count();
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, followed).await.unwrap(), all.len() + 3);
+
+    let second_logs = Logs::open(directory.path());
+    let second_collector = Collector::new(bed.docker.clone(), second_logs.clone());
+    second_collector.notify(&desired.service, R1);
+    get(address, "/say?500").await.unwrap();
+    drop(first_process);
+
     bed.docker.stop(R1, Duration::from_secs(10)).await;
+    second_collector.catch_up_replica(&desired.service, R1, WAIT_TIMEOUT).await.unwrap();
+    let stored: Vec<String> =
+        second_logs.read(&name, Query::default()).unwrap().into_iter().map(|line| line.text).collect();
+    assert_eq!(stored, texts(&read_logs(&bed, request).await));
+
     let rest =
         tokio::time::timeout(WAIT_TIMEOUT, follow.map(|line| line.unwrap().text).collect::<Vec<_>>()).await.unwrap();
     assert_eq!(rest.last().map(String::as_str), Some("stopped, 0 connections unfinished"));

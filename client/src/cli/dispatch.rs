@@ -10,7 +10,7 @@ use crate::commands::node::{NodeCommand, add, dataplane, rebalance};
 use crate::commands::project::import::ImportCommand;
 use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{certs, secrets, token};
-use crate::commands::service::{change, exec, job, logs, maintenance, proxy, status};
+use crate::commands::service::{change, events, exec, export, job, logs, maintenance, proxy, status};
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::{backup, operation, snapshot, volume};
 use crate::commands::{image, node, project, recovery, tui, web};
@@ -71,8 +71,9 @@ pub async fn run(
         ClientCommand::Ask(args) => ask::ask(args, global, output).await,
         ClientCommand::Generate(args) => ask::generate(args, global, output).await,
         ClientCommand::History(args) => status::history(args, global, output).await,
-        ClientCommand::Logs(args) => logs::logs(args, global, output).await,
-        ClientCommand::Events(args) => logs::events(args, global, output).await,
+        ClientCommand::Export(args) => Box::pin(export::run(args, global, output)).await,
+        ClientCommand::Logs(args) => Box::pin(logs::logs(args, global, output)).await,
+        ClientCommand::Events(args) => events::events(args, global, output).await,
         ClientCommand::Exec(args) => exec::run(args, global).await,
         ClientCommand::Proxy(args) => proxy::run(args, global, output).await,
         ClientCommand::Ls => project::list(global, output).await,

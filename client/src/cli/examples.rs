@@ -7,7 +7,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("witness", &["orca witness 10.0.0.5:6880"]),
     ("join", &["orca join 10.0.0.5:6880", "orca join 10.0.0.5:6880 --agent --label zone=eu-1"]),
     ("up", &["orca up examples/hello", "orca up --no-follow"]),
-    ("init", &["orca init", "orca init hello", "orca init web", "orca init postgres --file services/db/service.toml"]),
+    ("init", &["orca init", "orca init hello", "orca init web", "orca init postgres"]),
     (
         "import compose",
         &[
@@ -24,8 +24,18 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("status", &["orca status", "orca status shop/api", "orca status shop/ -f"]),
     ("ps", &["orca ps", "orca ps api --json"]),
     ("ls", &["orca ls", "orca ls --json"]),
-    ("logs", &["orca logs api -f", "orca logs shop/ --since 10m --grep timeout", "orca logs api/r12 -n 100"]),
-    ("exec", &["orca exec api -- sh", "orca exec shop/db/r3 -- pg_dump shop"]),
+    (
+        "logs",
+        &[
+            "orca logs api -f",
+            "orca logs shop/ --since 10m --grep timeout",
+            "orca logs api/r12 -n 100",
+            "orca logs api worker --since yesterday -i -E 'error|timeout' -C 3",
+            "orca logs api --requests --status 5xx --since 09:30 --until 10:00",
+            "orca logs --node web-1 -f",
+        ],
+    ),
+    ("exec", &["orca exec api -- sh", "orca exec shop/db/r3 --user postgres -- pg_dump shop"]),
     ("proxy", &["orca proxy db 5432", "orca proxy shop/db 15432:5432"]),
     ("run", &["orca run api -- ./manage.py createsuperuser", "orca run -i api -- ./manage.py shell < fix.py"]),
     ("job run", &["orca job run backup", "orca job run shop/report --detach"]),
@@ -41,8 +51,9 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("rm", &["orca rm api", "orca rm db --volumes -y", "orca rm shop/ --dry-run"]),
     ("down", &["orca down shop", "orca down shop --volumes --dry-run"]),
     ("promote", &["orca promote api"]),
-    ("rollback", &["orca rollback api", "orca rollback api --to v3"]),
+    ("rollback", &["orca rollback api", "orca rollback api --to v3", "orca rollback shop/ --dry-run"]),
     ("history", &["orca history api"]),
+    ("export", &["orca export api", "orca export api --revision v3", "orca export shop/ --output shop"]),
     (
         "env create",
         &[

@@ -13,7 +13,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Project", &["init", "import", "generate", "up", "push", "plan", "deploy", "ls", "down", "env"]),
     ("Service", &["scale", "start", "stop", "maintenance", "restart", "redeploy", "promote", "rollback", "rm"]),
     ("Job and Access", &["run", "job", "exec", "proxy"]),
-    ("Monitoring", &["status", "ps", "logs", "events", "history", "top", "tui", "web"]),
+    ("Monitoring", &["status", "ps", "logs", "events", "history", "export", "top", "tui", "web"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
     ("Storage", &["volume", "backup", "operation", "snapshot", "cleanup"]),
     ("Security", &["secrets", "token", "certs"]),
@@ -184,7 +184,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         }
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"
         | "job logs" | "job history" | "env list" | "secrets list" | "token list" | "certs" | "webhooks list"
-        | "volume ls" | "backup list" => {
+        | "volume ls" | "backup list" | "export" => {
             exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::NoQuorum]))
         }
         _ => exits.extend(connection_exits.iter().chain(&lookup_exits).copied()),

@@ -1,10 +1,14 @@
 //! Hints for common usage errors: commands of Docker, Compose, Kubernetes and Kamal, secret values passed as arguments,
 //! and a missing `--` before a command. All other usage errors keep clap's message.
 
+mod exec;
+
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use self::exec::{explain_copy, explain_exec};
 use crate::commands::security::secrets::value_in_arguments_failure;
 use crate::exit::Failure;
+use crate::shell::quote;
 
 /// Flags of every command that take the next word as their value.
 const GLOBAL_FLAGS_WITH_VALUE: [&str; 2] = ["--context", "--timeout"];
@@ -24,19 +28,24 @@ const DEPLOY_HINTS: &[&str] = &["deploy the services in service.toml: orca deplo
 const LIST_HINTS: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
 const REMOVE_HINTS: &[&str] = &["remove a service: orca rm NAME", "remove a whole project: orca rm PROJECT/"];
 const EDIT_FILE_HINTS: &[&str] = &["change it in service.toml, then: orca deploy"];
-const VALIDATE_HINTS: &[&str] = &["validate the files and preview the changes: orca plan"];
+const VALIDATE_HINT: &str = "validate the files and preview the changes: orca plan";
+const EXPORT_HINT: &str = "print the running configuration: orca export NAME";
 const SHELL_HINTS: &[&str] = &["open a shell in a replica: orca exec NAME -- sh"];
 const NETWORK_HINTS: &[&str] =
     &["not needed: each project has its own network, and its services reach each other by name"];
 const NODE_LIST_HINTS: &[&str] = &["list the nodes: orca nodes"];
 
 const TOP_LEVEL_ALIASES: &[CommandAlias] = &[
-    alias(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY_HINTS),
+    alias(&["apply", "create", "stack", "launch", "setup", "reload"], DEPLOY_HINTS),
+    alias(
+        &["upgrade"],
+        &["deploy the services in service.toml: orca deploy", "upgrade Orca on all nodes: orca update"],
+    ),
     alias(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LIST_HINTS),
     alias(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE_HINTS),
     alias(
         &["describe", "inspect"],
-        &["show the status of a service: orca status NAME", "diagnose a problem: orca why NAME"],
+        &["show the status of a service: orca status NAME", "diagnose a problem: orca why NAME", EXPORT_HINT],
     ),
     alias(
         &["pull"],
@@ -53,17 +62,24 @@ const TOP_LEVEL_ALIASES: &[CommandAlias] = &[
         ],
     ),
     alias(&["convert"], &["convert a Compose file to a service.toml: orca import compose"]),
-    alias(&["config", "validate", "lint", "check", "diff"], VALIDATE_HINTS),
+    alias(&["validate", "lint", "check", "diff"], &[VALIDATE_HINT]),
+    alias(&["config"], &[VALIDATE_HINT, EXPORT_HINT]),
     alias(&["kill"], &["stop a service: orca stop NAME"]),
     alias(&["pause", "unpause"], &["stop a service: orca stop NAME", "start it again: orca start NAME"]),
     alias(&["stats"], &["show resource usage: orca top"]),
     alias(&["attach", "log"], &["follow the output of a service: orca logs NAME -f"]),
-    alias(&["cp"], &["copy a file out of a replica: orca exec NAME -- cat FILE > FILE"]),
+    alias(
+        &["cp"],
+        &[
+            "copy a file out of a replica: orca exec NAME -- cat FILE > FILE",
+            "copy a file into a replica: orca exec NAME -- sh -c 'cat > FILE' < FILE",
+        ],
+    ),
     alias(&["port"], &["show a service and its URLs: orca status NAME"]),
     alias(&["images", "image"], &["show services and their images: orca status"]),
     alias(&["volumes"], &["list volumes: orca volume ls", "remove a service with its volumes: orca rm NAME --volumes"]),
     alias(&["network", "networks"], NETWORK_HINTS),
-    alias(&["system", "prune"], &["remove services that are no longer in the files: orca deploy --prune"]),
+    alias(&["system", "prune"], &["remove unused images from the nodes: orca cleanup"]),
     alias(
         &["rollout"],
         &[
@@ -98,6 +114,26 @@ const TOP_LEVEL_ALIASES: &[CommandAlias] = &[
 
 /// Names of other tools. The word after such a name is the command.
 const TOOLS: [&str; 8] = ["compose", "docker", "docker-compose", "podman", "kubectl", "k8s", "kamal", "app"];
+
+/// Subcommands and resource types of other tools, which precede the name: `rollout undo deployment/web`.
+const QUALIFIERS: [&str; 16] = [
+    "container",
+    "deploy",
+    "deployment",
+    "history",
+    "inspect",
+    "list",
+    "ls",
+    "node",
+    "pod",
+    "pods",
+    "restart",
+    "rm",
+    "service",
+    "status",
+    "svc",
+    "undo",
+];
 
 const SECRETS_ALIASES: &[CommandAlias] = &[
     alias(&["ls"], &["orca secrets list"]),
@@ -213,7 +249,8 @@ pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &cla
                 ["secrets", "set"] if error.kind() == ErrorKind::UnknownArgument && !is_misspelling => {
                     Some(value_in_arguments_failure(command_line.names().next().unwrap_or_default()))
                 }
-                ["exec"] if !is_misspelling => explain_exec(&command_line),
+                ["exec"] if matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation) => None,
+                ["exec"] if !is_misspelling => explain_exec(&command_line.rest, tree),
                 ["scale"] if !is_misspelling => explain_scale(&command_line),
                 ["deploy" | "plan"] => {
                     let value = error_context(error, ContextKind::InvalidValue).unwrap_or(argument);
@@ -223,7 +260,7 @@ pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &cla
                     is_path.then(|| {
                         Failure::invalid_input(format!("`{value}` is not a valid service name"))
                             .with_cause("specify files and directories with -f")
-                            .with_fix(format!("orca {command} -f {}", quote_word(value)))
+                            .with_fix(format!("orca {command} -f {}", quote(value)))
                     })
                 }
                 ["up"] if matches!(argument, "-d" | "--detach") => Some(
@@ -232,12 +269,11 @@ pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &cla
                         .with_fix("then deploy; the command exits when all services are running: orca deploy"),
                 ),
                 ["rm"] if matches!(argument, "-f" | "--force") => {
-                    Some(Failure::invalid_input(format!("`orca rm` has no `{argument}`")).with_fix(format!(
-                        "to skip the confirmation prompt: {}",
-                        command_with_names("orca rm", command_line.names(), "NAME", " -y")
-                    )))
+                    let name = command_line.names().find(|name| is_name(name)).unwrap_or("NAME");
+                    let failure = Failure::invalid_input(format!("`orca rm` has no `{argument}`"));
+                    Some(failure.with_fix(format!("to skip the confirmation prompt: orca rm {name} -y")))
                 }
-                path if is_only_missing_argument(error, "<SERVICE>") => {
+                path if ["<SERVICE>", "<SERVICE>..."].iter().any(|name| is_only_missing_argument(error, name)) => {
                     let command = path.join(" ");
                     Some(
                         Failure::invalid_input(format!("`orca {command}` needs the name of a service"))
@@ -287,78 +323,36 @@ fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<
         });
     };
 
-    let hints = alias.hints.iter().map(|hint| match names.first() {
-        Some(name) if is_name(name) => {
-            hint.replace("NAME", name).replace("PROJECT/", &format!("{}/", project_of(name)))
-        }
-        _ => (*hint).to_owned(),
-    });
-    Some(hints.fold(failure.with_cause("Orca uses a different command for this"), Failure::with_fix))
+    let failure = failure.with_cause("Orca uses a different command for this");
+    if command == "cp"
+        && let Some(fix) = explain_copy(names)
+    {
+        return Some(failure.with_fix(fix));
+    }
+
+    let name = service_name(names);
+    Some(alias.hints.iter().map(|hint| with_name(hint, name)).fold(failure, Failure::with_fix))
+}
+
+/// The name of the service among the arguments of another tool's command.
+fn service_name<'a>(names: &[&'a str]) -> Option<&'a str> {
+    let name = names.iter().copied().find(|name| !QUALIFIERS.contains(name))?;
+    let name = name.split_once('/').filter(|(kind, _)| QUALIFIERS.contains(kind)).map_or(name, |(_, name)| name);
+    is_name(name).then_some(name)
+}
+
+fn with_name(hint: &str, name: Option<&str>) -> String {
+    let Some(name) = name else { return hint.to_owned() };
+    let hint = hint.replace("NAME", name);
+    match name.split_once('/') {
+        Some((project, _)) => hint.replace("PROJECT/", &format!("{project}/")),
+        None => hint,
+    }
 }
 
 /// Whether the word can be used as a service name in a hint.
 fn is_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '/'))
-}
-
-fn project_of(name: &str) -> &str {
-    name.split('/').next().unwrap_or(name)
-}
-
-/// Explains an `exec` that lacks `--` before the command, or that has Docker's flags.
-fn explain_exec(command_line: &CommandLine<'_>) -> Option<Failure> {
-    const DOCKER_FLAGS: [&str; 7] = ["-i", "-t", "-it", "-ti", "--interactive", "--tty", "--stdin"];
-
-    let before_dashes: Vec<&str> = command_line.rest.iter().copied().take_while(|word| *word != "--").collect();
-    let after_dashes: Vec<&str> = command_line.rest.iter().copied().skip(before_dashes.len() + 1).collect();
-    let docker_flags: Vec<&str> = before_dashes.iter().copied().filter(|word| DOCKER_FLAGS.contains(word)).collect();
-
-    let mut orca_words = Vec::new();
-    let mut words = before_dashes.into_iter().filter(|word| !DOCKER_FLAGS.contains(word)).peekable();
-    let mut service = None;
-    while let Some(word) = words.next_if(|word| word.starts_with('-') || service.is_none()) {
-        if word.starts_with('-') {
-            orca_words.push(word);
-            if word == "--replica" {
-                orca_words.extend(words.next());
-            }
-        } else {
-            service = Some(word);
-            orca_words.push(word);
-        }
-    }
-
-    let command: Vec<&str> = words.chain(after_dashes).collect();
-    let command = if command.is_empty() { "sh".to_owned() } else { quote_words(&command) };
-    let corrected = match service {
-        Some(_) => format!("orca exec {} -- {command}", quote_words(&orca_words)),
-        None => "orca exec NAME -- sh".to_owned(),
-    };
-
-    let failure = match (docker_flags.first(), service) {
-        (Some(flag), _) => Failure::invalid_input(format!("`orca exec` has no `{flag}`"))
-            .with_cause("standard input is always forwarded, and a terminal is allocated automatically"),
-        (None, Some(_)) => Failure::invalid_input("write `--` before the command to run")
-            .with_cause("`--` separates Orca's own arguments from the command and its arguments"),
-        (None, None) => Failure::invalid_input("`orca exec` needs a service, then `--`, then a command to run in it"),
-    };
-    Some(failure.with_fix(corrected))
-}
-
-fn quote_words(words: &[&str]) -> String {
-    words.iter().map(|word| quote_word(word)).collect::<Vec<_>>().join(" ")
-}
-
-/// Quotes a word, if necessary, so that a shell reads it literally.
-fn quote_word(word: &str) -> String {
-    match !word.is_empty() && word.chars().all(is_shell_safe) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
-}
-
-fn is_shell_safe(c: char) -> bool {
-    c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c)
 }
 
 /// Explains a `scale` whose arguments are not a service and a number.
@@ -395,17 +389,6 @@ fn explain_scale(command_line: &CommandLine<'_>) -> Option<Failure> {
 
 fn is_number(word: &str) -> bool {
     word.parse::<u32>().is_ok()
-}
-
-fn command_with_names<'a>(
-    command: &str,
-    names: impl Iterator<Item = &'a str>,
-    placeholder: &str,
-    flags: &str,
-) -> String {
-    let names: Vec<&str> = names.filter(|name| is_name(name)).collect();
-    let names = if names.is_empty() { placeholder.to_owned() } else { names.join(" ") };
-    format!("{command} {names}{flags}")
 }
 
 #[cfg(test)]
@@ -630,6 +613,32 @@ mod tests {
               fix   orca exec --replica r3 -T shop/web -- psql -c 'select&1'
         "#]],
         );
+    }
+
+    #[test]
+    fn a_hint_keeps_the_meaning_of_the_command() {
+        for (line, fix) in [
+            ("orca cp blob shop/worker:/tmp/blob", "orca exec shop/worker -- sh -c 'cat > /tmp/blob' < blob"),
+            ("orca docker cp data/blob worker:/tmp/", "orca exec worker -- sh -c 'cat > /tmp/blob' < data/blob"),
+            ("orca cp shop/worker:/tmp/blob copy", "orca exec shop/worker -- cat /tmp/blob > copy"),
+            ("orca cp shop/worker:/tmp/blob .", "orca exec shop/worker -- cat /tmp/blob > ./blob"),
+            ("orca exec shop/db -u postgres sh", "orca exec shop/db -u postgres -- sh"),
+            ("orca exec -it --user postgres shop/db psql", "orca exec --user postgres shop/db -- psql"),
+            ("orca exec --context prod web ls", "orca exec --context prod web -- ls"),
+            ("orca exec -e A=1 web -- sh", "orca exec web -- env A=1 sh"),
+            ("orca exec -w /app web -- ls -l", "orca exec web -- sh -c 'cd /app && exec ls -l'"),
+            ("orca rollout undo deployment/web", "roll back: orca rollback web"),
+            ("orca kubectl delete pod web", "remove a service: orca rm web"),
+            ("orca delete web", "remove a whole project: orca rm PROJECT/"),
+            ("orca system prune", "remove unused images from the nodes: orca cleanup"),
+        ] {
+            let message = render_error(line);
+            assert!(message.contains(&format!("  {fix}\n")), "{line}: {message}");
+        }
+
+        for line in ["orca exec -d web -- sh", "orca exec --replica first web -- sh"] {
+            assert!(render_error(line).starts_with("clap: "), "{line}");
+        }
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! Commands that change, inspect or connect to services and jobs.
 
 pub mod change;
+pub mod events;
 pub mod exec;
+pub mod export;
 pub mod job;
 pub mod logs;
 pub mod maintenance;
 mod project_rollback;
 pub mod proxy;
 mod redeploy_warnings;
+mod rollback_preview;
 pub mod status;

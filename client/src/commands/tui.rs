@@ -20,11 +20,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use self::action::ExportError;
 use self::feed::{FeedConnection, FeedMessage};
 use self::load::RunningLoads;
 use self::page::Pages;
 use self::screen::{Keyboard, Screen};
+use super::service::export::{ExportError, write_export};
 use super::{connect_session, selected_cluster, terminal};
 use crate::context::{ClientEnvironment, Origin};
 use crate::exit::{Exit, Failure};
@@ -61,7 +61,7 @@ fn terminal_failure(error: std::io::Error) -> Failure {
 }
 
 fn format_date(at: Timestamp) -> String {
-    time::format_date_time(at, &jiff::tz::TimeZone::system())
+    time::format_date_time(at, &time::local_zone())
 }
 
 /// The state for one cluster. A context switch replaces all of it, so that no task, queued update or prompt of the
@@ -264,7 +264,7 @@ impl<'a> Dashboard<'a> {
             Intent::SwitchContext(name) => drop(self.feeds.spawn(action::connect(sender, name, self.global.timeout))),
             Intent::Export(service, directory) => {
                 let export = self.pages.export_of(&service).ok_or(ExportError::NotLoaded(service));
-                let result = export.and_then(|export| action::write_export(export, Path::new(&directory)));
+                let result = export.and_then(|export| write_export(export, Path::new(&directory)));
                 self.model.apply_update(match result {
                     Ok(path) => ModelUpdate::Done(format!("wrote {}", path.display())),
                     Err(error) => ModelUpdate::Failed(error.to_string()),

@@ -5,7 +5,9 @@
 
 mod access;
 mod api;
+mod logs;
 mod pages;
+mod rights;
 mod route;
 mod server;
 

@@ -152,7 +152,7 @@ impl ForeignFormat {
             | ForeignFormat::Nomad => &["create a service.toml: `orca init web` (`orca init` lists more examples)"],
             ForeignFormat::Dockerfile => &[
                 "deploy its directory: `orca deploy -f DIRECTORY`",
-                "or create a service.toml with `orca init web`, and replace `image` with `build = \".\"`",
+                "or create a service.toml in its directory: `orca init web`",
             ],
             ForeignFormat::EnvFile => &[
                 "import them as secrets: `orca secrets import FILE --project PROJECT`",

@@ -59,9 +59,26 @@ pub struct ServerArgs {
     /// Log each request to this file. To rotate the file, rename it; no signal is needed (logrotate: `delaycompress`)
     #[arg(long, value_name = "FILE")]
     pub access_log: Option<PathBuf>,
+    /// Store each request on this node, for `orca logs --requests` [default: true]
+    #[arg(long, value_name = "BOOL")]
+    pub request_log: Option<bool>,
+    /// Disk space for the logs that this node stores [default: 5% of the disk, between 256Mi and 4Gi]
+    #[arg(long, value_name = "SIZE", value_parser = parse_log_budget)]
+    pub log_budget: Option<Memory>,
     /// Log format
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
+}
+
+/// A smaller budget would be used up by the uncompressed blocks of a few services.
+const LOG_BUDGET_MIN: Memory = Memory(16 << 20);
+
+#[derive(Debug, thiserror::Error)]
+enum LogBudgetError {
+    #[error(transparent)]
+    Invalid(#[from] MemoryError),
+    #[error("the budget is too low to store logs; set at least {}", LOG_BUDGET_MIN)]
+    TooLow,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,6 +112,14 @@ fn parse_module_memory(text: &str) -> Result<Memory, ModuleMemoryError> {
         return Err(ModuleMemoryError::TooLow);
     }
     Ok(memory)
+}
+
+fn parse_log_budget(text: &str) -> Result<Memory, LogBudgetError> {
+    let budget: Memory = text.parse()?;
+    if budget < LOG_BUDGET_MIN {
+        return Err(LogBudgetError::TooLow);
+    }
+    Ok(budget)
 }
 
 /// Parses a network in CIDR notation, or a single address.

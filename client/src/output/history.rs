@@ -1,4 +1,4 @@
-//! The output of `history`: revisions, and the effect of each rollout on traffic.
+//! The output of `history`: revisions, their changes, and the effect of each rollout on traffic.
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
 //! counts the connections that closed before their response ended, and `moved` the WebSockets that were closed so that
@@ -54,6 +54,7 @@ pub fn render_revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &
 
     for (line, info) in shown.into_iter().zip(revisions.iter().rev()) {
         lines.push(line);
+        lines.extend(change_lines(info));
         for (index, receipt) in receipts.iter().enumerate().filter(|(_, receipt)| receipt.revision == info.revision) {
             lines.push(Text::plain(" ".repeat(INDENT)).concat(outcome_text(screen, receipt)));
             lines.extend(traffic_window_lines(receipt, index + 1 == receipts.len()));
@@ -61,6 +62,18 @@ pub fn render_revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &
         }
     }
     lines
+}
+
+/// One line for each change. The first names the replaced revision.
+fn change_lines(info: &RevisionInfo) -> Vec<Text> {
+    let Some(replaced) = info.compared_with else { return Vec::new() };
+    let heading = format!("since {replaced}");
+
+    let rows = info.changes.iter().enumerate().map(|(index, change)| {
+        let label = if index == 0 { heading.as_str() } else { "" };
+        vec![Text::styled(TextStyle::Dim, label), Text::plain(change.clone())]
+    });
+    table(INDENT, &[Align::Left, Align::Left], rows.collect())
 }
 
 /// The cause of a revision and its commit, unless its author already names that, as after a push.
@@ -250,6 +263,8 @@ mod tests {
             is_settled: is_target,
             rescale_of: None,
             commit: None,
+            compared_with: None,
+            changes: Vec::new(),
         }
     }
 
@@ -283,6 +298,20 @@ mod tests {
                     after   10.0s        84    1    2  39 ms
         "#]]
         .assert_eq(&to_plain_text(&render_history(&screen(), &service_name("shop/api"), &revisions, &receipts)));
+    }
+
+    #[test]
+    fn the_changes_of_a_revision_are_listed_below_it() {
+        let changes = vec!["image myorg/api:1.4.2 -> myorg/api:1.4.4".to_owned(), "env DB_URL changed".to_owned()];
+        let changed = RevisionInfo { compared_with: Some(Revision(4)), changes, ..info(6, "myorg/api:1.4.4", true) };
+
+        expect![[r#"
+            shop/api
+              ● v6  2026-01-31 12:02:11  alice  deploy  myorg/api:1.4.4  x3
+                  since v4  image myorg/api:1.4.2 -> myorg/api:1.4.4
+                            env DB_URL changed
+        "#]]
+        .assert_eq(&to_plain_text(&render_history(&screen(), &service_name("shop/api"), &[changed], &[])));
     }
 
     #[test]

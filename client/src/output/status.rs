@@ -26,6 +26,7 @@ use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_wire::message::client::RevisionInfo;
 
+use super::load::load_text;
 use super::text::{Align, Text, TextStyle, fits_width, table, table_with_max_width};
 use super::{Screen, backup, format_bytes, history, scheduling};
 use crate::public_address;
@@ -46,7 +47,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         let notice = "  This cluster is a rehearsal: it runs no schedules and is isolated from the network";
         lines.push(Text::styled(TextStyle::Yellow, notice));
     }
-    lines.extend(render_node_resources(screen, &status.nodes));
+    lines.extend(render_node_resources(screen, &status.nodes, |_| Text::new()));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(backup::attention_line(&status.services));
     lines.extend(backup::unprotected_line(&status.services));
@@ -193,7 +194,7 @@ fn max_width(lines: &[Text]) -> usize {
 
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
     let (style, symbol, word) = match service.state {
-        ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
+        ServiceState::Running if service.job && !service.is_unhealthy() => (TextStyle::Dim, "○", "job"),
         _ => service_appearance(service),
     };
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
@@ -252,7 +253,7 @@ fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
     if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
         return Vec::new();
     }
-    let (style, _, _) = state_appearance(service.state);
+    let (style, _, _) = service_appearance(service);
     let mut lines =
         vec![Text::styled(style, format!("    {}: ", service.name.service)).append(TextStyle::Plain, &diagnosis.cause)];
     if let Some(fix) = &diagnosis.fix {
@@ -281,7 +282,13 @@ pub fn service_heading(service: &ServiceStatus) -> Text {
 }
 
 pub fn service_appearance(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
-    if service.is_completed() { (TextStyle::Dim, "○", "completed") } else { state_appearance(service.state) }
+    match service.displayed_state() {
+        _ if service.is_completed() => (TextStyle::Dim, "○", "completed"),
+        ServiceState::Running if service.is_unhealthy() => {
+            (TextStyle::Yellow, "▲", if service.job { "job" } else { "running" })
+        }
+        state => state_appearance(state),
+    }
 }
 
 pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
@@ -337,8 +344,8 @@ fn address_text(node: &NodeStatus) -> Text {
     Text::styled(TextStyle::Dim, format!("{}{}", node.address, public.unwrap_or_default()))
 }
 
-/// The total and free resources of each node.
-pub fn render_node_resources(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
+/// The total and free resources of each node, with a cell for its load.
+fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeStatus) -> Text) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
         let mut row = vec![
             Text::plain(node.name.clone()),
@@ -348,6 +355,7 @@ pub fn render_node_resources(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text>
         ];
         if let Some(facts) = &node.facts {
             row.push(Text::plain(format!("{} CPU", facts.cpu)));
+            row.push(load(node));
             row.push(Text::plain(format!("{} of {} free", facts.memory_available, facts.memory)));
             row.push(Text::plain(format!("disk {} free", facts.disk_available)));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
@@ -357,8 +365,8 @@ pub fn render_node_resources(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text>
     });
 
     // Columns are dropped in this order: address, CPUs, engine, disk. Labels go last, because placement uses them.
-    let alignments = [Left, Left, Left, Right, Right, Right, Right, Left, Left];
-    table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[2, 4, 7, 6, 8])
+    let alignments = [Left, Left, Left, Right, Right, Left, Right, Right, Left, Left];
+    table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[2, 4, 8, 7, 9])
 }
 
 /// The role and workloads of each node.
@@ -377,6 +385,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
             Text::styled(TextStyle::Dim, last_contact),
         ];
         if let Some(facts) = &node.facts {
+            row.push(load_text(node));
             row.push(Text::styled(TextStyle::Dim, format!("orca {}", facts.version)));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
             row.push(labels_text(facts));
@@ -384,10 +393,10 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         row
     });
 
-    // The last contact is dropped first, since unreachable nodes show it anyway, then the versions. Labels go last,
-    // because placement uses them.
-    let alignments = [Left, Left, Left, Left, Right, Left, Left, Left, Left];
-    let mut lines = table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[5, 6, 7, 8]);
+    // The last contact is dropped first, since unreachable nodes show it anyway, then the versions and the load.
+    // Labels go last, because placement uses them.
+    let alignments = [Left, Left, Left, Left, Right, Left, Left, Left, Left, Left];
+    let mut lines = table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[5, 7, 8, 6, 9]);
     lines.extend(scheduling::render_gpus(nodes));
     lines
 }
@@ -867,7 +876,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
         Text::styled(TextStyle::Bold, cluster_title(status))
             .append(TextStyle::Dim, format!("  {}", time::format_time_of_day(status.at, &screen.zone))),
     ];
-    lines.extend(render_node_resources(screen, &status.nodes));
+    lines.extend(render_node_resources(screen, &status.nodes, load_text));
     lines.push(Text::new());
 
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
@@ -876,7 +885,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
     let headings = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
     let mut rows = vec![headings.map(|heading| Text::styled(TextStyle::Dim, heading)).to_vec()];
     rows.extend(services.into_iter().map(|service| {
-        let (style, symbol, _) = state_appearance(service.state);
+        let (style, symbol, _) = service_appearance(service);
         let memory = orca_model::resource::Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
         let in_flight: u64 = service
             .replicas
@@ -1097,6 +1106,26 @@ mod tests {
               shop/worker  r9  n1  v2  backing off                                   4 restarts, last exit 1  12s
         "#]]
         .assert_eq(&to_plain_text(&render_replicas(&screen(), &sample::status().services, true)));
+    }
+
+    #[test]
+    fn nodes_and_top_show_the_load_of_a_node_that_reports() {
+        use orca_model::report::load::{NodeLoad, Pressure};
+
+        let mut status = sample::status();
+        let [cpu_pressure, memory_pressure] = [62, 0].map(|percent| Some(Pressure { percent, ..Pressure::default() }));
+        let load =
+            NodeLoad { cpu: orca_model::resource::Cpu(7_000), cpu_pressure, memory_pressure, ..NodeLoad::default() };
+        status.nodes[0].facts.as_mut().unwrap().load = Some(load);
+
+        let screen = Screen { width: 100, ..screen() };
+        for lines in [render_members(&screen, &status.nodes), render_usage_table(&screen, &status)] {
+            let text: String = lines.iter().map(|line| line.render(false)).collect();
+            assert!(text.contains("CPU  87%  memory  43%  pressure 62/0/-%"), "{text}");
+        }
+
+        status.nodes[0].condition = NodeCondition::Dead;
+        assert_eq!(load_text(&status.nodes[0]).render(false), "");
     }
 
     #[test]

@@ -22,6 +22,14 @@ pub fn render_explanation(service: &ServiceStatus, diagnosis: Option<&Diagnosis>
         None => lines.push(Text::plain(format!("  nothing is wrong so far: it is {}", progress_text(service.state)))),
     }
 
+    // A diagnosis has its own figures.
+    if let Some(requests) = &service.requests
+        && diagnosis.is_none()
+        && service.state != ServiceState::Unknown
+    {
+        lines.push(Text::styled(TextStyle::Cyan, "  seen  ").append(TextStyle::Plain, requests.to_string()));
+    }
+
     for waiting in &service.waiting {
         if let WaitReason::ForMeasurement { requests, requests_min, .. } = waiting
             && requests < requests_min
@@ -57,6 +65,7 @@ fn progress_text(state: ServiceState) -> &'static str {
 mod tests {
     use expect_test::expect;
     use orca_model::diagnosis::health::{CheckOutcome, HealthCheck};
+    use orca_model::status::requests::RequestSummary;
 
     use super::super::sample::{self, to_plain_text};
     use super::*;
@@ -77,6 +86,21 @@ mod tests {
         .assert_eq(&to_plain_text(
             &[render_explanation(&sample::api(), None), super::super::status::render_checks(&checks)].concat(),
         ));
+    }
+
+    #[test]
+    fn a_healthy_verdict_shows_its_figures_or_the_lack_of_traffic() {
+        let statuses = [("2xx".to_owned(), 212)].into();
+        let busy =
+            RequestSummary { requests: 212, period_secs: 60, statuses, p99_us: Some(40_000), ..Default::default() };
+        for (requests, expected) in [
+            (busy, "  seen  212 requests in the last minute, all 2xx, p99 40 ms\n"),
+            (RequestSummary::default(), "  seen  no recent HTTP requests\n"),
+        ] {
+            let service = ServiceStatus { requests: Some(requests), ..sample::api() };
+            let text = to_plain_text(&render_explanation(&service, None));
+            assert!(text.ends_with(expected), "{text}");
+        }
     }
 
     fn health_check(name: &str, outcome: CheckOutcome) -> HealthCheck {

@@ -1,112 +1,100 @@
-// Restart, scale, rollback and the cancellation of an operation. Each is sent only after the user has confirmed it.
+// The buttons that change the cluster. The server decides which are offered. A change is sent only after the user has
+// confirmed it.
 
 import { describe, send } from "./api.js";
-import { element } from "./dom.js";
+import { element, prose, verbatim } from "./dom.js";
 
+/** @import { StyledText } from "./dom.js" */
 /**
- * @typedef {object} Prompt
+ * Mirrors `Action` in client/src/commands/web/pages.rs.
+ * @typedef {object} Action
+ * @property {string} label
  * @property {string} title
  * @property {string} effect
- * @property {string} confirm The label of the button that sends the request.
- * @property {string} [dismiss] The label of the button that closes the dialog, if it is not "Cancel".
- * @property {HTMLInputElement} [input]
- * @property {() => string} path
+ * @property {string} path
+ * @property {number} [replicas] The initial value of an input, whose final value is appended to the path.
+ * @property {boolean} has_dry_run
+ * @property {StyledText[]} [changes]
  */
 
 /**
- * @param {string} service
- * @param {DOMStringMap} request The data attributes of the button that was pressed.
- * @param {number} replicas The desired number of replicas.
- * @returns {Prompt}
+ * The action is stored in the button, because `patch` keeps an existing button and copies only attributes.
+ * @param {Action} action
+ * @returns {HTMLElement}
  */
-export function servicePrompt(service, { action, revision }, replicas) {
-  const base = `services/${service}`;
-  if (action === "restart") {
-    const effect = "All replicas are replaced. A service with a volume is briefly unavailable.";
-    return { title: `Restart ${service}?`, effect, confirm: "Restart", path: () => `${base}/restart` };
-  }
-  if (action === "scale") {
-    const input = element("input", { type: "number", min: 0, value: replicas, required: true });
-    const effect = `The desired number of replicas is ${replicas}. With 0, the service serves no requests.`;
-    return {
-      title: `Scale ${service}?`,
-      effect,
-      confirm: "Scale",
-      input,
-      path: () => `${base}/scale/${input.valueAsNumber}`,
-    };
-  }
-  const effect = revision
-    ? `The configuration of v${revision} is rolled out. Data in volumes is not changed.`
-    : "This cancels a rollout in progress, or returns to the most recent revision with a different configuration. " +
-      "Data in volumes is not changed.";
-  return {
-    title: revision ? `Roll back ${service} to v${revision}?` : `Roll back ${service}?`,
-    effect,
-    confirm: "Roll back",
-    path: () => (revision ? `${base}/rollback/${revision}` : `${base}/rollback`),
-  };
+export function actionButton(action) {
+  const attributes = { type: "button", "data-key": action.label, "data-action": JSON.stringify(action) };
+  return element("button", attributes, action.label);
 }
 
 /**
- * @param {DOMStringMap} request The data attributes of the button that was pressed.
- * @returns {Prompt}
+ * Handles the action buttons of a page.
+ * @param {HTMLElement} page
+ * @returns {HTMLElement} Shows the result of the last action.
  */
-export function cancellationPrompt({ operation, description }) {
-  return {
-    title: `Cancel ${description}?`,
-    effect: "Its incomplete copies are deleted, and the services that it has stopped start again.",
-    confirm: "Cancel the operation",
-    dismiss: "Keep it",
-    path: () => `operations/${operation}/cancel`,
-  };
+export function handleActions(page) {
+  const result = element("p", { class: "result", role: "status" });
+  let isPlanning = false;
+  page.addEventListener("click", async ({ target }) => {
+    if (!(target instanceof HTMLButtonElement && target.dataset.action) || isPlanning) return;
+    /** @type {Action} */
+    const action = JSON.parse(target.dataset.action);
+    isPlanning = true;
+    try {
+      confirmAction(page, action.has_dry_run ? await (await send("GET", action.path)).json() : action, result);
+    } catch (error) {
+      result.replaceChildren(...prose(describe(error)));
+      result.scrollIntoView({ block: "nearest" });
+    }
+    isPlanning = false;
+  });
+  return result;
 }
 
 /**
  * Opens the dialog for an action. A refusal is shown in the dialog, which stays open.
- * @param {HTMLElement} parent The dialog is removed with this element when the user leaves the page.
- * @param {Prompt} prompt
- * @param {(message: string) => void} report Receives the result of an accepted request.
+ * @param {HTMLElement} page The dialog is removed with this element when the user leaves the page.
+ * @param {Action} action
+ * @param {HTMLElement} result
  * @returns {void}
  */
-export function confirmAction(parent, { title, effect, confirm, dismiss = "Cancel", input, path }, report) {
+function confirmAction(page, { label, title, effect, path, replicas, changes }, result) {
+  const input = replicas !== undefined && element("input", { type: "number", min: 0, value: replicas, required: true });
   const refusal = element("p", { class: "red", role: "alert" });
-  // Without an input, Cancel has the focus, so that pressing Enter twice changes nothing.
-  const cancel = element("button", { type: "button" }, dismiss);
-  const submit = element("button", { type: "submit", class: "primary" }, confirm);
+  // Without an input, Close has the focus, so that pressing Enter twice changes nothing.
+  const close = element("button", { type: "button", autofocus: !input }, "Close");
+  const submit = element("button", { type: "submit", class: "primary" }, label);
   const form = element(
     "form",
     {},
     element("h2", { id: "dialog-title" }, title),
-    element("p", {}, effect),
+    element("p", {}, ...prose(effect)),
+    changes && verbatim(changes),
     input && element("label", {}, "Replicas", input),
     refusal,
-    element("div", { class: "buttons" }, cancel, submit),
+    element("div", { class: "buttons" }, close, submit),
   );
   const dialog = element("dialog", { "aria-labelledby": "dialog-title" }, form);
   let isPending = false;
 
-  cancel.addEventListener("click", () => dialog.close());
+  close.addEventListener("click", () => dialog.close());
   dialog.addEventListener("close", () => dialog.remove());
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     if (isPending) return;
     isPending = true;
     submit.setAttribute("aria-disabled", "true");
-    // A request that has been sent cannot be cancelled.
-    cancel.textContent = "Close";
     try {
-      const response = await send("POST", path());
-      report((await response.json()).message);
+      const response = await send("POST", input ? `${path}/${input.valueAsNumber}` : path);
+      result.replaceChildren(...prose((await response.json()).message));
       dialog.close();
     } catch (error) {
-      if (dialog.open) refusal.textContent = describe(error);
-      else report(describe(error));
+      (dialog.open ? refusal : result).replaceChildren(...prose(describe(error)));
     }
     isPending = false;
     submit.removeAttribute("aria-disabled");
   });
-  parent.append(dialog);
+  page.append(dialog);
   dialog.showModal();
-  input?.select();
+  if (input) input.select();
 }

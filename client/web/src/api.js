@@ -6,6 +6,8 @@
 /** @typedef {{message: string, why?: string[], fix?: string[]}} Failure */
 
 const KEY_NAME = "orca-session";
+/** Behind an SSH tunnel, `orca web` may run in another time zone than the browser. */
+const TIME_ZONE = new Intl.DateTimeFormat().resolvedOptions().timeZone;
 /** A request that takes longer is reported, because the displayed data is no longer current. */
 const SLOW_MS = 5000;
 /** The longest pause before a failed request is repeated. */
@@ -17,18 +19,21 @@ export class ApiError extends Error {
    * @param {Failure} failure
    */
   constructor(status, failure) {
-    super([failure.message, ...(failure.why ?? []), ...(failure.fix ?? [])].join("; "));
-    this.status = status;
+    // A fix that consists only of a command has no backticks.
+    const fixes = (failure.fix ?? []).map((fix) => (/^orca [^`]*$/.test(fix) ? `\`${fix}\`` : fix));
+    super([failure.message, ...(failure.why ?? []), ...fixes].join("; "));
+    /** Whether the same request would fail again. */
+    this.isRefusal = status >= 400 && status < 500;
   }
 }
 
 /**
+ * The message is not capitalized, because it may start with a name.
  * @param {unknown} error
  * @returns {string}
  */
 export function describe(error) {
-  const message = error instanceof Error ? error.message : String(error);
-  return message.charAt(0).toUpperCase() + message.slice(1);
+  return `Error: ${error instanceof Error ? error.message : String(error)}`;
 }
 
 /**
@@ -38,7 +43,7 @@ export function describe(error) {
  * @returns {Promise<Response>}
  */
 export async function send(method, path, { signal, key = localStorage.getItem(KEY_NAME) ?? "" } = {}) {
-  const headers = { Authorization: `Bearer ${key}` };
+  const headers = { Authorization: `Bearer ${key}`, "Orca-Time-Zone": TIME_ZONE };
   const response = await fetch(`/api/${path}`, { method, headers, signal }).catch(() => {
     throw new ApiError(0, { message: "`orca web` is not responding", fix: ["run it again and open the new link"] });
   });

@@ -1,15 +1,35 @@
 // Renders the sections that the server sends. The types mirror client/src/commands/web/pages.rs.
 
-import { element, plain, styled } from "./dom.js";
+import { actionButton } from "./actions.js";
+import { element, plain, prose, styled, verbatim } from "./dom.js";
 
+/** @import { Action } from "./actions.js" */
 /** @import { StyledText } from "./dom.js" */
-/** @typedef {{cells: StyledText[], notes?: StyledText[], service?: string, rollback?: number, cancel?: string}} Row */
+/**
+ * @typedef {object} Row
+ * @property {StyledText[]} cells
+ * @property {string} [key]
+ * @property {StyledText[]} [notes]
+ * @property {StyledText[]} [verbatim]
+ * @property {Record<number, string>} [links] The target of each cell that is a link, by column.
+ * @property {Action} [action]
+ */
 /** @typedef {{columns: string[], rows: Row[]}} Table */
-/** @typedef {{critical: boolean, cause: string, evidence: string[], fix: string | null, services: string[]}} Finding */
+/**
+ * @typedef {object} Finding
+ * @property {string} key
+ * @property {boolean} critical
+ * @property {string} cause
+ * @property {StyledText[]} evidence
+ * @property {string | null} fix
+ * @property {string[]} services
+ */
 /**
  * @typedef {{lines: StyledText[]}
+ *   | {verbatim: StyledText[]}
  *   | {fields: [label: string, value: StyledText][]}
  *   | {table: Table}
+ *   | {finding: Finding}
  *   | {findings: Finding[]}
  *   | {progress: {done: number, total: number}}} Block
  */
@@ -32,9 +52,10 @@ export function renderSection({ title, blocks }) {
  * @param {Block} block
  * @returns {HTMLElement}
  */
-function renderBlock(block) {
+export function renderBlock(block) {
   if ("table" in block) return renderTable(block.table);
   if ("lines" in block) return element("div", {}, ...block.lines.map(renderLine));
+  if ("verbatim" in block) return verbatim(block.verbatim);
   if ("fields" in block) {
     const entries = block.fields.map(([name, value]) => [element("dt", {}, name), element("dd", {}, ...styled(value))]);
     return element("dl", {}, ...entries.flat());
@@ -42,9 +63,12 @@ function renderBlock(block) {
   if ("progress" in block) {
     return element("progress", { value: block.progress.done, max: block.progress.total, "aria-label": "Progress" });
   }
-  const findings = block.findings.map(renderFinding);
+  if ("finding" in block) return renderFinding(block.finding, "article", "p");
+
+  const findings = block.findings.map((finding) => renderFinding(finding, "details", "summary"));
   const more = findings.splice(FINDINGS_SHOWN);
-  const collapsed = more.length > 0 && element("details", {}, element("summary", {}, `${more.length} more`), ...more);
+  const summary = element("summary", {}, `${more.length} more`);
+  const collapsed = more.length > 0 && element("details", { "data-key": "more" }, summary, ...more);
   return element("div", {}, ...findings, collapsed);
 }
 
@@ -58,28 +82,22 @@ function renderLine(line) {
 
 /**
  * @param {Finding} finding
+ * @param {"article" | "details"} tag With `details`, only the cause is visible until the user opens the finding.
+ * @param {"p" | "summary"} causeTag
  * @returns {HTMLElement}
  */
-function renderFinding({ critical, cause, evidence, fix, services }) {
+function renderFinding({ key, critical, cause, evidence, fix, services }, tag, causeTag) {
   const severity = element("strong", { class: critical ? "red" : "yellow" }, critical ? "Critical" : "Warning");
-  const links = services.slice(0, SERVICES_SHOWN).map(serviceLink);
+  const links = services.slice(0, SERVICES_SHOWN).map((name) => element("a", { href: `#/services/${name}` }, name));
   const more = services.length > SERVICES_SHOWN && `and ${services.length - SERVICES_SHOWN} more`;
   return element(
-    "article",
-    { class: critical ? "finding critical" : "finding" },
-    element("p", {}, severity, " ", cause),
-    ...evidence.map((line) => element("p", { class: "evidence" }, line)),
-    fix && element("p", {}, element("span", { class: "dim" }, "Fix: "), fix),
+    tag,
+    { class: critical ? "finding critical" : "finding", "data-key": key },
+    element(causeTag, {}, severity, " ", ...prose(cause)),
+    evidence.length > 0 && verbatim(evidence),
+    fix && element("p", {}, element("span", { class: "dim" }, "Fix: "), ...prose(fix)),
     links.length > 0 && element("p", { class: "links" }, ...links, more),
   );
-}
-
-/**
- * @param {string} name
- * @returns {HTMLElement}
- */
-function serviceLink(name) {
-  return element("a", { href: `#/services/${name}` }, name);
 }
 
 /**
@@ -97,20 +115,17 @@ export function renderTable({ columns, rows }) {
  * @param {Row} row
  * @returns {HTMLElement[]} The row, and a second one if it has notes.
  */
-function renderRow(columns, { cells, notes = [], service, rollback, cancel }) {
-  const [first = [], ...others] = cells;
-  const heading = element("th", { scope: "row" }, ...(service ? [serviceLink(service)] : styled(first)));
-  const data = others.map((cell, index) => element("td", { "data-label": columns[index + 1] }, ...styled(cell)));
-  if (rollback !== undefined) {
-    const attributes = { type: "button", class: "operate", "data-action": "rollback", "data-revision": rollback };
-    data.at(-1)?.append(element("button", attributes, `Roll back to v${rollback}`));
-  }
-  if (cancel !== undefined) {
-    const attributes = { type: "button", class: "operate", "data-operation": plain(first), "data-description": cancel };
-    data.at(-1)?.append(" ", element("button", attributes, `Cancel ${plain(first)}`));
-  }
-  const main = element("tr", { "data-key": plain(first) }, heading, ...data);
-  if (notes.length === 0) return [main];
-  const lines = element("td", { colspan: columns.length }, ...notes.map(renderLine));
-  return [main, element("tr", { class: "notes", "data-key": `${plain(first)} notes` }, lines)];
+function renderRow(columns, { cells, key = plain(cells[0] ?? []), notes = [], verbatim: lines, links = {}, action }) {
+  const children = cells.map((cell, index) => {
+    const href = links[index];
+    const content = href ? [element("a", { href }, plain(cell))] : styled(cell);
+    if (index === 0) return element("th", { scope: "row" }, ...content);
+    return element("td", { "data-label": columns[index] || undefined }, ...content);
+  });
+  if (action) children.at(-1)?.append(" ", actionButton(action));
+
+  const main = element("tr", { "data-key": key }, ...children);
+  if (notes.length === 0 && !lines) return [main];
+  const below = element("td", { colspan: columns.length }, ...notes.map(renderLine), lines && verbatim(lines));
+  return [main, element("tr", { class: "notes", "data-key": `${key} notes` }, below)];
 }

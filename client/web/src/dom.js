@@ -55,11 +55,66 @@ export function byId(id) {
 }
 
 /**
+ * One of Orca's sentences, in which text between backticks and a command after a colon are shown as code.
+ * @param {string} text
+ * @returns {(Node | string)[]}
+ */
+export function prose(text) {
+  const parts = text.split(/(`[^`]+`|(?<=: )orca [a-z][^`;,()]*(?=$|[;,]))/);
+  return parts.map((part, index) => (index % 2 === 1 ? element("code", {}, part.replaceAll("`", "")) : part));
+}
+
+/**
  * @param {StyledText} spans
  * @returns {Child[]}
  */
 export function styled(spans) {
-  return spans.map(([style, text]) => (style === "plain" ? text : element("span", { class: style }, text)));
+  return spans.flatMap(([style, text]) =>
+    style === "plain" ? prose(text) : element("span", { class: style }, ...prose(text)),
+  );
+}
+
+/**
+ * Lines of a log or a configuration, in which every character is kept.
+ * @param {StyledText[]} lines
+ * @returns {HTMLElement}
+ */
+export function verbatim(lines) {
+  const rows = lines.map((spans) => spans.map(([style, text]) => element("span", { class: style }, text)));
+  return element("div", { class: "verbatim" }, ...rows.map((spans) => element("div", {}, ...spans)));
+}
+
+/**
+ * @param {HTMLElement} notice
+ * @param {string | null} text Null empties the element, which hides it.
+ * @returns {void}
+ */
+export function showNotice(notice, text) {
+  patch(notice, text ? [element("span", {}, ...prose(text))] : []);
+}
+
+/**
+ * @param {string} title
+ * @returns {HTMLElement}
+ */
+export function heading(title) {
+  return element("h1", { tabindex: -1 }, title);
+}
+
+/** @returns {HTMLElement} */
+export function loading() {
+  return element("p", { class: "dim loading" }, "Loading…");
+}
+
+/**
+ * @param {Record<string, string>} targets The fragment of each label.
+ * @returns {HTMLElement[]}
+ */
+export function links(targets) {
+  const here = location.hash.split("?")[0] || "#/";
+  return Object.entries(targets).map(([label, href]) =>
+    element("a", { href, "aria-current": href === here && "page" }, label),
+  );
 }
 
 /**
@@ -147,4 +202,28 @@ function copyAttributes(source, target) {
  */
 export function clock(milliseconds) {
   return new Date(milliseconds).toTimeString().slice(0, "00:00:00".length);
+}
+
+/**
+ * @param {number} milliseconds Since the Unix epoch.
+ * @returns {string} The local time in the format of the CLI, such as `2026-03-01 09:30:00`.
+ */
+export function dateTime(milliseconds) {
+  const offsetMs = new Date(milliseconds).getTimezoneOffset() * 60_000;
+  const date = new Date(milliseconds - offsetMs).toISOString().slice(0, "0000-00-00".length);
+  return `${date} ${clock(milliseconds)}`;
+}
+
+/** @returns {URLSearchParams} The parameters in the URL's fragment, such as those of `#/logs?text=error`. */
+export function pageParameters() {
+  return new URLSearchParams(/\?.*/.exec(location.hash)?.[0]);
+}
+
+/**
+ * Changes the URL without loading the page again.
+ * @param {URLSearchParams} parameters
+ * @returns {void}
+ */
+export function setPageParameters(parameters) {
+  history.replaceState(null, "", `${location.hash.split("?")[0]}?${parameters}`);
 }

@@ -1,16 +1,29 @@
 // Signs in with the one-time link, and shows the page that the URL's fragment names.
 
 import { describe, send, signIn } from "./api.js";
-import { byId, clock, element, patch } from "./dom.js";
-import { heading, links, listPage, operationsPage, overviewPage, servicePage } from "./pages.js";
+import { nodePage, servicePage } from "./details.js";
+import { byId, clock, element, heading, links, patch, prose } from "./dom.js";
+import { REFRESH_MS, eventsPage, listPage, logsPage, nodesPage, overviewPage } from "./pages.js";
 
-/** @import { PageContext } from "./pages.js" */
-/** @typedef {{cluster: string, name: string, role: string, project: string | null}} Identity */
+/** @import { PageContext, Rights } from "./pages.js" */
+/** @typedef {{cluster: string, name: string, role: string, project: string | null, rights: Rights}} Identity */
 
 /** Listing backups reads the repository, which may be remote. */
 const BACKUPS_MS = 60_000;
-const CERTIFICATES_MS = 5000;
-const PAGES = { Overview: "#/", Backups: "#/backups", Operations: "#/operations", Certificates: "#/certificates" };
+const OPERATIONS_MS = 1000;
+const SLOW_REFRESH_MS = 5000;
+/** @type {Record<string, (context: PageContext) => HTMLElement>} */
+const PAGES = {
+  Overview: overviewPage,
+  Nodes: nodesPage,
+  Jobs: (context) => listPage("Jobs", "jobs", REFRESH_MS, context),
+  Logs: logsPage,
+  Events: eventsPage,
+  Backups: (context) => listPage("Backups", "backups", BACKUPS_MS, context),
+  Operations: (context) => listPage("Operations", "operations", OPERATIONS_MS, context),
+  Certificates: (context) => listPage("Certificates", "certificates", SLOW_REFRESH_MS, context),
+  Webhooks: (context) => listPage("Webhooks", "webhooks", SLOW_REFRESH_MS, context),
+};
 
 let currentPage = new AbortController();
 /** @type {Identity | null} */
@@ -24,11 +37,14 @@ async function navigate() {
   try {
     await authenticate();
   } catch (error) {
-    if (!signal.aborted) display(element("div", {}, heading("Not signed in"), element("p", {}, describe(error))));
+    const reason = element("p", {}, ...prose(describe(error)));
+    if (!signal.aborted) display(element("div", {}, heading("Not signed in"), reason));
     return;
   }
-  if (signal.aborted) return;
-  patch(byId("navigation"), links(PAGES));
+  if (signal.aborted || !identity) return;
+  const { rights } = identity;
+  const labels = Object.keys(PAGES).filter((label) => label !== "Webhooks" || rights.list_webhooks);
+  patch(byId("navigation"), links(Object.fromEntries(labels.map((label) => [label, fragmentOf(label)]))));
   /** @type {number | null} */
   let updatedAt = null;
   /** @type {PageContext["report"]} */
@@ -36,7 +52,7 @@ async function navigate() {
     if (problem === null) updatedAt = Date.now();
     showProblem(problem && updatedAt ? `${problem}. The data below is from ${clock(updatedAt)}.` : problem);
   };
-  display(createPage(location.hash, { signal, report }));
+  display(createPage(location.hash.split("?")[0] || "#/", { signal, report, rights }));
 }
 
 /**
@@ -58,8 +74,14 @@ async function authenticate() {
   identity = /** @type {Identity} */ (await response.json());
   const { cluster, name, role, project } = identity;
   byId("identity").textContent = `${cluster} · ${name} (${project ? `${role} of ${project}` : role})`;
-  // This only hides the buttons. The cluster authorizes each request.
-  document.body.classList.toggle("read-only", role === "viewer");
+}
+
+/**
+ * @param {string} label
+ * @returns {string}
+ */
+function fragmentOf(label) {
+  return label === "Overview" ? "#/" : `#/${label.toLowerCase()}`;
 }
 
 /**
@@ -68,12 +90,12 @@ async function authenticate() {
  * @returns {HTMLElement}
  */
 function createPage(fragment, context) {
-  const [, service, tab = ""] = /^#\/services\/([\w-]+\/[\w-]+)(\/logs|\/history)?$/.exec(fragment) ?? [];
-  if (service) return servicePage(service, tab, context);
-  if (fragment === "#/backups") return listPage("Backups", "backups", BACKUPS_MS, context);
-  if (fragment === "#/operations") return operationsPage(context);
-  if (fragment === "#/certificates") return listPage("Certificates", "certificates", CERTIFICATES_MS, context);
-  if (fragment === "" || fragment === "#/") return overviewPage(context);
+  const [, service, serviceTab = ""] = /^#\/services\/([\w-]+\/[\w-]+)(?:\/(\w+))?$/.exec(fragment) ?? [];
+  if (service) return servicePage(service, serviceTab, context);
+  const [, node, nodeTab = ""] = /^#\/nodes\/([\w-]+)(?:\/(\w+))?$/.exec(fragment) ?? [];
+  if (node) return nodePage(node, nodeTab, context);
+  const [, create] = Object.entries(PAGES).find(([label]) => fragmentOf(label) === fragment) ?? [];
+  if (create) return create(context);
   return element("div", {}, heading("Page not found"), element("a", { href: "#/" }, "Open the overview"));
 }
 
@@ -96,7 +118,7 @@ function display(page) {
  * @returns {void}
  */
 function showProblem(problem) {
-  patch(byId("alert"), problem ? [element("p", {}, problem)] : []);
+  patch(byId("alert"), problem ? [element("p", {}, ...prose(problem))] : []);
   byId("main").classList.toggle("outdated", problem !== null);
 }
 

@@ -98,6 +98,8 @@ async function admin(page, newProfile) {
   const anchor = (name) => page.getByRole("link", { name, exact: true });
   /** @type {(name: string) => Locator} */
   const button = (name) => page.getByRole("button", { name, exact: true }).first();
+  /** @type {(name: string) => Locator} */
+  const tab = (name) => page.getByRole("navigation", { name: "Tabs" }).getByRole("link", { name });
   const dialog = page.getByRole("dialog");
   /** @type {(name: string) => Locator} */
   const choice = (name) => dialog.getByRole("button", { name, exact: true });
@@ -131,13 +133,16 @@ async function admin(page, newProfile) {
   await capture(page, "service");
   await page.getByRole("slider").press("ArrowLeft");
   assert.equal(await page.locator(".plot .cursor").count(), await page.locator(".plot").count());
+  await page.getByRole("combobox", { name: "Period" }).selectOption("7 days");
+  await page.locator(".plot text", { hasText: "7 days ago" }).first().waitFor();
+  await page.getByRole("combobox", { name: "Period" }).selectOption("1 hour");
 
   /** @type {string[]} */
   const changes = [];
   page.on("request", (request) => request.method() === "POST" && changes.push(request.url().split("/shop/api/")[1]));
-  for (const name of ["Restart", "Scale", "Roll back"]) {
+  for (const name of ["Restart", "Scale", "Stop", "Roll back to v1"]) {
     await activate(page, button(name));
-    await dialog.getByRole("heading", { name: `${name} shop/api?` }).waitFor();
+    await dialog.getByRole("heading", { name: "shop/api" }).waitFor();
     await page.keyboard.press(name === "Scale" ? "Escape" : "Enter");
     await dialog.waitFor({ state: "detached" });
   }
@@ -152,26 +157,51 @@ async function admin(page, newProfile) {
   await summary(/running.*3\/3 ready/);
   assert.ok(await button("Scale").evaluate((node) => node === document.activeElement), "a refresh moved the focus");
 
-  await activate(page, anchor("Logs"));
+  await activate(page, tab("Logs"));
   const log = page.getByRole("log");
   await log.getByText(LOG_LINE, { exact: true }).first().waitFor();
   await capture(page, "logs");
   await page.keyboard.press("/");
-  await page.keyboard.type("no such line");
-  assert.equal(await log.locator("div:visible").count(), 0);
+  await page.keyboard.type("Bold\n");
+  await page.getByRole("checkbox", { name: "Follow" }).press("Space");
+  await log.getByText(LOG_LINE, { exact: true }).first().waitFor();
+  await page.getByRole("checkbox", { name: "Match case" }).press("Space");
+  await page.getByText("No line matches.").waitFor();
+  await page.getByRole("searchbox").fill("(");
+  await page.getByRole("checkbox", { name: "Regular expression" }).press("Space");
+  await section(page, "Logs").getByRole("alert").getByText("Error").waitFor();
 
   await activate(page, button("Restart"));
   await activate(page, choice("Restart"));
   await summary(/running.*3\/3 ready.*v4/);
 
-  await activate(page, anchor("History"));
-  await activate(page, button("Roll back to v1"));
-  await activate(page, choice("Roll back"));
+  await activate(page, tab("History"));
+  await activate(page, section(page, "Revisions").getByRole("button", { name: "Roll back to v1" }));
+  await dialog.getByText("env VERSION changed").waitFor();
+  await activate(page, choice("Roll back to v1"));
   await summary(/running.*v5/);
   await section(page, "Revisions").getByRole("rowheader", { name: "v5" }).waitFor();
   assert.equal(await page.locator(":focus").textContent(), "Roll back to v1", "a new row moved the focus");
   await capture(page, "history");
   assert.deepEqual(changes, ["scale/100000", "scale/3", "restart", "rollback/1"]);
+
+  await anchor("v3").press("Enter");
+  await section(page, "Configuration").getByText("+ replicas = 3").waitFor();
+  await section(page, "Configuration").getByText('VERSION = "[hidden]"').waitFor();
+  await section(page, "Configuration").locator("code", { hasText: "orca export shop/api" }).waitFor();
+  await capture(page, "configuration");
+
+  await page.goto(`${origin}/#/events`);
+  await page.getByRole("searchbox").fill("scaled");
+  await section(page, "Events").getByText("scaled from 2 to 3 replicas").waitFor();
+  await page.getByRole("searchbox").clear();
+  await capture(page, "events");
+  await anchor("Nodes").press("Enter");
+  await anchor("n2").press("Enter");
+  await page.locator(".plot .limit").first().waitFor();
+  await capture(page, "node");
+  await anchor("Jobs").press("Enter");
+  await page.getByText("There are no jobs").waitFor();
 
   await anchor("Backups").press("Enter");
   await section(page, "Cluster state").getByText("ago").first().waitFor();
@@ -190,7 +220,16 @@ async function admin(page, newProfile) {
   await page.getByText("The data below is from").waitFor({ state: "detached" });
 
   await page.goto(`${origin}/#/services/shop/missing`);
-  await page.getByRole("alert").getByText("shop/missing").waitFor();
+  await page.getByRole("alert").getByText(/\bshop\/missing/).waitFor();
+
+  await page.goto(`${origin}/#/`);
+  await page.getByRole("link", { name: /markup$/ }).last().press("Enter");
+  await activate(page, button("Stop"));
+  assert.equal(await page.getByRole("button", { name: "Roll back" }).count(), 0, "v1 is offered a rollback");
+  await activate(page, choice("Stop"));
+  await activate(page, button("Start"));
+  await activate(page, choice("Start"));
+  await summary(/running/);
 }
 
 /**

@@ -4,34 +4,27 @@
 mod prompts;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::join_all;
 use orca_config::generate::Draft;
 use orca_config::toml::{SourceFile, render};
 use orca_config::{generate, toml};
-use orca_diagnose::ask::{self, Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
+use orca_diagnose::ask::{self, Facts, QUESTION_LENGTH_MAX, cite, prompt};
 use orca_model::diagnosis::ask::AskResult as Diagnosis;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::Label;
 use orca_model::state::State;
 use orca_wire::message::client::{
-    Ask, AskResponse, Conversation, Generate, Generated, LogsQuery, ModelExplanation, Refused, Response,
+    Ask, AskResponse, Conversation, Generate, Generated, ModelExplanation, Refused, Response,
 };
-use tokio::time::timeout;
 
 use self::prompts::{Basis, compose_generation, compose_question};
-use super::{doctor, health, logs};
+use super::doctor;
+use super::health::{self, LogWait};
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::{monotonic_now, now};
+use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, stale};
 use crate::llm::{Model, ModelError};
 use crate::refusal::invalid_request;
 
-/// The number and maximum age of the log lines examined for a service.
-const LOG_LINES: u32 = 200;
-const LOG_AGE_MAX: Duration = Duration::from_secs(30 * 60);
-/// The timeout for reading logs. A diagnosis without log lines is better than none.
-const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of attempts that a model has to write a valid file.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -87,7 +80,7 @@ fn check_length(text: &str) -> Result<(), Refused> {
 }
 
 /// Examines all data that the caller may read.
-async fn diagnose(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<Diagnosis, Refused> {
+async fn diagnose(core: &Core, caller: &Caller, question: &str) -> Result<Diagnosis, Refused> {
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
 
@@ -95,40 +88,16 @@ async fn diagnose(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<D
         Some(project) => caller.can_see(overview.state.owner(project)),
         None => caller.project.is_none(),
     };
-    let mut facts = Facts::of(overview.view(monotonic_now()), &overview.waiting, is_visible);
-    facts.health = health::evaluate_scope(core, &overview, health::visible_scope(caller), disk).await;
+    let now = monotonic_now();
+    let scope = health::visible_scope(caller);
+    let evaluation = health::evaluate_scope(core, &overview, scope, disk, LogWait::Interactive).await;
 
-    let services = ask::services_needing_logs(&facts, question);
-    let reading = join_all(services.into_iter().map(|service| recent_log_lines(core, caller, service)));
-    facts.lines = reading.await.into_iter().collect();
+    let mut facts = Facts::of(overview.view(now), &overview.waiting, evaluation, is_visible);
     if caller.project.is_none() {
         facts.findings = doctor::local_findings(core);
     }
 
     Ok(ask::ask(&facts, question))
-}
-
-/// The latest log lines of a service's replicas, as far as they can be read within the timeout.
-pub(super) async fn recent_log_lines(
-    core: &Arc<Core>,
-    caller: &Caller,
-    service: ServiceName,
-) -> (ServiceName, Vec<Line>) {
-    let since = Some(now() - LOG_AGE_MAX);
-    let query =
-        LogsQuery { service: service.clone(), replica: None, since, tail: Some(LOG_LINES), follow: false, grep: None };
-
-    let mut lines = Vec::new();
-    let reading = async {
-        let Ok(mut items) = logs::logs(core, caller, query).await else { return };
-        while let Some(Ok(line)) = items.recv().await {
-            lines.push(Line { at: line.at, replica: Some(line.replica), text: line.text });
-        }
-    };
-    // On timeout, use the lines received so far.
-    let _ = timeout(LOGS_TIMEOUT, reading).await;
-
-    (service, lines)
 }
 
 /// The model's summary of the findings, with citations for each claim.

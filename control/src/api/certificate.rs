@@ -57,7 +57,8 @@ pub fn custom_certificate_expiry(core: &Core, state: &State, project: &Label, se
     parsed.ok().map(|parsed| parsed.not_after)
 }
 
-fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
+/// The certificates of the hosts that the caller may see.
+pub fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
     let mut certificates = certificates(state);
     for certificate in &mut certificates {
         certificate.services.retain(|service| caller.can_see(state.owner(&service.project)));

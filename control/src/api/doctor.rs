@@ -17,7 +17,7 @@ use orca_wire::message::build::BuildRpc;
 use orca_wire::message::client::{Refused, Request, Response};
 use tokio::time::timeout;
 
-use super::health::evaluate;
+use super::health::{LogWait, evaluate};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::leader_client::{QueryError, check_quorum, query};
@@ -96,7 +96,7 @@ async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, Clu
         return query_leader(core, caller, &leader).await;
     }
 
-    let health = evaluate(core).await.map_err(ClusterCheckError::Refused)?;
+    let health = evaluate(core, LogWait::Brief).await.map_err(ClusterCheckError::Refused)?;
     let overview = core.overview().await.map_err(ClusterCheckError::Refused)?;
     let mut findings = doctor::nodes(&overview.state, &overview.inventory, monotonic_now());
     findings.extend(Box::pin(check_builders(core, &overview)).await);

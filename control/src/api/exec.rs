@@ -19,10 +19,10 @@ use orca_wire::stream::StreamError;
 
 use super::{audit, host_access};
 use crate::auth::{Caller, Object, Verb};
-use crate::core::Core;
+use crate::core::{Core, version};
 use crate::refusal::{invalid_request, no_service, not_found, operation_failed};
 
-/// Maximum characters of an executable's name quoted in an event.
+/// Maximum characters of the name of an executable or a user quoted in an event.
 const QUOTED_LENGTH_MAX: usize = 200;
 
 pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream) -> Result<(), StreamError> {
@@ -53,8 +53,10 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
 }
 
 async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, Refused> {
-    let Exec { service, replica, command, terminal, stdin } = exec;
-    core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Exec, Object::Project(&exec.service.project))?;
+    version::require(core, exec.requirement()).await?;
+
+    let Exec { service, replica, command, terminal, stdin, user } = exec;
     host_access::authorize_code_change(core, caller, &*core.read().await?, &service)?;
 
     let (id, node) = find_running_replica(core, &service, replica).await?;
@@ -63,13 +65,20 @@ async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<
     }
 
     // Only the executable: arguments may contain secrets, and every viewer can read events.
-    let program: String = command[0].chars().take(QUOTED_LENGTH_MAX).collect();
-    let text = format!("in {id}: {program}");
+    let program = truncate(&command[0]);
+    let text = match &user {
+        Some(user) => format!("in {id} as {}: {program}", truncate(user)),
+        None => format!("in {id}: {program}"),
+    };
     let announcement = Announcement { kind: EventKind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
 
-    let rpc = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin });
+    let rpc = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin, user });
     core.call_agent(node, &rpc).await.map_err(|error| operation_failed(error_chain(&error)))
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(QUOTED_LENGTH_MAX).collect()
 }
 
 /// A running replica and its node: the specified replica, or a ready one.

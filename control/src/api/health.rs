@@ -1,15 +1,21 @@
 //! Collects the inputs of the [diagnosis engine](orca_diagnose::health) on the leader.
 
+mod logs;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use orca_diagnose::health::{self, DiskProbe, Inputs, Scope};
+use orca_diagnose::health::{self, DiskProbe, Evaluation, Inputs, Scope};
 use orca_diagnose::why::hung_disk_diagnosis;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding, HealthSeverity};
+use orca_model::id::ServiceName;
+use orca_model::replication::ReplicationReport;
 use orca_model::spec::edge::Tls;
+use orca_model::time::Timestamp;
 use orca_wire::message::client::Refused;
 use tokio::time::timeout;
 
+pub use self::logs::LogWait;
 use super::certificate;
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
@@ -20,11 +26,35 @@ use crate::raft;
 /// How long `status` waits for the disk probe. It is polled, so a later call gets the result of a slow probe.
 const BRIEF_DISK_WAIT: Duration = Duration::from_millis(100);
 
+/// The inputs that are collected once, although an evaluation is repeated after logs have been read.
+struct Measurements {
+    replication: Option<ReplicationReport>,
+    disk: DiskProbe,
+    expiries: BTreeMap<ServiceName, Option<Timestamp>>,
+    /// With a later time, the nodes in the overview would appear unreachable after a wait for logs.
+    at: Timestamp,
+}
+
+impl Measurements {
+    fn evaluate(&self, core: &Core, overview: &Overview, scope: Scope<'_>) -> Evaluation {
+        let logs = core.log_cache.lock().lines(self.at);
+        health::evaluate(&Inputs {
+            view: overview.view(self.at),
+            waiting: &overview.waiting,
+            scope,
+            replication: self.replication.as_ref(),
+            disk: &self.disk,
+            supplied_certificates: &self.expiries,
+            logs: &logs,
+        })
+    }
+}
+
 /// The health of the whole cluster. It fails on a server that is not the leader.
-pub async fn evaluate(core: &Core) -> Result<Health, Refused> {
+pub async fn evaluate(core: &Core, wait: LogWait) -> Result<Health, Refused> {
     let disk = probe_disk(core).await;
     let overview = core.overview().await?;
-    Ok(evaluate_scope(core, &overview, Scope::Cluster, disk).await)
+    Ok(evaluate_scope(core, &overview, Scope::Cluster, disk, wait).await.health)
 }
 
 /// The part of the cluster that a caller may see.
@@ -44,10 +74,16 @@ pub async fn probe_disk_briefly(core: &Core) -> DiskProbe {
     timeout(BRIEF_DISK_WAIT, probe_disk(core)).await.unwrap_or(DiskProbe::Pending)
 }
 
-/// The health of a part of the cluster.
-pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, disk: DiskProbe) -> Health {
+/// The health of a part of the cluster. It quotes the logs of the projects in the scope, which every role may read.
+pub async fn evaluate_scope(
+    core: &Core,
+    overview: &Overview,
+    scope: Scope<'_>,
+    disk: DiskProbe,
+    wait: LogWait,
+) -> Evaluation {
     if stale::is_active() {
-        return health_without_quorum(core);
+        return Evaluation { health: health_without_quorum(core), ..Evaluation::default() };
     }
 
     let replication = Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await;
@@ -58,14 +94,14 @@ pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, 
         (name.clone(), certificate::custom_certificate_expiry(core, state, &name.project, deployed.spec()))
     });
 
-    health::evaluate(&Inputs {
-        view: overview.view(monotonic_now()),
-        waiting: &overview.waiting,
-        scope,
-        replication: replication.as_ref(),
-        disk: &disk,
-        supplied_certificates: &expiries.collect::<BTreeMap<_, _>>(),
-    })
+    let measurements = Measurements { replication, disk, expiries: expiries.collect(), at: monotonic_now() };
+
+    let mut evaluation = measurements.evaluate(core, overview, scope);
+    let sources = std::mem::take(&mut evaluation.log_sources);
+    if Box::pin(logs::refresh(core, state, sources, wait)).await {
+        evaluation = measurements.evaluate(core, overview, scope);
+    }
+    evaluation
 }
 
 /// Only the leader receives measurements, so the missing quorum is the only possible finding.
@@ -88,6 +124,7 @@ fn health_without_quorum(core: &Core) -> Health {
         cause: diagnosis.summary,
         evidence: diagnosis.evidence.into_iter().map(|evidence| evidence.text).collect(),
         fix: Some(stale::RESTORE_QUORUM_HINT.to_owned()),
+        caused_by: None,
     };
     Health { findings: vec![finding], checks }
 }

@@ -1,6 +1,6 @@
-//! Serves the [metric history](orca_cluster::metrics), which only the leader has.
+//! Serves the [metric history](orca_cluster::metrics).
 
-use orca_model::status::metrics::MetricSubject;
+use orca_model::status::metrics::{MetricPeriod, MetricSubject};
 use orca_wire::message::client::Response;
 
 use crate::auth::{Caller, Object, Verb};
@@ -8,7 +8,7 @@ use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, find_node};
 use crate::refusal::no_service;
 
-pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> ApiResult {
+pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject, period: MetricPeriod) -> ApiResult {
     let object = match &subject {
         MetricSubject::Service(service) => Object::Project(&service.project),
         // Cluster and node metrics include the traffic of every project.
@@ -20,9 +20,11 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> Ap
     let view = overview.view(monotonic_now());
     let recorder = core.metrics.lock();
     let history = match &subject {
-        MetricSubject::Cluster => recorder.cluster(view),
-        MetricSubject::Service(service) => recorder.service(view, service).ok_or_else(|| no_service(service))?,
-        MetricSubject::Node(name) => recorder.node(view, find_node(view.state, name)?),
+        MetricSubject::Cluster => recorder.cluster(view, period),
+        MetricSubject::Service(service) => {
+            recorder.service(view, service, period).ok_or_else(|| no_service(service))?
+        }
+        MetricSubject::Node(name) => recorder.node(view, find_node(view.state, name)?, period),
     };
     Ok(Response::Metrics(Box::new(history)))
 }

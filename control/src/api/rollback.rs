@@ -1,13 +1,17 @@
 //! `orca rollback PROJECT/`: undoes a project's last deploy in one log entry, so that either all services return or
 //! none. Each service passes the checks of its own rollback.
+//!
+//! The dry runs of both kinds of rollback plan the same commands as the real ones, and apply them to a copy of the state.
 
+use orca_cluster::apply::rollback_preview::preview_rollback;
 use orca_cluster::deploy::rollback::{self, RollbackPlan};
 use orca_cluster::guard::Intent;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::command::{Command, CommandDetail, Refusal, requirement};
-use orca_model::id::Label;
+use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, DeployStart};
 use orca_model::state::State;
+use orca_model::status::rollback::RollbackPreview;
 use orca_wire::message::client::{DeployContext, Refused, Response};
 
 use super::deploy::CONFLICT_ATTEMPTS_MAX;
@@ -35,15 +39,8 @@ pub async fn roll_back_project(
         attempts += 1;
         let _mount_guard = core.mount_change_lock.lock().await;
         let state = core.read().await?;
-        let plan = rollback::plan(&state, &project).ok_or_else(|| no_recorded_deploy(&project))?;
+        let (plan, commands) = plan_project(core, caller, &state, &project, &intent).await?;
         let mut outcome = unchanged_outcome(&state, &plan);
-
-        let mut commands = Vec::new();
-        for (service, revision) in &plan.targets {
-            let command = plan_rollback(core, caller, &state, service, Some(*revision)).map_err(as_project_refusal)?;
-            outcome.warnings.extend(guard::check_dry_run(core, &command, &intent).await.map_err(as_project_refusal)?);
-            commands.push(command);
-        }
         if commands.is_empty() {
             return Ok(Response::Deployed { generation: state.generation, outcome, result: None });
         }
@@ -60,6 +57,63 @@ pub async fn roll_back_project(
         }
         return Ok(Response::Deployed { generation: changed.generation, outcome, result: None });
     }
+}
+
+/// A dry run of [`roll_back_project`].
+pub async fn preview_project(core: &Core, caller: &Caller, project: Label, allow_empty_volumes: bool) -> ApiResult {
+    core.authorize(caller, Verb::Operate, Object::Project(&project))?;
+    version::require(core, requirement::DEPLOY_RECORDS).await?;
+    let intent = Intent { allow_empty_volumes, ..Intent::default() };
+
+    let state = core.read().await?;
+    let (plan, commands) = plan_project(core, caller, &state, &project, &intent).await?;
+    let mut preview = preview_rollback(&state, &commands).map_err(refusal_to_error).map_err(as_project_refusal)?;
+
+    let start = describe_start(caller, &project, &DeployContext::default(), &plan.warnings);
+    let command = Command::StartDeploy { start: Box::new(DeployStart { is_rollback: true, ..start }), commands };
+    core.check_limits(&state, &command).map_err(refusal_to_error).map_err(as_project_refusal)?;
+
+    preview.unchanged.extend(plan.restored);
+    Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings: plan.warnings, ..preview })))
+}
+
+/// A dry run of [`rollback`](super::service::rollback).
+pub async fn preview_service(
+    core: &Core,
+    caller: &Caller,
+    service: ServiceName,
+    to: Option<Revision>,
+    allow_empty_volumes: bool,
+) -> ApiResult {
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
+    let intent = Intent { allow_empty_volumes, ..Intent::default() };
+
+    let state = core.read().await?;
+    let command = plan_rollback(core, caller, &state, &service, to)?;
+    let warnings = guard::check_dry_run(core, &command, &intent).await?;
+    core.check_limits(&state, &command).map_err(refusal_to_error)?;
+
+    let preview = preview_rollback(&state, &[command]).map_err(refusal_to_error)?;
+    Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings, ..preview })))
+}
+
+/// Authorizes and checks the rollback of each service. The plan includes the warnings of those checks.
+async fn plan_project(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    project: &Label,
+    intent: &Intent,
+) -> Result<(RollbackPlan, Vec<Command>), Refused> {
+    let mut plan = rollback::plan(state, project).ok_or_else(|| no_recorded_deploy(project))?;
+
+    let mut commands = Vec::new();
+    for (service, revision) in &plan.targets {
+        let command = plan_rollback(core, caller, state, service, Some(*revision)).map_err(as_project_refusal)?;
+        plan.warnings.extend(guard::check_dry_run(core, &command, intent).await.map_err(as_project_refusal)?);
+        commands.push(command);
+    }
+    Ok((plan, commands))
 }
 
 /// The warnings of the plan, and the services that need no new revision. The client waits for those that an earlier

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::verdict::trace;
-use orca_diagnose::health::{Scope, present};
-use orca_diagnose::{status, why};
+use orca_diagnose::health::{DiskProbe, Evaluation, Scope};
+use orca_diagnose::status;
+use orca_model::command::Refusal;
 use orca_model::event::Event;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::spec::Source;
 use orca_model::state::{DeployedService, Receipt, Window};
 use orca_model::status::{NodeStatus, ServiceStatus};
@@ -19,13 +20,13 @@ use orca_wire::message::client::{Progress, Refused, Response, RevisionInfo};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::health;
+use super::health::{self, LogWait};
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::clock::{monotonic_now, now};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY, actor_name, stale};
 use crate::leader::Overview;
 use crate::raft::RaftId;
-use crate::refusal::{invalid_request, no_service};
+use crate::refusal::{invalid_request, no_service, refusal_to_error};
 
 /// The pause between scans of a watch, per watched service. When hundreds are rolling out, changes are continuous.
 const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);
@@ -35,6 +36,8 @@ const WATCHED_SERVICES_MAX: usize = 500;
 const SCAN_DELAY_ALL: Duration = Duration::from_millis(200);
 /// The minimum interval between updates to a watch of all services when only counters have changed.
 const COUNTER_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a watch of all services evaluates their findings.
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
     let object = match &service {
@@ -55,11 +58,9 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
     }
 
     let scope = service.as_ref().map_or_else(|| health::visible_scope(caller), Scope::Service);
-    let health = health::evaluate_scope(core, &overview, scope, disk).await;
-    for service in &mut status.services {
-        service.diagnosis = present::diagnosis(&health, &service.name, service.diagnosis.take());
-    }
-    status.health = Some(health);
+    let evaluation = health::evaluate_scope(core, &overview, scope, disk, LogWait::Brief).await;
+    status.services.iter_mut().for_each(|service| evaluation.apply(service));
+    status.health = Some(evaluation.health);
 
     match service {
         Some(service) if status.services.is_empty() => Err(no_service(&service)),
@@ -73,23 +74,18 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
     let mut status = service_status(&overview, &service).ok_or_else(|| no_service(&service))?;
-    let health = health::evaluate_scope(core, &overview, Scope::Service(&service), disk).await;
     if stale::is_active() {
         stale::mask_service(&mut status);
     }
 
-    if !stale::is_active()
-        && let Some(symptom) = status.diagnosis.take_if(|diagnosis| why::needs_logs(diagnosis))
-    {
-        let (_, lines) = super::ask::recent_log_lines(core, caller, service.clone()).await;
-        let lines: Vec<String> = lines.into_iter().map(|line| line.text).collect();
-        status.diagnosis = Some(why::with_logs(overview.view(monotonic_now()), &service, symptom, &lines));
-    }
-
-    let mut diagnosis = status.diagnosis.clone();
-    diagnosis = present::diagnosis(&health, &service, diagnosis);
-    status.diagnosis.clone_from(&diagnosis);
-    Ok(Response::Why { service: Box::new(status), diagnosis, checks: health.checks })
+    let evaluation =
+        health::evaluate_scope(core, &overview, Scope::Service(&service), disk, LogWait::Interactive).await;
+    evaluation.apply(&mut status);
+    Ok(Response::Why {
+        diagnosis: status.diagnosis.clone(),
+        service: Box::new(status),
+        checks: evaluation.health.checks,
+    })
 }
 
 pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
@@ -115,6 +111,8 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
         is_settled: deployed.settled == Some(*revision),
         rescale_of: trace::rescale_of(deployed, *revision),
         commit: record.commit.clone(),
+        compared_with: deployed.replaced_revision(*revision),
+        changes: deployed.changes_of(*revision),
     });
 
     let revisions = revisions.collect();
@@ -131,6 +129,18 @@ pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> ApiResu
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
     Ok(Response::Spec { revision: deployed.target, spec: Box::new(deployed.spec().clone()), service })
+}
+
+/// As [`spec`], for any stored revision.
+pub async fn revision_spec(core: &Core, caller: &Caller, service: ServiceName, revision: Revision) -> ApiResult {
+    core.authorize(caller, Action::EXPORT_SERVICES, Object::Project(&service.project))?;
+    let state = core.read().await?;
+    let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
+
+    match deployed.revisions.get(&revision) {
+        Some(record) => Ok(Response::Spec { service, revision, spec: Box::new(record.spec.clone()) }),
+        None => Err(refusal_to_error(Refusal::NoRevision { service, revision })),
+    }
 }
 
 /// The executions of jobs and one-off commands of this service, or of all services that are visible to the caller and
@@ -271,11 +281,21 @@ async fn send_updates(
     let mut sent =
         SentProgress { tracks_counters: matches!(target, WatchTarget::All { .. }), ..SentProgress::default() };
     let mut last_event_index = None;
+    let mut evaluated_at: Option<Timestamp> = None;
 
     loop {
         let overview = Overview::clone(&overviews.borrow_and_update());
         // There is nothing to send right after an election. The last status sent remains accurate enough.
         if overview.term.is_some() {
+            if let WatchTarget::All { project } = target
+                && evaluated_at.is_none_or(|at| monotonic_now().since(at) >= EVALUATION_INTERVAL)
+            {
+                let scope = project.as_ref().map_or(Scope::Cluster, Scope::Project);
+                let evaluating = health::evaluate_scope(core, &overview, scope, DiskProbe::Pending, LogWait::Brief);
+                sent.evaluation = Box::pin(evaluating).await;
+                evaluated_at = Some(monotonic_now());
+            }
+
             let services = target.names(&overview);
             let (statuses, removed, has_changes) = sent.scan(&overview, &services, only_changes, now());
             let events = new_events(&overview, &services, last_event_index);
@@ -306,6 +326,8 @@ struct SentProgress {
     tracks_counters: bool,
     /// The counters last sent for each service, and the time at which they were sent.
     sent_counters: BTreeMap<ServiceName, (Timestamp, Window)>,
+    /// The latest findings. A watch of named services follows a rollout, and has none.
+    evaluation: Evaluation,
 }
 
 impl SentProgress {
@@ -341,7 +363,12 @@ impl SentProgress {
                 continue;
             };
 
+            if self.evaluation.is_current(&status) {
+                self.evaluation.apply(&mut status);
+            }
+
             let recent = std::mem::take(&mut status.recent_traffic);
+            let requests = status.requests.take();
             let mut is_changed = self.services.get(name) != Some(&status);
             if is_changed {
                 self.services.insert(name.clone(), status.clone());
@@ -356,6 +383,7 @@ impl SentProgress {
             has_changes |= is_changed;
             if is_changed || !only_changes {
                 status.recent_traffic = recent;
+                status.requests = requests;
                 statuses.push(status);
             }
         }

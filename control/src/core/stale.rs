@@ -87,6 +87,7 @@ pub fn mask_service(service: &mut ServiceStatus) {
     }
     service.diagnosis.take_if(|why| !matches!(why.code, Code::Stopped | Code::Removing));
     service.waiting.clear();
+    service.requests = None;
 }
 
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.

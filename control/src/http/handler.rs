@@ -1,6 +1,7 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
 pub mod job;
+pub mod log_search;
 pub mod operation;
 pub mod project;
 pub mod storage;
@@ -40,7 +41,7 @@ use super::body::{BodyStream, BufferedBody, JSON, JsonBody, NDJSON, TEXT};
 use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api::status::events;
 use crate::api::{ask, certificate, deploy, doctor, logs, node, notify, preview, secret, service, status, token};
-use crate::auth::{Object as Subject, Verb};
+use crate::auth::Verb;
 use crate::core::{ApiResult, Core, ItemStream};
 use crate::http::metrics;
 use crate::refusal::{blob_refusal, invalid_request, operation_failed};
@@ -143,9 +144,9 @@ pub async fn show_metrics(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
 ) -> Result<Response, Problem> {
-    core.authorize(&caller, Verb::See, Subject::Cluster)?;
+    core.authorize(&caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview.borrow().clone();
-    let page = metrics::render(&core, &overview).await;
+    let page = metrics::render(&core, &caller, &overview).await;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], page).into_response())
 }
 

@@ -1,22 +1,30 @@
 //! Renders `/metrics` in the Prometheus text format. Values come from the leader's overview, except for the counters of
-//! this process.
+//! this process. A token that is limited to a project receives only the samples of that project and its previews.
 
-use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+mod certificates;
+mod jobs;
+mod resources;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use orca_diagnose::status::certificate;
 use orca_model::backup::VolumeName;
 use orca_model::diagnosis::health::Health;
 use orca_model::replication::ReplicationReport;
 use orca_model::report::log_export::ExportStatus;
 use orca_model::report::replica::Phase;
 use orca_model::report::traffic::{Counters, bucket_of};
-use orca_model::state::PlacementState;
+use orca_model::state::{PlacementState, State};
 use serde::Serialize;
 
-use crate::api::health::evaluate;
+use self::certificates::write_certificates;
+use self::jobs::{write_jobs, write_schedules};
+use self::resources::{write_node_resources, write_replica_resources};
+use self::writer::{MetricsWriter, service_labels, with_label};
+use crate::api::health::{LogWait, evaluate};
+use crate::auth::Caller;
 use crate::core::Core;
 use crate::leader::Overview;
 use crate::raft;
@@ -25,26 +33,35 @@ use crate::raft;
 /// internal bucket boundaries, so the counts are exact.
 const LATENCY_POWERS: [u32; 11] = [9, 10, 12, 14, 16, 17, 18, 20, 22, 24, 26];
 
-pub async fn render(core: &Core, overview: &Overview) -> String {
+pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String {
     // Only the leader has cluster metrics, once the nodes have reported. Zeros before that would look like counter
     // resets, and the totals would then be counted again.
-    let has_samples = overview.term.is_some() && overview.view(overview.at).has_initial_reports();
-    let (health, report) = if has_samples {
-        (Box::pin(evaluate(core)).await.ok(), Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await)
+    let view = overview.view(overview.at);
+    let has_samples = overview.term.is_some() && view.has_initial_reports();
+    let (health, report) = if has_samples && caller.project.is_none() {
+        (
+            Box::pin(evaluate(core, LogWait::Brief)).await.ok(),
+            Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await,
+        )
     } else {
         (None, None)
     };
 
-    let mut page = MetricsWriter { has_samples, ..MetricsWriter::default() };
+    let visible_projects = visible_projects(&overview.state, caller);
+    let mut page = MetricsWriter { has_samples, visible_projects, ..MetricsWriter::default() };
     write_health(&mut page, &health.unwrap_or_default());
     write_replication(&mut page, report.as_ref());
     write_traffic(&mut page, overview);
     write_exposed_ports(&mut page, overview);
     write_replicas(&mut page, overview);
+    write_replica_resources(&mut page, view);
+    write_jobs(&mut page, view);
+    write_schedules(&mut page, view);
     write_nodes(&mut page, overview);
+    write_node_resources(&mut page, view);
     write_module_memory(&mut page, overview);
     write_log_export(&mut page, overview);
-    write_certificates(&mut page, overview);
+    write_certificates(&mut page, core, caller, view);
     write_backups(&mut page, overview);
 
     // The remaining metrics are local to this node.
@@ -75,6 +92,13 @@ pub async fn render(core: &Core, overview: &Overview) -> String {
         core.sessions.connected_nodes().len() as u64,
     );
     page.text
+}
+
+/// `None` for a caller that may see the whole cluster.
+fn visible_projects(state: &State, caller: &Caller) -> Option<BTreeSet<String>> {
+    let own = caller.project.as_ref()?;
+    let projects = state.previews.keys().chain([own]);
+    Some(projects.filter(|project| state.owner(project) == own).map(ToString::to_string).collect())
 }
 
 fn write_health(page: &mut MetricsWriter, health: &Health) {
@@ -111,14 +135,8 @@ fn write_replication(page: &mut MetricsWriter, report: Option<&ReplicationReport
 
 fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
     let view = overview.view(overview.at);
-    let services: Vec<_> = overview
-        .state
-        .services
-        .keys()
-        .map(|name| {
-            (vec![("project", name.project.to_string()), ("service", name.service.to_string())], view.totals(name))
-        })
-        .collect();
+    let services: Vec<_> =
+        overview.state.services.keys().map(|name| (service_labels(name), view.totals(name))).collect();
 
     page.header("orca_requests_total", "counter", "Finished requests, by status class.");
     for (labels, totals) in &services {
@@ -248,10 +266,6 @@ fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     }
 }
 
-fn with_label(labels: &[(&'static str, String)], label: &'static str, value: &str) -> Vec<(&'static str, String)> {
-    labels.iter().cloned().chain([(label, value.to_owned())]).collect()
-}
-
 fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
     let mut ready: BTreeMap<_, u64> = BTreeMap::new();
     let mut in_flight: BTreeMap<_, u64> = BTreeMap::new();
@@ -288,7 +302,7 @@ fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
     for (metric, help, value) in gauges {
         page.header(metric, "gauge", help);
         for name in overview.state.services.keys() {
-            let labels = [("project", name.project.to_string()), ("service", name.service.to_string())];
+            let labels = service_labels(name);
             page.sample(metric, &labels, value(name));
         }
     }
@@ -307,17 +321,6 @@ fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
         if let Some(observed) = inventory.node_report(*id) {
             let free = observed.facts.disk_available.0;
             page.sample("orca_node_disk_free_bytes", &[("node", node.name.clone())], free);
-        }
-    }
-}
-
-/// Writes metrics only for certificates issued by a CA, because Orca renews no others.
-fn write_certificates(page: &mut MetricsWriter, overview: &Overview) {
-    let metric = "orca_certificate_expiry_timestamp_seconds";
-    page.header(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
-    for status in certificate::certificates(&overview.state) {
-        if let Some(expiry) = status.not_after {
-            page.sample(metric, &[("host", status.host)], expiry.0 / 1_000);
         }
     }
 }
@@ -378,7 +381,7 @@ fn write_module_memory(page: &mut MetricsWriter, overview: &Overview) {
     let metric = "orca_module_memory_refused_total";
     page.header(metric, "counter", "Requests and scheduled runs refused because modules had no memory left.");
     for (name, count) in refused {
-        let labels = [("project", name.project.to_string()), ("service", name.service.to_string())];
+        let labels = service_labels(name);
         page.sample(metric, &labels, count);
     }
 }
@@ -413,47 +416,6 @@ fn write_log_export(page: &mut MetricsWriter, overview: &Overview) {
     }
 }
 
-#[derive(Default)]
-struct MetricsWriter {
-    text: String,
-    /// If false, metrics have a header but no samples.
-    has_samples: bool,
-}
-
-impl MetricsWriter {
-    fn gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.header(name, "gauge", help);
-        self.sample(name, &[], value);
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.header(name, "counter", help);
-        self.sample(name, &[], value);
-    }
-
-    fn header(&mut self, name: &str, kind: &str, help: &str) {
-        self.line(format_args!("# HELP {name} {help}"));
-        self.line(format_args!("# TYPE {name} {kind}"));
-    }
-
-    /// Project and service names are DNS labels, so they need no escaping.
-    fn sample(&mut self, name: &str, labels: &[(&'static str, String)], value: impl fmt::Display) {
-        if !self.has_samples {
-            return;
-        }
-        if labels.is_empty() {
-            return self.line(format_args!("{name} {value}"));
-        }
-        let labels: Vec<String> = labels.iter().map(|(label, value)| format!("{label}=\"{value}\"")).collect();
-        self.line(format_args!("{name}{{{}}} {value}", labels.join(",")));
-    }
-
-    fn line(&mut self, line: fmt::Arguments<'_>) {
-        // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "{line}");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use orca_model::diagnosis::health::{CheckOutcome, HealthCheck, HealthFinding, HealthSeverity};
@@ -472,6 +434,7 @@ mod tests {
             cause: String::new(),
             evidence: Vec::new(),
             fix: None,
+            caused_by: None,
         };
         let check = HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() };
         let mut page = MetricsWriter { has_samples: true, ..MetricsWriter::default() };

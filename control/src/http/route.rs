@@ -179,6 +179,30 @@ pub fn routes() -> Vec<Route> {
         ])
         .returns("LogLine")
         .ndjson(),
+        Route::get(
+            "/api/v1/logs",
+            "Search the output of services, their requests, or the log of a node.",
+            handler::log_search::search,
+        )
+        .query(&[
+            ("project", "Label", "all services of this project; the default is every service that the token may read"),
+            ("services", "string", "these services, as `project/service`, separated by commas"),
+            ("replica", "integer", "only this replica of the service"),
+            ("requests", "boolean", "search requests instead of output"),
+            ("status", "string", "only requests with these statuses, such as `404,5xx`"),
+            ("node", "string", "search the log of this node instead; admins only"),
+            ("since", "integer", "only lines from this time on, in milliseconds since the Unix epoch"),
+            ("until", "integer", "only lines before this time"),
+            ("tail", "integer", "return only the last N matches of each service"),
+            ("follow", "boolean", "keep streaming new lines"),
+            ("grep", "string", "only lines that contain this text"),
+            ("regex", "string", "only lines that match this regular expression"),
+            ("ignore_case", "boolean", "ignore case in `grep` and `regex`"),
+            ("before", "integer", "context lines before each match"),
+            ("after", "integer", "context lines after each match"),
+        ])
+        .returns("LogRecord")
+        .ndjson(),
         Route::post("/api/v1/services/{project}/{service}/scale", "Change the number of replicas.", handler::scale)
             .accepts("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
         Route::post(

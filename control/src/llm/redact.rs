@@ -1,8 +1,11 @@
 //! Redacts secrets from text that leaves the cluster: the values in the vault, in their common encodings, and anything
 //! that looks like a credential.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::id::ServiceName;
 use orca_model::spec::template::url_encoded;
 use orca_model::state::State;
 use percent_encoding::percent_decode_str;
@@ -38,11 +41,33 @@ impl Redactor {
         Ok(redactor)
     }
 
+    /// Creates a redactor for the secrets of a service's replicas. With those of other projects, a service could test
+    /// a guess by logging it. The replacement has no name, which could be mistaken for that of a missing variable.
+    pub fn for_service(state: &State, vault: &Vault, service: &ServiceName) -> Result<Redactor, VaultError> {
+        let mut names = BTreeSet::new();
+        if let Some(deployed) = state.services.get(service) {
+            let placed =
+                state.placements_of(service).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
+            names.extend(placed.chain([deployed.target_record()]).flat_map(|record| record.spec.secrets()));
+        }
+
+        let mut redactor = Redactor { values: Vec::new() };
+        for (name, record) in names.into_iter().filter_map(|name| state.secret(&service.project, name)) {
+            let opened = vault.open_secret(state, &name)?;
+            let opened = opened.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name })?;
+            redactor.add_value(PLACEHOLDER, opened.expose());
+        }
+        Ok(redactor)
+    }
+
     fn add_secret(&mut self, name: &str, value: &[u8]) {
-        let placeholder = format!("[secret {name}]");
+        self.add_value(&format!("[secret {name}]"), value);
+    }
+
+    fn add_value(&mut self, placeholder: &str, value: &[u8]) {
         let mut add = |text: &str| {
             if !text.is_empty() && !self.values.iter().any(|(known, _)| **known == text) {
-                self.values.push((Zeroizing::new(text.to_owned()), placeholder.clone()));
+                self.values.push((Zeroizing::new(text.to_owned()), placeholder.to_owned()));
             }
         };
 
@@ -71,6 +96,15 @@ impl Redactor {
     }
 
     pub fn redact(&self, text: &str) -> String {
+        redact_tokens(&redact_credentials(&self.replace_values(text)))
+    }
+
+    /// Leaves the words after `password:` and the like, which the diagnosis classifies and masks itself.
+    pub fn redact_values(&self, text: &str) -> String {
+        redact_tokens(&self.replace_values(text))
+    }
+
+    fn replace_values(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for (value, placeholder) in &self.values {
             if text.contains(value.as_str()) {
@@ -78,7 +112,7 @@ impl Redactor {
             }
             text = replace_truncated_value(&text, value, placeholder);
         }
-        redact_tokens(&redact_credentials(&text))
+        text
     }
 }
 

@@ -42,6 +42,8 @@ enum ConnectionPurpose {
     Requests,
     /// Long-lived client streams, kept separate so that they take no capacity from other requests.
     LongLived,
+    /// The metric history, whose full transfer must not delay requests.
+    Metrics,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +120,7 @@ impl Peers {
     pub async fn open_request(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
             PeerRequest::Forward(forward) if forward.request.is_streaming() => ConnectionPurpose::LongLived,
+            PeerRequest::Metrics { .. } => ConnectionPurpose::Metrics,
             _ => ConnectionPurpose::Requests,
         };
 

@@ -9,10 +9,10 @@ use tracing::debug;
 
 use crate::api::deploy::replication;
 use crate::client_plane::forward;
-use crate::http;
 use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};
 use crate::session::{NODE_REMOVED_MESSAGE, send_module};
+use crate::{http, metrics};
 
 /// Serves another server until its connection closes. Without `api`, this server is still starting and serves only Raft
 /// requests, through which it obtains the cluster state.
@@ -54,6 +54,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
                     Ok(())
                 }
                 (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
+                (PeerRequest::Metrics { after }, Some(api)) => metrics::peers::serve(&api.core, after, stream).await,
                 (PeerRequest::ProcessId, Some(api)) => stream.respond(&api.core.process_id).await,
                 (PeerRequest::KeepModule { digest }, Some(api)) => {
                     stream.respond(&replication::ensure_stored(&api.core, from, &digest).await).await

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use orca_cluster::metrics::{MetricRecorder, MetricStore};
 use orca_model::id::NodeId;
 use orca_model::state::Cluster;
 use orca_wire::cause::error_chain;
@@ -136,7 +137,8 @@ impl Control {
             sessions: sessions.clone(),
             inbox: inbox.clone(),
             overview: overview_sender.subscribe(),
-            metrics: parking_lot::Mutex::default(),
+            metrics: parking_lot::Mutex::new(MetricRecorder::new(MetricStore::new(rand::random()))),
+            log_cache: parking_lot::Mutex::default(),
             service_sizes: parking_lot::Mutex::default(),
             refusals,
             disk: disk::DiskMonitor::new(&config.data_dir),

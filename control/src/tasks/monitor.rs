@@ -19,7 +19,7 @@ use orca_wire::cause::error_chain;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::api::health::evaluate;
+use crate::api::health::{LogWait, evaluate};
 use crate::clock::{monotonic_now, now};
 use crate::core::Core;
 use crate::core::stale::RESTORE_QUORUM_HINT;
@@ -55,7 +55,7 @@ async fn watch_findings(core: &Core) {
         if core.raft.state().version < ClusterVersion::V2 || !has_node_reports(core) {
             continue;
         }
-        let Ok(health) = Box::pin(evaluate(core)).await else {
+        let Ok(health) = Box::pin(evaluate(core, LogWait::Full)).await else {
             debug!("the monitor cannot evaluate the cluster's health");
             continue;
         };
@@ -68,7 +68,7 @@ async fn watch_findings(core: &Core) {
 
         let explanations = Box::pin(explain_all(core, &state, &found)).await;
         let mut changes = cleared;
-        for (index, finding) in found.into_iter().enumerate() {
+        for (index, finding) in found.iter().enumerate() {
             changes.push(report(&health, finding, explanations.get(index).and_then(Option::as_deref)));
         }
 
@@ -86,7 +86,7 @@ fn has_node_reports(core: &Core) -> bool {
     overview.term.is_some() && overview.view(monotonic_now()).has_initial_reports()
 }
 
-async fn explain_all(core: &Core, state: &State, findings: &[&HealthFinding]) -> Vec<Option<String>> {
+async fn explain_all(core: &Core, state: &State, findings: &[HealthFinding]) -> Vec<Option<String>> {
     let mut requests = Vec::new();
     for finding in findings.iter().take(EXPLANATIONS_MAX) {
         requests.push(explain(core, state, finding));

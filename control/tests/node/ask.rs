@@ -151,6 +151,10 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
     let evidence = &response.answer.evidence;
     assert!(evidence.iter().any(|evidence| evidence.text.contains("authentication failed")), "{response:?}");
 
+    let status = admin.request(Request::Status { service: None }).await;
+    let shown = format!("{status:?} {:?}", response.answer);
+    assert!(format!("{status:?}").contains("with [hidden]") && !shown.contains(LEAKED_SECRET), "{shown}");
+
     let explanation = response.explanation.expect("the model answered");
     let claims: Vec<(&str, bool)> =
         explanation.claims.iter().map(|claim| (claim.text.as_str(), claim.is_unsupported)).collect();

@@ -40,7 +40,8 @@ fn restricted_requests() -> Vec<Request> {
     let sync = "shop/sync".parse().unwrap();
     let scripts = "shop/scripts".parse().unwrap();
     let command = vec!["sh".to_owned()];
-    let exec = Exec { service: sync, replica: None, command: command.clone(), terminal: None, stdin: false };
+    let exec =
+        Exec { service: sync, replica: None, command: command.clone(), terminal: None, stdin: false, user: None };
     let current = Some(VolumeStatus::Ready);
     let deletion = Deletion { volume: scripts, id: VolumeId(1), generation: 1, current, copies: Vec::new() };
 

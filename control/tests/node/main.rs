@@ -13,6 +13,7 @@ mod host_access;
 mod http;
 mod image;
 mod limits;
+mod log_search;
 mod metrics;
 mod ownership;
 mod preview;

@@ -24,7 +24,7 @@ use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web_service_file};
 const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Joins a node named `two`.
-async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) {
+pub async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) {
     let create = Request::CreateJoinToken { role: None, expires: now() + Duration::from_secs(600) };
     let Response::Token { text, .. } = node.admin().await.request(create).await else { panic!("no token") };
     let client = Client::dial(node, Access::Token(text.parse().unwrap())).await.unwrap();
@@ -51,6 +51,8 @@ async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) 
     });
     let response = client.request(request).await;
     echo.abort();
+    // The port is free once the task has finished, whatever its result.
+    let _ = echo.await;
 
     let Response::Joined(joined) = response else { panic!("{response:?}") };
     assert_eq!((joined.role, joined.witness), (role, witness));
@@ -75,7 +77,7 @@ async fn dial(node: &Node, identity: Identity) -> Result<Connection, DialError> 
 
 async fn attach(connection: &Connection, instance: &str) -> Stream {
     let instance = Some(instance.to_owned());
-    let attach = Attach { version: "test".to_owned(), address: None, instance, is_clone: false };
+    let attach = Attach { version: "test".to_owned(), address: None, instance, is_clone: false, searches_logs: false };
     connection.open(&AgentRequest::Attach(attach)).await.unwrap()
 }
 

@@ -14,7 +14,9 @@ use orca_config::toml::{SourceFile, project};
 use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{Label, ServiceName};
+use orca_model::report::error_lines::{ErrorLines, LineCounts};
 use orca_model::report::replica::{HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::symptoms::Symptoms;
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_wire::endpoint::DialError;
@@ -25,6 +27,7 @@ use orca_wire::message::agent::{
 };
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{CreateToken, Deploy, Request, Response};
+use orca_wire::message::logs::{LogRecord, NodeLogItem, RecordRole};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tempfile::TempDir;
@@ -134,7 +137,12 @@ impl Node {
     }
 
     pub async fn agent(&self) -> Agent {
-        Agent::attach(self).await
+        Agent::attach(self, false).await
+    }
+
+    /// An agent that serves log searches. It responds with one line, whose text is the request.
+    pub async fn searching_agent(&self) -> Agent {
+        Agent::attach(self, true).await
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
@@ -222,12 +230,17 @@ impl Drop for Agent {
 }
 
 impl Agent {
-    async fn attach(node: &Node) -> Agent {
+    async fn attach(node: &Node, searches_logs: bool) -> Agent {
         let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
-        let attach =
-            AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
+        let attach = AgentRequest::Attach(Attach {
+            version: "test".to_owned(),
+            address: None,
+            instance: None,
+            is_clone: false,
+            searches_logs,
+        });
         let stream = connection.open(&attach).await.unwrap();
 
         let (desired_sender, desired_states) = watch::channel(DesiredState::default());
@@ -332,10 +345,21 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
         replicas: replicas.collect(),
         acknowledged: (desired.tables.number, desired.tables.generation),
         traffic: Default::default(),
-        symptoms: None,
+        symptoms: leaky_symptoms(desired),
         volumes: Default::default(),
         facts: HostFacts { host_name: "one".to_owned(), version: "test".to_owned(), ..HostFacts::default() },
     }
+}
+
+/// `shop/leaky` has logged errors for a minute, which makes the diagnosis read its log.
+fn leaky_symptoms(desired: &DesiredState) -> Option<Arc<Symptoms>> {
+    let (id, _) = desired.replicas.iter().find(|(_, replica)| replica.service.service.as_str() == "leaky")?;
+    let since = now() - Duration::from_secs(60);
+    let counts = LineCounts { lines: 5, errors: 5, system_errors: 5 };
+
+    let mut symptoms = Symptoms::default();
+    symptoms.error_lines.insert(*id, ErrorLines { counts, since, first: since, last: now(), clean_secs: 0 });
+    Some(Arc::new(symptoms))
 }
 
 /// The secret that `shop/leaky` prints in a diagnostic line.
@@ -349,7 +373,9 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED_SECRET}");
             let replica = rpc.replica;
             let node = orca_model::id::NodeId(2);
-            stream.send(&LogLine { at: now(), replica, node, stream: LogStream::Stderr, text }).await.unwrap();
+            // Only lines after the replica became ready count, and a delayed report moves that time forward.
+            let at = now() + WAIT_TIMEOUT;
+            stream.send(&LogLine { at, replica, node, stream: LogStream::Stderr, text }).await.unwrap();
             stream.finish().await.unwrap();
         }
         AgentRpc::Logs(rpc) => {
@@ -375,6 +401,12 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
                 return stream.respond(&failed).await.unwrap();
             }
             stream.finish().await.unwrap();
+        }
+        AgentRpc::SearchLogs(request) => {
+            let text = serde_json::to_string(&request).unwrap();
+            let notice = LogRecord::notice(now(), orca_model::id::NodeId(2), "");
+            let record = LogRecord { text, role: RecordRole::Match, ..notice };
+            stream.respond(&NodeLogItem::Records(vec![record])).await.unwrap();
         }
         AgentRpc::PastLogs(_) => stream.respond(&PastLogs::Found(Default::default())).await.unwrap(),
         AgentRpc::SetDataPlane { on } => {

@@ -19,6 +19,7 @@ mod problem;
 pub mod put;
 mod rebalance;
 mod record;
+pub mod rollback_preview;
 mod secret;
 pub mod secret_warning;
 pub mod service;

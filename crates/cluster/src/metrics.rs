@@ -1,48 +1,49 @@
-//! The last hour of traffic and resource use of each service, each node and the cluster. The leader samples the nodes'
-//! reports once per [`STEP`].
+//! The history of the traffic and resource use of each service, each node and the cluster. The leader samples the
+//! nodes' reports once per [`STEP`], and every server keeps a copy of the [`MetricStore`].
 //!
-//! The history is kept in memory and is not replicated. Its size is fixed for each service and does not depend on the
+//! The history is not part of the replicated state. Its size is bounded for each service and does not depend on the
 //! number of replicas. An interval that was not measured is a gap, never a zero.
 
 mod proxy;
+mod series;
+mod store;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::report::replica::{Phase, ReplicaReport};
+use orca_model::report::load::PressureResource;
+use orca_model::report::replica::{HostFacts, Phase, ReplicaReport};
 use orca_model::report::traffic::Histogram;
 use orca_model::state::DeployedService;
-use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample, SAMPLES_MAX, STEP};
+use orca_model::status::metrics::{
+    DeployMarker, HostSample, MetricHistory, MetricLimits, MetricPeriod, MetricSample, STEP,
+};
 use orca_model::time::Timestamp;
 
 use self::proxy::{ProxyCounters, Requests};
+use self::series::interval_in;
+pub use self::series::{Point, VALUE_COUNT, Values};
+use self::store::interval_at;
+pub use self::store::{Export, MetricStore, SeriesKey, SeriesRecord};
 use crate::view::View;
 
 const STEP_MILLIS: u64 = STEP.as_secs() * 1_000;
-const PERIOD: Duration = Duration::from_millis(STEP_MILLIS * SAMPLES_MAX as u64);
 /// More markers than this cannot be distinguished in a plot.
 const MARKERS_MAX: usize = 200;
 
-/// Collects the samples, and answers queries for them.
+/// Collects the samples, and responds to queries for them.
 #[derive(Debug, Default)]
 pub struct MetricRecorder {
+    pub store: MetricStore,
     /// The time of the last call of [`record`](MetricRecorder::record).
     recorded_at: Timestamp,
     /// The counters of the proxies that were reachable at that time.
     proxies: BTreeMap<NodeId, ProxyCounters>,
-    cluster: Series,
-    nodes: BTreeMap<NodeId, Series>,
-    services: BTreeMap<ServiceName, Series>,
-}
-
-/// The samples of consecutive intervals. An interval's number is the monotonic time of its end divided by [`STEP`].
-#[derive(Debug, Default)]
-struct Series {
-    samples: VecDeque<Option<MetricSample>>,
-    last_interval: u64,
+    /// The number of intervals by which the wall clock was ahead of the monotonic clock at that time.
+    clock_offset: i32,
 }
 
 /// The sums over one interval.
@@ -55,30 +56,43 @@ struct Totals {
 }
 
 impl MetricRecorder {
+    pub fn new(store: MetricStore) -> MetricRecorder {
+        MetricRecorder { store, ..MetricRecorder::default() }
+    }
+
     /// When to call [`record`](MetricRecorder::record) next.
     pub fn next_sample(now: Timestamp) -> Timestamp {
-        Timestamp((nearest_interval(now) + 1) * STEP_MILLIS)
+        Timestamp((u64::from(interval_at(now)) + 1) * STEP_MILLIS)
     }
 
     /// Samples the interval that ends now. The first call after a pause only reads the counters, because it is unknown
     /// when their requests arrived. The same applies to a node that was unreachable.
     pub fn record(&mut self, view: View<'_>) {
-        let interval = nearest_interval(view.now);
-        let previous = nearest_interval(self.recorded_at);
+        let interval = interval_at(view.now);
+        let previous = interval_at(self.recorded_at);
         if interval <= previous {
             return;
         }
-        let elapsed = view.now.since(std::mem::replace(&mut self.recorded_at, view.now));
-        let is_reachable =
-            |node: NodeId| view.state.nodes.contains_key(&node) && !view.inventory.is_unreachable(node, view.now);
-        self.proxies.retain(|node, _| interval == previous + 1 && is_reachable(*node));
-        self.nodes.retain(|node, _| view.state.nodes.contains_key(node));
-        self.services.retain(|name, _| view.state.services.contains_key(name));
 
+        let elapsed = view.now.since(std::mem::replace(&mut self.recorded_at, view.now));
+        self.proxies.retain(|node, _| interval == previous + 1 && is_reachable(view, *node));
+        let samples = self.measure(view, elapsed);
+
+        self.clock_offset = self.current_clock_offset(view);
+        let interval = interval.saturating_add_signed(self.clock_offset);
+        let records = samples.into_iter().map(|(key, values)| SeriesRecord {
+            key,
+            period: MetricPeriod::Hour,
+            points: vec![Point { interval, values }],
+        });
+        self.store.merge(records, view.wall_time());
+    }
+
+    fn measure(&mut self, view: View<'_>, elapsed: Duration) -> Vec<(SeriesKey, Values)> {
+        let mut samples = Vec::new();
         let mut cluster = Totals::default();
-        let mut is_measured = false;
         let mut services: BTreeMap<&ServiceName, Totals> = BTreeMap::new();
-        for (node, report) in view.inventory.all().filter(|(node, _)| is_reachable(*node)) {
+        for (node, report) in view.inventory.all().filter(|(node, _)| is_reachable(view, *node)) {
             let mut node_totals = Totals::default();
             for replica in report.replicas.values() {
                 for totals in [&mut cluster, &mut node_totals, services.entry(&replica.service).or_default()] {
@@ -94,86 +108,90 @@ impl MetricRecorder {
                     totals.requests.add(&requests);
                 }
             }
-            self.nodes.entry(node).or_default().push(interval, node_totals.sample(elapsed));
-            is_measured = true;
+            samples.push((SeriesKey::Node(node), Values::of_sample(&node_totals.sample(elapsed))));
+            samples.extend(host_sample(&report.facts).map(|host| (SeriesKey::Host(node), Values::of_host(&host))));
         }
-        if !is_measured {
-            return;
+        if samples.is_empty() {
+            return samples;
         }
-        self.cluster.push(interval, cluster.sample(elapsed));
+
+        samples.push((SeriesKey::Cluster, Values::of_sample(&cluster.sample(elapsed))));
         for name in view.state.services.keys() {
             let sample = services.get(name).map(|totals| totals.sample(elapsed)).unwrap_or_default();
-            self.services.entry(name.clone()).or_default().push(interval, sample);
+            samples.push((SeriesKey::Service(name.clone()), Values::of_sample(&sample)));
         }
+        samples
     }
 
-    pub fn cluster(&self, view: View<'_>) -> MetricHistory {
-        MetricHistory { deploys: markers(view, view.state.services.iter()), ..self.history(view, Some(&self.cluster)) }
+    /// Keeps the last offset while it is close. An offset near half a step would otherwise alternate between two
+    /// values, and each change would leave a gap.
+    fn current_clock_offset(&self, view: View<'_>) -> i32 {
+        let exact = view.inventory.clock().offset_ms() as f64 / STEP_MILLIS as f64;
+        if (exact - f64::from(self.clock_offset)).abs() < 0.75 { self.clock_offset } else { exact.round() as i32 }
     }
 
-    pub fn node(&self, view: View<'_>, node: NodeId) -> MetricHistory {
-        self.history(view, self.nodes.get(&node))
+    pub fn cluster(&self, view: View<'_>, period: MetricPeriod) -> MetricHistory {
+        let deploys = markers(view, period, view.state.services.iter());
+        MetricHistory { deploys, ..self.history(view, &SeriesKey::Cluster, period) }
+    }
+
+    pub fn node(&self, view: View<'_>, node: NodeId, period: MetricPeriod) -> MetricHistory {
+        let mut history = self.history(view, &SeriesKey::Node(node), period);
+        let hosts = self.store.values(&SeriesKey::Host(node), period, self.last_interval(view, period));
+        for (sample, host) in history.samples.iter_mut().rev().zip(hosts.into_iter().rev()) {
+            if let Some(sample) = sample {
+                sample.host = host.map(Values::to_host);
+            }
+        }
+
+        if let Some(report) = view.inventory.node_report(node) {
+            let HostFacts { cpu, memory, .. } = report.facts;
+            history.limits = MetricLimits { cpu_millis: Some(cpu.0), memory_bytes: Some(memory.0) };
+        }
+        history
     }
 
     /// `None` if the service does not exist.
-    pub fn service(&self, view: View<'_>, name: &ServiceName) -> Option<MetricHistory> {
-        let deploys = markers(view, std::iter::once(view.state.services.get_key_value(name)?));
-        let mut history = MetricHistory { deploys, ..self.history(view, self.services.get(name)) };
+    pub fn service(&self, view: View<'_>, name: &ServiceName, period: MetricPeriod) -> Option<MetricHistory> {
+        let deployed = view.state.services.get(name)?;
+        let mut history = MetricHistory {
+            deploys: markers(view, period, std::iter::once((name, deployed))),
+            limits: service_limits(deployed),
+            ..self.history(view, &SeriesKey::Service(name.clone()), period)
+        };
+
         // Earlier samples belong to another project that had the same name.
         if let Some(start) = view.state.history_start(&name.project) {
-            let earlier = (0..history.samples.len()).take_while(|index| history.time_of(*index) < start + STEP).count();
+            let first_end = start + period.step();
+            let earlier = (0..history.samples.len()).take_while(|index| history.time_of(*index) < first_end).count();
             history.samples.drain(..earlier);
         }
         Some(history)
     }
 
-    fn history(&self, view: View<'_>, series: Option<&Series>) -> MetricHistory {
-        // The interval that has just ended is not a gap while its sample is still due.
-        let last_interval = nearest_interval(self.recorded_at).max(nearest_interval(view.now).saturating_sub(1));
+    fn history(&self, view: View<'_>, key: &SeriesKey, period: MetricPeriod) -> MetricHistory {
+        let last = self.last_interval(view, period);
+        let values = self.store.values(key, period, last);
+        let step_secs = period.step().as_secs();
+
         MetricHistory {
-            end: view.inventory.clock().at(Timestamp(last_interval * STEP_MILLIS)),
-            step_secs: STEP.as_secs() as u32,
-            samples: series.map(|series| series.until(last_interval)).unwrap_or_default(),
-            deploys: Vec::new(),
+            end: Timestamp(u64::from(last) * step_secs * 1_000),
+            step_secs: step_secs as u32,
+            samples: values.into_iter().map(|values| values.map(Values::to_sample)).collect(),
+            ..MetricHistory::default()
         }
     }
-}
 
-impl Series {
-    fn push(&mut self, interval: u64, sample: MetricSample) {
-        // Growth by doubling would reserve 40 % more.
-        self.samples.reserve_exact(SAMPLES_MAX - self.samples.len());
-        let gaps = self.gaps_until(interval - 1);
-        for sample in std::iter::repeat_n(None, gaps).chain([Some(sample)]) {
-            if self.samples.len() == SAMPLES_MAX {
-                self.samples.pop_front();
-            }
-            self.samples.push_back(sample);
-        }
-        self.last_interval = interval;
-    }
-
-    /// The samples of the hour that ends with this interval, from the first one that was measured.
-    fn until(&self, interval: u64) -> Vec<Option<MetricSample>> {
-        let gaps = self.gaps_until(interval);
-        let expired = (self.samples.len() + gaps).saturating_sub(SAMPLES_MAX);
-        let samples = self.samples.iter().copied().chain(std::iter::repeat_n(None, gaps));
-        samples.skip(expired).skip_while(Option::is_none).collect()
-    }
-
-    fn gaps_until(&self, interval: u64) -> usize {
-        if self.samples.is_empty() {
-            0
-        } else {
-            interval.saturating_sub(self.last_interval).min(SAMPLES_MAX as u64) as usize
-        }
+    fn last_interval(&self, view: View<'_>, period: MetricPeriod) -> u32 {
+        // The interval that has just ended is not a gap while its sample is still due.
+        let measurement = interval_at(self.recorded_at).max(interval_at(view.now).saturating_sub(1));
+        interval_in(period, measurement.saturating_add_signed(self.current_clock_offset(view)))
     }
 }
 
 impl Totals {
     fn add_replica(&mut self, replica: &ReplicaReport) {
-        // A replica without a process may still report its last measurement.
-        if matches!(replica.phase, Phase::Starting | Phase::Ready | Phase::Unready | Phase::Stopping) {
+        if replica.phase.has_process() {
             self.cpu_millis = self.cpu_millis.saturating_add(replica.usage.cpu.0);
             self.memory_bytes = self.memory_bytes.saturating_add(replica.usage.memory.0);
             self.ready += u32::from(replica.phase == Phase::Ready);
@@ -190,25 +208,50 @@ impl Totals {
             cpu_millis: self.cpu_millis,
             memory_bytes: self.memory_bytes,
             ready: self.ready,
+            host: None,
         }
     }
+}
+
+fn is_reachable(view: View<'_>, node: NodeId) -> bool {
+    view.state.nodes.contains_key(&node) && !view.inventory.is_unreachable(node, view.now)
+}
+
+fn host_sample(facts: &HostFacts) -> Option<HostSample> {
+    let load = facts.load?;
+    let [cpu_pressure, memory_pressure, io_pressure] =
+        PressureResource::ALL.map(|resource| load.pressure(resource).map(|pressure| pressure.percent));
+
+    let memory_bytes = facts.memory_used().0;
+    Some(HostSample { cpu_millis: load.cpu.0, memory_bytes, cpu_pressure, memory_pressure, io_pressure })
 }
 
 fn quantile_micros(latency: &Histogram, share: f64) -> Option<u32> {
     latency.quantile(share).map(|time| u32::try_from(time.as_micros()).unwrap_or(u32::MAX))
 }
 
-/// The interval whose end is nearest, because a timer may fire slightly early or late.
-fn nearest_interval(time: Timestamp) -> u64 {
-    (time.0 + STEP_MILLIS / 2) / STEP_MILLIS
+/// A module has none, because its resource use is not measured.
+fn service_limits(deployed: &DeployedService) -> MetricLimits {
+    let spec = deployed.spec();
+    if spec.is_module() {
+        return MetricLimits::default();
+    }
+
+    // A job has no desired replicas, and runs one container at a time.
+    let replicas = deployed.desired_replicas().max(1);
+    MetricLimits {
+        cpu_millis: spec.resources.cpu.map(|cpu| cpu.0.saturating_mul(replicas)),
+        memory_bytes: spec.resources.memory.map(|memory| memory.0.saturating_mul(u64::from(replicas))),
+    }
 }
 
-/// The newest revisions of the last hour, oldest first.
+/// The newest revisions of the period, oldest first.
 fn markers<'a>(
     view: View<'_>,
+    period: MetricPeriod,
     services: impl Iterator<Item = (&'a ServiceName, &'a DeployedService)>,
 ) -> Vec<DeployMarker> {
-    let start = view.wall_time() - PERIOD;
+    let start = view.wall_time() - period.duration();
     let mut markers = Vec::new();
     for (name, deployed) in services {
         for (revision, record) in deployed.revisions.iter().filter(|(_, record)| record.at >= start) {

@@ -26,31 +26,36 @@ pub struct Monitor {
     present: BTreeMap<String, (Timestamp, Timestamp)>,
     /// Since when each reported problem is known to be absent.
     absent: BTreeMap<String, Timestamp>,
+    /// The code of each reported finding when it was last seen as a warning.
+    warning_codes: BTreeMap<String, String>,
 }
 
 /// The changes to propose. They are returned again until the state contains them.
 #[derive(Debug)]
-pub struct ProblemChanges<'a> {
-    pub found: Vec<&'a HealthFinding>,
+pub struct ProblemChanges {
+    pub found: Vec<HealthFinding>,
     pub cleared: Vec<ProblemChange>,
 }
 
 impl Monitor {
-    pub fn observe<'a>(&mut self, state: &State, health: &'a Health, now: Timestamp) -> ProblemChanges<'a> {
-        self.present.retain(|key, (_, last)| has_finding(health, key) || now.since(*last) < ABSENCE_MAX);
+    pub fn observe(&mut self, state: &State, health: &Health, now: Timestamp) -> ProblemChanges {
+        let findings = self.with_escalations(state, health);
+        self.present.retain(|key, (_, last)| is_cause(&findings, key) || now.since(*last) < ABSENCE_MAX);
+
+        // The effect of another finding is not reported, and its timer starts only when it outlasts its cause.
         let mut found = Vec::new();
-        for finding in &health.findings {
+        for finding in findings.iter().filter(|finding| finding.caused_by.is_none()) {
             let (first, last) = self.present.entry(finding.key.clone()).or_insert((now, now));
             *last = now;
             if now.since(*first) >= DEBOUNCE && !state.problems.contains_key(&finding.key) {
-                found.push(finding);
+                found.push(finding.clone());
             }
         }
 
         let before = std::mem::take(&mut self.absent);
         let mut cleared = Vec::new();
         for (key, problem) in &state.problems {
-            if has_finding(health, key) || is_unknown(state, health, problem) {
+            if findings.iter().any(|finding| finding.key == *key) || is_unknown(state, health, problem) {
                 continue;
             }
             let since = before.get(key).copied().unwrap_or(now);
@@ -61,10 +66,34 @@ impl Monitor {
         }
         ProblemChanges { found, cleared }
     }
+
+    /// A service has one finding, so a lasting warning, such as an abandoned update, would hide a later outage. A
+    /// critical problem of another kind is therefore tracked under a second key.
+    fn with_escalations(&mut self, state: &State, health: &Health) -> Vec<HealthFinding> {
+        self.warning_codes.retain(|key, _| state.problems.contains_key(key));
+
+        let mut findings = health.findings.clone();
+        for finding in health.findings.iter().filter(|finding| finding.is_service_diagnosis()) {
+            let key = format!("{}:critical", finding.key);
+            let is_reported = state.problems.contains_key(&finding.key);
+            let is_other_fault = self.warning_codes.get(&finding.key).is_some_and(|code| *code != finding.code);
+
+            match finding.severity {
+                HealthSeverity::Warning if is_reported => {
+                    self.warning_codes.insert(finding.key.clone(), finding.code.clone());
+                }
+                HealthSeverity::Critical if is_other_fault || state.problems.contains_key(&key) => {
+                    findings.push(HealthFinding { key, ..finding.clone() });
+                }
+                HealthSeverity::Warning | HealthSeverity::Critical => {}
+            }
+        }
+        findings
+    }
 }
 
-fn has_finding(health: &Health, key: &str) -> bool {
-    health.findings.iter().any(|finding| finding.key == key)
+fn is_cause(findings: &[HealthFinding], key: &str) -> bool {
+    findings.iter().any(|finding| finding.key == key && finding.caused_by.is_none())
 }
 
 /// Whether a finding may be missing only because it was not measured.
@@ -138,7 +167,8 @@ mod tests {
         HealthCheck { name: name.to_owned(), outcome, detail: String::new() }
     }
 
-    /// `x`: the finding is present; `.`: its check passes; `?`: its check is unknown.
+    /// `x`: the finding is present; `.`: its check passes; `?`: its check is unknown. A service has an abandoned update
+    /// (`u`), some errors (`e`), an outage (`E`), or an outage that the finding causes (`c`).
     fn health(sample: char) -> Health {
         let finding = HealthFinding {
             key: "disk-full:one".to_owned(),
@@ -149,6 +179,7 @@ mod tests {
             cause: "the disk is full".to_owned(),
             evidence: Vec::new(),
             fix: Some("delete files".to_owned()),
+            caused_by: None,
         };
 
         let outcome = match sample {
@@ -157,8 +188,24 @@ mod tests {
             _ => CheckOutcome::Passed,
         };
 
+        let code = if sample == 'u' { "rolled-back" } else { "errors" };
+        let of_service = HealthFinding {
+            key: HealthFinding::service_key(&"shop/api".parse().unwrap()),
+            code: code.to_owned(),
+            severity: if matches!(sample, 'E' | 'c') { HealthSeverity::Critical } else { HealthSeverity::Warning },
+            cause: code.to_owned(),
+            fix: None,
+            caused_by: (sample == 'c').then(|| finding.key.clone()),
+            ..finding.clone()
+        };
+
         Health {
-            findings: (sample == 'x').then_some(finding).into_iter().collect(),
+            findings: match sample {
+                'x' => vec![finding],
+                'c' => vec![finding, of_service],
+                'u' | 'e' | 'E' => vec![of_service],
+                _ => Vec::new(),
+            },
             checks: vec![check("disk", outcome), check("unrelated", CheckOutcome::Unknown)],
         }
     }
@@ -179,7 +226,7 @@ mod tests {
             }
             let health = health(sample);
             let ProblemChanges { found, mut cleared } = monitor.observe(&state, &health, Timestamp(step * 10_000));
-            cleared.extend(found.into_iter().map(|finding| report(&health, finding, None)));
+            cleared.extend(found.iter().map(|finding| report(&health, finding, None)));
             apply(&mut state, step, cleared);
         }
         state.events.iter().map(|event| format!("{} {}", event.index.0 * 10, event.text)).collect()
@@ -190,6 +237,19 @@ mod tests {
     #[test]
     fn a_problem_is_reported_once_when_it_persists_and_once_when_it_clears() {
         assert_eq!(events("xxxxxxxxxx.........."), [FOUND, "160 resolved: the disk is full"]);
+    }
+
+    #[test]
+    fn an_effect_is_reported_only_if_it_outlasts_its_cause() {
+        assert_eq!(events("ccccccccEEEE.."), [FOUND]);
+        assert_eq!(events("ccccccccEEEEEEE")[2], "140 critical: errors");
+    }
+
+    #[test]
+    fn a_persistent_warning_does_not_hide_an_outage_and_a_growing_fault_is_reported_once() {
+        let expected = ["60 warning: rolled-back", "140 critical: errors", "270 resolved: errors"];
+        assert_eq!(events("uuuuuuuuEEEEEEEE|EEEEuuuuuuuu"), expected);
+        assert_eq!(events("eeeeeeeeEEEEEEEEEE"), ["60 warning: errors"]);
     }
 
     #[test]

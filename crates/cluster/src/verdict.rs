@@ -251,7 +251,9 @@ pub(crate) mod tests {
             autoscale: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,
+            severity: None,
             recent_traffic: Window::default(),
+            requests: None,
             last_receipt: None,
         }
     }

@@ -79,6 +79,27 @@ pub fn steps(project: &Project) -> Vec<String> {
     secrets::commands(project).iter().map(|command| format!("run before the deploy: {command}")).collect()
 }
 
+/// Changes the template of an application so that it builds the Dockerfile beside it, which exposes `port`.
+pub fn with_dockerfile(template: &str, port: Option<u16>) -> String {
+    let mut editor = TemplateEditor::new(template);
+    editor.replace("image", "build = \".\"                        # the Dockerfile in this directory\n");
+    // These values are examples, and would make an existing application fail.
+    editor.replace("command", "# command = [\"work\"]               # replaces the CMD of the Dockerfile\n");
+    editor.replace("health", "# health = \"/healthz\"              # a path that responds with 200 while it works\n");
+
+    if let Some(port) = port {
+        editor.replace("port", &format!("{:<35}# from the Dockerfile\n", format!("port = {port}")));
+    }
+    editor.text
+}
+
+/// The line of `[service.env]` with which an application reaches the database of this template.
+pub fn connection_variable(template_name: &str) -> Option<String> {
+    let (services, _) = description::read(template_name);
+    let address = services.first()?.kind.address()?;
+    Some(format!("{} = {}", address.variable, quoted(address.url)))
+}
+
 fn render_services(services: &[DescribedService], notes: &mut Vec<String>) -> String {
     let mut names: Vec<String> = Vec::new();
     let mut texts = Vec::new();
@@ -156,10 +177,15 @@ impl TemplateEditor {
         None
     }
 
-    fn remove(&mut self, key: &str) {
+    /// Replaces the line that sets `key`, if there is one.
+    fn replace(&mut self, key: &str, line: &str) {
         if let Some((start, end)) = self.line_of(key, self.end_of_keys()) {
-            self.text.replace_range(start..end, "");
+            self.text.replace_range(start..end, line);
         }
+    }
+
+    fn remove(&mut self, key: &str) {
+        self.replace(key, "");
     }
 
     fn set(&mut self, key: &str, value: &str) {

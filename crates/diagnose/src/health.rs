@@ -1,25 +1,32 @@
-//! The diagnosis engine. [`evaluate`] turns the state and the latest measurements into findings, and records which
-//! checks ran. `status`, `why`, `ask`, `doctor` and the monitor all read its result. Each child module checks one kind
-//! of symptom.
+//! The diagnosis engine. [`evaluate`] turns the state, the latest measurements and recent log lines into findings, and
+//! records which checks ran. Every command, the dashboards and the monitor show its result. Most child modules check
+//! one kind of symptom, and `ranking` selects the one finding of each service.
 
 mod backups;
 mod certificates;
 mod check;
 mod clocks;
 mod connections;
+mod credentials;
 mod denied;
+mod dependency;
 mod dns;
+mod evaluation;
 mod firewall;
 mod hosts;
 mod links;
+mod load;
+mod logs;
 mod nodes;
 mod notifications;
 pub mod present;
 mod pushes;
+mod ranking;
 mod rejections;
 pub mod replication;
 mod requests;
 mod resources;
+mod revision;
 mod services;
 mod spread;
 #[cfg(test)]
@@ -29,12 +36,15 @@ mod volumes;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck};
 
 use self::check::Check;
-pub use self::check::{DiskProbe, Inputs, Scope};
+pub use self::check::{DiskProbe, Inputs, Scope, TimedLine};
+pub use self::evaluation::Evaluation;
+pub use self::logs::{LogSource, condense};
+pub use self::ranking::{Origin, ServiceFinding};
 
 /// The findings and checks within the scope of the inputs.
-pub fn evaluate(inputs: &Inputs<'_>) -> Health {
+pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
     let mut health = Health::default();
-    // Causes come first: later checks omit the effects that an earlier finding explains.
+    // Causes come first.
     record(&mut health, Some(hosts::leader_disk(inputs)));
 
     record_in_scope(&mut health, inputs, Some(nodes::check(inputs)));
@@ -44,27 +54,27 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     if matches!(inputs.scope, Scope::Cluster) {
         record_in_scope(&mut health, inputs, Some(replication::check(inputs)));
         record_in_scope(&mut health, inputs, Some(hosts::check(inputs)));
+        record_in_scope(&mut health, inputs, load::check(inputs));
         record_in_scope(&mut health, inputs, Some(clocks::check(inputs)));
         record_in_scope(&mut health, inputs, notifications::check(inputs));
     }
 
     record_in_scope(&mut health, inputs, volumes::check(inputs));
-    let services = services::check(inputs, &health.findings);
+    let position = health.findings.len();
+    let (services, problems) = services::check(inputs);
     record_in_scope(&mut health, inputs, Some(services));
     record_in_scope(&mut health, inputs, Some(resources::check(inputs)));
     record_in_scope(&mut health, inputs, Some(denied::check(inputs)));
     record_in_scope(&mut health, inputs, Some(connections::check(inputs)));
     record_in_scope(&mut health, inputs, Some(rejections::check(inputs)));
 
-    let requests = requests::check(inputs, &health.findings);
-    record_in_scope(&mut health, inputs, Some(requests));
+    record_in_scope(&mut health, inputs, Some(requests::check(inputs)));
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
     record_in_scope(&mut health, inputs, backups::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));
     record_in_scope(&mut health, inputs, spread::check(inputs));
 
-    health.findings.sort_by_key(|finding| finding.severity);
-    health
+    Evaluation::new(inputs, health, &problems, position)
 }
 
 fn record_in_scope(health: &mut Health, inputs: &Inputs<'_>, check: Option<Check>) {
@@ -73,13 +83,12 @@ fn record_in_scope(health: &mut Health, inputs: &Inputs<'_>, check: Option<Check
 
 /// `None` is a check that does not apply, such as backups in a cluster without a repository.
 fn record(health: &mut Health, check: Option<Check>) {
-    let Some(Check { name, success_text, unknown_reason, explained_symptom, findings }) = check else { return };
-    let (outcome, detail) =
-        match (findings.first().map(|first| first.cause.clone()).or(explained_symptom), unknown_reason) {
-            (Some(problem), _) => (CheckOutcome::Failed, problem),
-            (None, Some(reason)) => (CheckOutcome::Unknown, reason),
-            (None, None) => (CheckOutcome::Passed, success_text.to_owned()),
-        };
+    let Some(Check { name, success_text, unknown_reason, findings }) = check else { return };
+    let (outcome, detail) = match (findings.first().map(|first| first.cause.clone()), unknown_reason) {
+        (Some(problem), _) => (CheckOutcome::Failed, problem),
+        (None, Some(reason)) => (CheckOutcome::Unknown, reason),
+        (None, None) => (CheckOutcome::Passed, success_text.to_owned()),
+    };
     health.checks.push(HealthCheck { name: name.to_owned(), outcome, detail });
     health.findings.extend(findings);
 }

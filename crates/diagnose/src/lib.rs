@@ -7,7 +7,10 @@ mod compose_hints;
 pub mod doctor;
 pub mod health;
 mod line;
+pub mod overload;
 pub mod protection;
 pub mod status;
 pub mod unplaced;
 pub mod why;
+
+pub use self::line::rule_causes;

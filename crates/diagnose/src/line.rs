@@ -3,6 +3,7 @@
 
 mod advice;
 mod rules;
+mod settings;
 mod startup;
 mod text;
 
@@ -10,7 +11,12 @@ use orca_model::diagnosis::Code;
 
 pub use self::advice::{Advice, ReachableService, advice};
 use self::rules::Rule;
-pub use self::text::{ERROR_SCORE_MIN, error_score, is_advisory, is_noise, quote, sanitize};
+pub use self::rules::rule_causes;
+pub use self::settings::adapt_to_settings;
+pub use self::text::{
+    ERROR_SCORE_MIN, error_score, has_fatal_level, is_advisory, is_exception, is_harmless, is_noise, mentions_server,
+    mentions_startup, quote, sanitize,
+};
 
 /// An error that a log line reports.
 #[derive(Debug, Clone, PartialEq, Eq)]

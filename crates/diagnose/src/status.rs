@@ -182,7 +182,9 @@ pub fn service(
         rollout,
         waiting: waiting.iter().cloned().chain(awaits_proxies.then_some(WaitReason::ForProxies)).collect(),
         diagnosis: why::why(view, name, waiting),
+        severity: None,
         recent_traffic: view.recent_window(name).unwrap_or_default(),
+        requests: why::symptom::summary(view, name),
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
@@ -213,6 +215,9 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
         }
     }
 
+    let current_error =
+        report.filter(|report| !why::is_recycling(report)).and_then(|report| report.current_error.clone());
+
     ReplicaStatus {
         id,
         node: placement.node,
@@ -232,7 +237,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
         last_exit: report
             .and_then(|report| report.last_exit.clone())
             .map(|exit| Exit { at: wall_time(exit.at), ..exit }),
-        current_error: report.and_then(|report| report.current_error.clone()).map(|error| ReplicaError {
+        current_error: current_error.map(|error| ReplicaError {
             at: wall_time(error.at),
             retry_at: error.retry_at.map(wall_time),
             ..error

@@ -5,6 +5,7 @@
 //! replica, and [`output`] interprets its last log lines.
 
 mod attempt;
+mod candidate;
 mod certificate;
 mod failure;
 mod finished;
@@ -15,6 +16,7 @@ mod output;
 mod probe;
 mod reboot;
 mod replica;
+pub mod symptom;
 #[cfg(test)]
 mod tests;
 mod volume;
@@ -40,9 +42,15 @@ use orca_model::state::{
 };
 use orca_model::time::Timestamp;
 
+pub(crate) use self::candidate::{Candidate, is_effect};
 pub use self::failure::explain_failure;
-pub use self::output::{needs_logs, with_logs};
+pub use self::output::needs_logs;
+pub(crate) use self::output::{
+    DecisiveLine, decisive_line_of, reachable_services, ready_replica_exists, relevant_lines,
+};
+pub(crate) use self::replica::is_recycling;
 pub use self::replica::replica;
+use self::symptom::SymptomKind;
 pub(crate) use self::volume_copies::diagnose_conflict;
 use crate::autoscale;
 
@@ -57,45 +65,89 @@ const PORT_LIMIT_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// After a node has not reported for this long, its peers' probes show whether it is still running.
 const PROBES_CURRENT_AFTER: Duration = Duration::from_secs(5);
 /// Fewer errors in the last minute may be a client's mistake.
-const ERRORS_MIN: u64 = 5;
+pub(crate) const ERRORS_MIN: u64 = 5;
+/// How long a lost response is reported. It is shorter than the monitor's delay, so that a burst that has ended is not
+/// notified.
+const LOST_RESPONSE_REPORT_PERIOD: Duration = Duration::from_secs(45);
+/// How long an exit explains failed connections and error lines.
+const EXIT_EFFECT_PERIOD: Duration = Duration::from_secs(2 * 60);
 
-/// Diagnoses a service. Returns `None` if it runs as deployed.
+/// Diagnoses a service from its own state and measurements. Returns `None` if it runs as deployed. The
+/// [engine](crate::health) adds the causes in logs and in other services.
 pub fn why(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
-    diagnoses(view, name, waiting, 1).pop()
+    worst_problem(view, name, waiting).map(|candidate| candidate.diagnosis)
 }
 
-/// Up to `limit` diagnoses of a service, worst first.
-pub fn diagnoses(view: View<'_>, name: &ServiceName, waiting: &[WaitReason], limit: usize) -> Vec<Diagnosis> {
-    let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
-    let checks: [&dyn Fn() -> Option<Diagnosis>; 21] = [
-        &|| diagnose_unready(view, name, waiting),
-        &|| volume_copies::diagnose_mounted_conflict(view, name, deployed),
-        &|| diagnose_maintenance(name, deployed),
-        &|| certificate::diagnose_expiry(view, &name.project, deployed),
-        &|| diagnose_forward_auth(view, name, deployed),
-        &|| module_memory_shortage(view, name),
-        &|| invalid_responses(view, name, deployed),
-        &|| high_error_rate(view, name),
-        &|| probe::diagnose_slow_probes(view, name),
-        &|| route_conflict(view, name, deployed),
-        &|| certificate::diagnose_order_failure(view, &name.project, deployed),
-        &|| diagnose_unreachable_engine(view, name),
-        &|| diagnose_blocked_drain(view, name, deployed, waiting),
-        &|| recent_failure(view, name, deployed),
-        &|| diagnose_autoscale_limit(view, name, deployed),
-        &|| diagnose_schedule_failure(name, deployed),
-        &|| attempt::failed_job(name, deployed),
-        &|| diagnose_closed_port(view, name, deployed),
-        &|| diagnose_port_limit(view, name, deployed),
-        &|| local_only_dns(view, name),
-        &|| finished::diagnose_completion(name, deployed).or_else(|| diagnose_zero_scale(name, deployed)),
-    ];
-    // The checks run lazily.
-    let mut diagnoses: Vec<Diagnosis> = checks.into_iter().filter_map(|check| check()).take(limit).collect();
-    for diagnosis in &mut diagnoses {
-        crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+pub(crate) fn worst_problem(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Candidate> {
+    let deployed = view.state.services.get(name)?;
+    if let Some(diagnosis) = blocking_problem(view, name, deployed, waiting) {
+        return Some(with_adapted_fix(view, name, diagnosis.into()));
     }
-    diagnoses
+
+    serving_problem(view, name, deployed).or_else(|| minor_problem(view, name, deployed, waiting))
+}
+
+fn with_adapted_fix(view: View<'_>, name: &ServiceName, mut candidate: Candidate) -> Candidate {
+    crate::compose_hints::adapt(view.state, name, &mut candidate.diagnosis.fix);
+    candidate
+}
+
+/// A problem that keeps requests from reaching the application.
+fn blocking_problem(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> Option<Diagnosis> {
+    diagnose_unready(view, name, waiting)
+        .or_else(|| volume_copies::diagnose_mounted_conflict(view, name, deployed))
+        .or_else(|| diagnose_maintenance(name, deployed))
+        .or_else(|| certificate::diagnose_expiry(view, &name.project, deployed))
+        .or_else(|| diagnose_forward_auth(view, name, deployed))
+        .or_else(|| module_memory_shortage(view, name))
+}
+
+/// A problem that shows in the responses, the probes or the output of ready replicas.
+pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Candidate> {
+    let has_exited = recent_exit(view, name, deployed).is_some_and(|(at, _)| view.now.since(at) < EXIT_EFFECT_PERIOD);
+    let mut symptoms = symptom::symptoms(view, name).into_iter();
+    let symptom = symptoms
+        .find(|symptom| !has_exited || !matches!(symptom.kind, SymptomKind::Unreachable | SymptomKind::ErrorLines));
+
+    let slow_probes = probe::diagnose_slow_probes(view, name).map(Candidate::from);
+    let candidate = match (invalid_responses(view, name, deployed, symptom.is_some()), symptom) {
+        (Some(invalid), _) => invalid.into(),
+        // Probes that time out show more than that the service is slow.
+        (None, Some(symptom)) if matches!(symptom.kind, SymptomKind::Slow | SymptomKind::ErrorLines) => {
+            slow_probes.unwrap_or_else(|| symptom.into())
+        }
+        (None, Some(symptom)) => symptom.into(),
+        (None, None) => slow_probes?,
+    };
+    Some(with_adapted_fix(view, name, candidate))
+}
+
+/// A problem of a service whose requests succeed.
+pub(crate) fn minor_problem(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> Option<Candidate> {
+    route_conflict(view, name, deployed)
+        .or_else(|| certificate::diagnose_order_failure(view, &name.project, deployed))
+        .or_else(|| diagnose_unreachable_engine(view, name))
+        .or_else(|| diagnose_blocked_drain(view, name, deployed, waiting))
+        .or_else(|| recent_failure(view, name, deployed))
+        .or_else(|| diagnose_autoscale_limit(view, name, deployed))
+        .or_else(|| diagnose_schedule_failure(name, deployed))
+        .or_else(|| attempt::failed_job(name, deployed))
+        .or_else(|| diagnose_closed_port(view, name, deployed))
+        .or_else(|| diagnose_port_limit(view, name, deployed))
+        .or_else(|| local_only_dns(view, name))
+        .or_else(|| finished::diagnose_completion(name, deployed))
+        .or_else(|| diagnose_zero_scale(name, deployed))
+        .map(|diagnosis| with_adapted_fix(view, name, diagnosis.into()))
 }
 
 /// Explains why a service does not run as deployed yet. Ignores the problems of a service that is serving.
@@ -490,36 +542,36 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
     })
 }
 
-/// All replicas are ready, but most responses are errors.
-fn high_error_rate(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let window = view.recent_window(name)?;
-    let spec = view.state.services.get(name)?.spec();
-    // Requests that never reached a replica are not the service's errors.
-    let requests = window.requests.saturating_sub(window.unserved);
-    let errors = window.errors.saturating_sub(window.unserved);
-
-    (errors >= ERRORS_MIN && errors * 2 >= requests).then(|| {
-        let key = if spec.is_module() { "timeout_secs" } else { "response_timeout_secs" };
-        Diagnosis::new(
-            Code::Errors,
-            format!("it is ready, but {errors} of its {requests} requests in the last minute ended in an error (5xx)"),
-            format!("read its log: orca logs {name} --tail 50; a 504 means that it took longer than `{key}`"),
-        )
-    })
-}
-
-/// All replicas are ready, but recent responses of one could not be forwarded, or only in part.
-fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+/// All replicas are ready, but recent responses of one could not be forwarded, or only in part. Defects are counted for
+/// minutes, so they come before a present symptom only if they account for it.
+fn invalid_responses(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    has_symptom: bool,
+) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+    let mut total = 0;
     let candidates = serving.filter_map(|(id, placement)| {
-        let defects = recent_defects(view, id);
+        let mut defects = recent_defects(view, id);
+        // Timeouts are a symptom, which is judged on the present requests.
+        defects.counts.remove(&ResponseDefect::Late);
         // An exiting process loses a few responses, while a faulty one sends invalid responses repeatedly.
         let worst = defects.counts.iter().max_by_key(|(defect, count)| (is_protocol_violation(**defect), **count));
         let (defect, count) = worst.map(|(defect, count)| (*defect, *count))?;
-        let is_significant = is_protocol_violation(defect) || count >= ERRORS_MIN;
+        total += count;
+
+        let is_present = view.now.since(defects.last) < LOST_RESPONSE_REPORT_PERIOD;
+        let is_significant = is_protocol_violation(defect) || count >= ERRORS_MIN && is_present;
         is_significant.then_some((count, id, placement, defect, defects))
     });
     let (count, id, placement, defect, defects) = candidates.max_by_key(|(count, ..)| *count)?;
+
+    let errors = view.recent_window(name).map_or(0, |window| window.errors);
+    let is_old = view.now.since(defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
+    if has_symptom && (total * 2 < errors || is_old && errors > 0) {
+        return None;
+    }
 
     let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
@@ -577,8 +629,10 @@ fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> Str
         ResponseDefect::NoResponse | ResponseDefect::HeadTruncated | ResponseDefect::BodyTruncated => {
             format!("find out why it closes connections: orca logs {name} --tail 50")
         }
-        ResponseDefect::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
-        ResponseDefect::Late => "raise `response_timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Late if spec.is_module() => {
+            "raise `timeout_secs` in [service.module], or make it respond faster".to_owned()
+        }
+        ResponseDefect::Late => probe::timeout_fix(name, spec),
         ResponseDefect::Syntax if spec.edge.protocol == Protocol::Https => {
             "make sure that it speaks HTTP/1 over TLS on its `port`, or remove `protocol = \"https\"`".to_owned()
         }
@@ -699,7 +753,7 @@ fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Dia
 fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let exits = serving.filter_map(|(id, placement)| {
-        let report = view.inventory.replica(placement.node, id)?;
+        let report = view.inventory.replica(placement.node, id).filter(|report| !is_recycling(report))?;
         let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < EXIT_REPORT_PERIOD)?;
         Some((exit.at, id, placement, report, exit))
     });
@@ -749,7 +803,9 @@ fn replica_failure(
         let placement = view.state.placements.get(&id).filter(|_| report.is_none());
         match placement.and_then(|placement| diagnose_unapplied_instruction(view, placement.node, placement.since)) {
             Some(unapplied) => Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied },
-            None => Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs`"),
+            None => {
+                Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs` in [service.deploy]")
+            }
         }
     });
 

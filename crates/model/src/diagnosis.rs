@@ -131,6 +131,10 @@ pub enum Code {
     CallDenied,
     /// Its load needs more replicas than `autoscale.max` or the nodes allow.
     AutoscaleLimited,
+    /// It responds much more slowly than before, or its clients stop waiting.
+    Slow,
+    /// Its replicas are ready, but log errors continuously.
+    ErrorsLogged,
 }
 
 impl fmt::Display for Code {

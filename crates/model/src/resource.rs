@@ -15,6 +15,13 @@ pub struct Memory(pub u64);
 #[serde(transparent)]
 pub struct Cpu(pub u32);
 
+impl Cpu {
+    /// This amount as a percentage of `capacity`, up to 100.
+    pub fn percent_of(self, capacity: Cpu) -> u64 {
+        (u64::from(self.0) * 100 / u64::from(capacity.0.max(1))).min(100)
+    }
+}
+
 /// The resource limits of a service, which are also its reservations. An absent value means no limit and no
 /// reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

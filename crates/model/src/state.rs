@@ -21,6 +21,7 @@ pub mod preview;
 pub mod problem;
 pub mod recovery;
 mod registries;
+mod removed_projects;
 mod restores;
 mod revisions;
 mod rollout;
@@ -120,6 +121,9 @@ pub struct State {
     /// When the last preview of each name ended, by the wall clock. From cluster version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ended_previews: BTreeMap<Label, Timestamp>,
+    /// When the last service of each removed project was deleted, by the wall clock. From cluster version 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_projects: BTreeMap<Label, Timestamp>,
     /// The projects in which a service was removed without its volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "kept_volumes")]

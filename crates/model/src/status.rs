@@ -9,6 +9,8 @@ pub mod metrics;
 pub mod moves;
 pub mod operation;
 pub mod rebalance;
+pub mod requests;
+pub mod rollback;
 pub mod traffic;
 pub mod volume;
 
@@ -21,7 +23,7 @@ use self::backup::VolumeBackup;
 use self::volume::PinnedBy;
 use crate::autoscale::AutoscaleStatus;
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::health::Health;
+use crate::diagnosis::health::{Health, HealthSeverity};
 use crate::gpu::GpuId;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::network::{PeerPath, PortPath};
@@ -199,9 +201,15 @@ pub struct ServiceStatus {
     /// The diagnosis; null if the service runs as deployed.
     #[serde(rename = "why")]
     pub diagnosis: Option<Diagnosis>,
+    /// The severity of the diagnosis. Absent if there is no problem, as for a service that is starting or was stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub severity: Option<HealthSeverity>,
     /// The traffic of the last minute.
     #[serde(rename = "recent")]
     pub recent_traffic: Window,
+    /// The requests that the diagnosis has judged. Absent if no node measures them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<requests::RequestSummary>,
     pub last_receipt: Option<Receipt>,
 }
 
@@ -209,6 +217,18 @@ impl ServiceStatus {
     /// Whether all replicas have exited with code 0 and are not restarted.
     pub fn is_completed(&self) -> bool {
         self.state == ServiceState::Running && self.completed_replicas > 0 && self.desired_replicas == 0
+    }
+
+    /// The state to show. `state` describes the replicas, which can all be ready while every request fails.
+    pub fn displayed_state(&self) -> ServiceState {
+        let is_failing = self.state == ServiceState::Running && self.severity == Some(HealthSeverity::Critical);
+        if is_failing { ServiceState::Failing } else { self.state }
+    }
+
+    /// Whether the service counts as unhealthy. The state decides for an older server, which sends no severity.
+    pub fn is_unhealthy(&self) -> bool {
+        self.severity.is_some()
+            || matches!(self.state, ServiceState::Degraded | ServiceState::Failing | ServiceState::CrashLooping)
     }
 
     /// The receipt of this revision's rollout, if it was the last one to finish.

@@ -1,4 +1,4 @@
-//! Draws the last hour of requests, errors, latency, CPU and memory as bar charts over one time axis.
+//! Draws requests, errors, latency, CPU and memory, and the pressure on a node, as bar charts over one time axis.
 //!
 //! A column shows the maximum of its samples, so a short spike is visible at any width. An interval that was not
 //! measured is blank, and a measured zero is an underscore.
@@ -8,7 +8,9 @@ use std::time::Duration;
 use orca_model::human::{age, format_thousands, latency};
 use orca_model::resource::Memory;
 use orca_model::state::Outcome;
-use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample, SAMPLES_MAX};
+use orca_model::status::metrics::{
+    DeployMarker, MetricHistory, MetricLimits, MetricPeriod, MetricSample, MetricSubject, SAMPLES_MAX,
+};
 use orca_model::time::Timestamp;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
@@ -25,29 +27,57 @@ struct Series {
     style: Style,
     value: fn(&MetricSample) -> Option<f64>,
     format: fn(f64) -> String,
+    limit: fn(&MetricLimits) -> Option<f64>,
 }
 
-const SERIES: [Series; 5] = [
-    Series { name: "Requests", style: CYAN, value: |sample| Some(sample.requests.into()), format: rate },
-    Series { name: "Errors", style: RED, value: |sample| Some(sample.errors.into()), format: rate },
-    Series {
-        name: "Latency p99",
-        style: MAGENTA,
-        value: |sample| sample.p99_us.map(f64::from),
-        format: |micros| latency(micros as u64),
-    },
-    Series {
-        name: "CPU",
-        style: GREEN,
-        value: |sample| Some(sample.cpu_millis.into()),
-        format: |millis| format!("{:.2}", millis / 1000.0),
-    },
-    Series {
-        name: "Memory",
-        style: BLUE,
-        value: |sample| Some(sample.memory_bytes as f64),
-        format: |bytes| Memory(bytes as u64).to_string(),
-    },
+const REQUESTS: Series = Series {
+    name: "Requests",
+    style: CYAN,
+    value: |sample| Some(sample.requests.into()),
+    format: rate,
+    limit: |_| None,
+};
+const ERRORS: Series = Series { name: "Errors", style: RED, value: |sample| Some(sample.errors.into()), ..REQUESTS };
+const LATENCY: Series = Series {
+    name: "Latency p99",
+    style: MAGENTA,
+    value: |sample| sample.p99_us.map(f64::from),
+    format: |micros| latency(micros as u64),
+    limit: |_| None,
+};
+const CPU: Series = Series {
+    name: "CPU",
+    style: GREEN,
+    value: |sample| Some(sample.cpu_millis.into()),
+    format: |millis| format!("{:.2}", millis / 1000.0),
+    limit: |limits| limits.cpu_millis.map(f64::from),
+};
+const MEMORY: Series = Series {
+    name: "Memory",
+    style: BLUE,
+    value: |sample| Some(sample.memory_bytes as f64),
+    format: |bytes| Memory(bytes as u64).to_string(),
+    limit: |limits| limits.memory_bytes.map(|bytes| bytes as f64),
+};
+const CPU_PRESSURE: Series = Series {
+    name: "CPU pressure",
+    style: YELLOW,
+    value: |sample| sample.host?.cpu_pressure.map(f64::from),
+    format: |percent| format!("{percent}%"),
+    limit: |_| None,
+};
+
+const REPLICA_SERIES: &[Series] = &[REQUESTS, ERRORS, LATENCY, CPU, MEMORY];
+/// For a node that reports its load, CPU and memory include the processes that are not replicas.
+const HOST_SERIES: &[Series] = &[
+    REQUESTS,
+    ERRORS,
+    LATENCY,
+    Series { value: |sample| Some(sample.host?.cpu_millis.into()), ..CPU },
+    Series { value: |sample| Some(sample.host?.memory_bytes as f64), ..MEMORY },
+    CPU_PRESSURE,
+    Series { name: "Mem pressure", value: |sample| sample.host?.memory_pressure.map(f64::from), ..CPU_PRESSURE },
+    Series { name: "I/O pressure", value: |sample| sample.host?.io_pressure.map(f64::from), ..CPU_PRESSURE },
 ];
 
 impl Series {
@@ -56,18 +86,32 @@ impl Series {
     }
 }
 
+pub fn title(subject: &MetricSubject, period: MetricPeriod) -> String {
+    let name = match subject {
+        MetricSubject::Cluster => "the cluster".to_owned(),
+        MetricSubject::Service(service) => service.to_string(),
+        MetricSubject::Node(node) => sanitize(node),
+    };
+    let note = if period.is_hour() { String::new() } else { format!(", peaks of {}", age(period.step())) };
+
+    format!("Last {} of {name}{note}", period.name())
+}
+
 /// Only the headings are returned if the height leaves no row for each chart.
 pub fn lines(history: &MetricHistory, now: Timestamp, width: usize, height: usize) -> Vec<Line<'static>> {
-    let rows = (height.saturating_sub(AXIS_ROWS) / SERIES.len()).saturating_sub(1);
+    let has_host = history.samples.iter().flatten().any(|sample| sample.host.is_some());
+    let charts = if has_host { HOST_SERIES } else { REPLICA_SERIES };
+    let rows = (height.saturating_sub(AXIS_ROWS) / charts.len()).saturating_sub(1);
     let mut lines = Vec::new();
-    for series in &SERIES {
+    for series in charts {
         let values = values(history, series);
         let peak = values.iter().flatten().copied().reduce(f64::max);
+        let limit = (series.limit)(&history.limits).map(|limit| format!("  limit {}", (series.format)(limit)));
 
         lines.push(Line::from(vec![
             Span::styled(format!("{:<12} ", series.name), BOLD),
             Span::raw(format!("{:<10}", series.format_value(values.last().copied().flatten()))),
-            Span::styled(format!(" max {}", series.format_value(peak)), DIM),
+            Span::styled(format!(" max {}{}", series.format_value(peak), limit.unwrap_or_default()), DIM),
         ]));
         let bars = bars(&columns(&values, width), peak.unwrap_or(0.0), rows);
         lines.extend(bars.into_iter().map(|row| Line::from(Span::styled(row, series.style))));
@@ -91,7 +135,7 @@ fn rate(per_second: f64) -> String {
     }
 }
 
-/// One value for each interval of the hour. A shorter history is aligned to the right.
+/// One value for each interval of the period. A shorter history is aligned to the right.
 fn values(history: &MetricHistory, series: &Series) -> Vec<Option<f64>> {
     let mut values = vec![None; SAMPLES_MAX];
     for (value, sample) in values.iter_mut().rev().zip(history.samples.iter().rev()) {
@@ -146,7 +190,10 @@ fn axis(history: &MetricHistory, width: usize) -> Line<'static> {
 
 fn axis_labels(history: &MetricHistory, width: usize) -> Line<'static> {
     let start = format!("-{}", age(period(history)));
-    let middle = format!("-{}", age(period(history) / 2));
+    let middle = match (period(history) / 2).as_secs() {
+        half @ 86_400.. => format!("-{:.1}d", half as f64 / 86_400.0),
+        half => format!("-{}", age(Duration::from_secs(half))),
+    };
     let left = (width / 2).saturating_sub(middle.len() / 2);
     let right = width.saturating_sub(left + middle.len());
     Line::from(Span::styled(format!("{start:<left$}{middle}{:>right$}", "now"), DIM))

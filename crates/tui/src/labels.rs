@@ -8,10 +8,20 @@ use orca_model::diagnosis::phase_label;
 use orca_model::human::age;
 use orca_model::report::replica::Phase;
 use orca_model::state::{Availability, NodeRole};
-use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState};
+use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
 use ratatui::style::Style;
 
 use crate::paint::{BLUE, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW};
+
+/// The style, symbol and label of a service, which also depend on its finding.
+pub fn service(service: &ServiceStatus) -> (Style, &'static str, &'static str) {
+    match service.displayed_state() {
+        ServiceState::Running if service.is_unhealthy() => (YELLOW, "▲", if service.job { "job" } else { "running" }),
+        ServiceState::Running if service.job => (DIM, "○", "job"),
+        ServiceState::Running if service.is_completed() => (DIM, "○", "completed"),
+        other => state(other),
+    }
+}
 
 /// The style, symbol and label of a service's state.
 pub fn state(state: ServiceState) -> (Style, &'static str, &'static str) {
@@ -30,9 +40,10 @@ pub fn state(state: ServiceState) -> (Style, &'static str, &'static str) {
     }
 }
 
-/// How urgently a state needs attention.
-pub fn urgency(state: ServiceState) -> u64 {
-    match state {
+/// How urgently a service needs attention.
+pub fn urgency(service: &ServiceStatus) -> u64 {
+    match service.displayed_state() {
+        ServiceState::Running if service.is_unhealthy() => 8,
         ServiceState::Failing | ServiceState::CrashLooping => 9,
         ServiceState::Degraded | ServiceState::Unknown => 8,
         ServiceState::RollingBack => 7,

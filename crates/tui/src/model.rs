@@ -15,9 +15,9 @@ use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::state::Role;
 use orca_model::status::attempt::ServiceAttempts;
-use orca_model::status::metrics::{self, MetricHistory, MetricSubject};
+use orca_model::status::metrics::{self, MetricHistory, MetricPeriod, MetricSubject};
 use orca_model::status::volume::ListedVolume;
-use orca_model::status::{NodeStatus, ServiceState, ServiceStatus, Status};
+use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
 use ratatui::text::Line;
 
@@ -73,7 +73,7 @@ pub enum Load {
     Backups,
     Operations,
     Contexts,
-    Metrics(MetricSubject),
+    Metrics(MetricSubject, MetricPeriod),
     /// The revisions of a service and the records of their rollouts, for its page.
     History(ServiceName),
     Spec(ServiceName),
@@ -108,7 +108,7 @@ pub enum ModelUpdate {
     Backups(BackupListing),
     Operations(Vec<OperationRow>),
     Contexts(Vec<ContextRow>),
-    Metrics(MetricSubject, Box<MetricHistory>),
+    Metrics(MetricSubject, MetricPeriod, Box<MetricHistory>),
     /// A step of the running backup, drill or restore.
     OperationStep(OperationStep),
     /// The operation has sent its last step, or its stream was interrupted for this reason.
@@ -238,6 +238,8 @@ pub struct Model {
     pub(crate) contexts: Loadable<ContextRow>,
     /// The history in the current view, or the reason why there is none.
     pub(crate) metrics: Option<Result<Box<MetricHistory>, String>>,
+    /// The period of all charts.
+    pub(crate) chart_period: MetricPeriod,
     /// The running or the last backup, drill (test restore) or restore.
     pub(crate) operation: Option<Operation>,
     /// The time of the last periodic request for the current view.
@@ -277,6 +279,7 @@ impl Model {
             operations: Loadable::Loading,
             contexts: Loadable::Loading,
             metrics: None,
+            chart_period: MetricPeriod::Hour,
             operation: None,
             refreshed_at: now,
             log: Log::default(),
@@ -384,7 +387,7 @@ impl Model {
             View::Backups | View::Snapshots(_) => Intent::Load(Load::Backups),
             View::Operations => Intent::Load(Load::Operations),
             View::Contexts => Intent::Load(Load::Contexts),
-            View::Charts(subject) => Intent::Load(Load::Metrics(subject.clone())),
+            View::Charts(subject) => Intent::Load(Load::Metrics(subject.clone(), self.chart_period)),
             View::Logs(selector) => Intent::StreamLogs(selector.clone()),
             View::Page(Page::Service(name)) => Intent::Load(Load::History(name.clone())),
             View::Page(Page::Spec(name)) => Intent::Load(Load::Spec(name.clone())),
@@ -439,6 +442,13 @@ impl Model {
         let exit_intent = self.exit_intent();
         self.view_stack.pop();
         self.enter_view(exit_intent)
+    }
+
+    /// Shows the current charts for the next longer period, or for the shortest after the longest.
+    pub(crate) fn cycle_chart_period(&mut self) -> Vec<Intent> {
+        let longer = MetricPeriod::ALL.into_iter().find(|period| *period > self.chart_period);
+        self.chart_period = longer.unwrap_or_default();
+        self.enter_view(None)
     }
 
     /// The intent that stops the current view's stream, if it has one.
@@ -574,7 +584,7 @@ impl Model {
     }
 
     pub(crate) fn unhealthy_count(&self) -> usize {
-        self.services.iter().filter(|service| is_unhealthy(service.state)).count()
+        self.services.iter().filter(|service| service.is_unhealthy()).count()
     }
 
     /// Moves the selection. `to` receives the current and the last index, and returns the new one.
@@ -621,8 +631,4 @@ impl Model {
         view_state.top =
             view_state.top.min(index).max((index + 1).saturating_sub(height)).min(count.saturating_sub(height));
     }
-}
-
-fn is_unhealthy(state: ServiceState) -> bool {
-    matches!(state, ServiceState::Degraded | ServiceState::Failing | ServiceState::CrashLooping)
 }

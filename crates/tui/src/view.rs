@@ -194,7 +194,7 @@ impl Item<'_> {
         match self {
             Item::Service(service) | Item::Rollout(service) => {
                 contains_name(&service.name, filter)
-                    || any_contains(filter, &[labels::state(service.state).2, &service.source])
+                    || any_contains(filter, &[labels::service(service).2, &service.source])
             }
             Item::Replica(service, replica) => {
                 contains_name(&service.name, filter)
@@ -239,7 +239,7 @@ impl Item<'_> {
         match self {
             Item::Service(service) | Item::Rollout(service) => match sort {
                 Sort::Name => 0,
-                Sort::State => labels::urgency(service.state),
+                Sort::State => labels::urgency(service),
                 Sort::Requests => service.recent_traffic.requests,
                 Sort::Latency => service.recent_traffic.p99_us.unwrap_or(0),
                 Sort::Errors => service.recent_traffic.errors,
@@ -258,8 +258,8 @@ impl Item<'_> {
             },
             Item::Node(node) => match (sort, &node.facts) {
                 (Sort::State, _) => node.condition as u64,
-                (Sort::Cpu, Some(facts)) => u64::from(facts.cpu.0),
-                (Sort::Memory, Some(facts)) => facts.memory.0.saturating_sub(facts.memory_available.0),
+                (Sort::Cpu, Some(facts)) => facts.load.map_or(0, |load| load.cpu.percent_of(facts.cpu)),
+                (Sort::Memory, Some(facts)) => facts.memory_used().0,
                 _ => 0,
             },
             Item::Event(_)

@@ -108,6 +108,7 @@ fn finding(severity: HealthSeverity, cause: &str) -> HealthFinding {
         cause: cause.to_owned(),
         evidence: Vec::new(),
         fix: None,
+        caused_by: None,
     }
 }
 
@@ -262,9 +263,9 @@ fn nodes_are_listed_with_their_resources() {
             | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Nodes  3
             | NODE  STATE               ROLE             REPLICAS    CPU        MEMORY FREE
-            | n1    alive               server, leads           4      8        9Gi of 16Gi
-            | n2    unreachable (12s)   server                  4      8        9Gi of 16Gi
-            | n3    alive               server                  4      8        9Gi of 16Gi
+            | n1    alive               server, leads           4    37%        9Gi of 16Gi
+            | n2    unreachable (12s)   server                  4      -        9Gi of 16Gi
+            | n3    alive               server                  4    37%        9Gi of 16Gi
             |
             | enter replicas  esc back  / filter  : go to  c charts  ? help
         "#]],

@@ -8,6 +8,7 @@ pub mod call;
 pub mod client;
 pub mod downgrade;
 pub mod image;
+pub mod logs;
 pub mod mesh;
 pub mod output;
 pub mod peer;

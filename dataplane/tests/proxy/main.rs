@@ -22,6 +22,7 @@ mod replica_tls;
 mod responses;
 mod routed;
 mod rules;
+mod samples;
 mod services;
 mod tls;
 mod upgrade;

@@ -19,7 +19,7 @@ use orca_client::options::GlobalOptions;
 use orca_client::output::text::Text;
 use orca_client::output::{Output, status as display};
 use orca_client::session::Session;
-use orca_client::{files, log, time};
+use orca_client::{files, time};
 use orca_control::Layout;
 use orca_model::command::Refusal;
 use orca_model::id::ServiceName;
@@ -39,7 +39,7 @@ const SECRET_BYTES: usize = 16;
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    log::init_for_server(args.server.log_format, Level::WARN);
+    daemon::logs::init(args.server.log_format, Level::WARN);
     // Report errors in the files before starting anything.
     let selection = FileSelection::of_paths(std::slice::from_ref(&args.dir));
     let colour = output.stderr_screen(time::now()).colour;

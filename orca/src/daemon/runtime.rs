@@ -11,7 +11,7 @@ use orca_model::report::module_memory::default_budget;
 use orca_model::resource::Memory;
 use tracing::warn;
 
-use super::general_failure;
+use super::{general_failure, logs};
 
 /// A runtime that can be dropped in an async context, because it does not wait for its threads.
 pub struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
@@ -36,6 +36,7 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, 
     let result = runtime.block_on(work);
     // A regular shutdown would wait forever for a write that is blocked on a broken disk.
     runtime.shutdown_background();
+    logs::flush();
     result
 }
 

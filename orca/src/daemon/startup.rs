@@ -33,6 +33,7 @@ use super::addresses::{api_address, check_mesh_port, mesh_config, public_address
 use super::control_plane::{ControlPlaneHandle, agent_identity, control_config, wait_for_port};
 use super::data_dir::{default_data_dir, lock};
 use super::limits::{check_open_file_limit, connections_max, disable_core_dumps, raise_open_file_limit};
+use super::logs;
 use super::runtime::start_modules;
 use super::shutdown::stop_control;
 use super::supervisor::{ControlPlaneState, wait_for_open_attempt};
@@ -138,6 +139,7 @@ impl Server {
         };
 
         let config = orca_agent::Config {
+            logs: logs::open_store(args, &agent_directory)?,
             keys: data_dir.join("node"),
             runtime_directory: PathBuf::from("/run/orca"),
             state_directories: std::iter::once(data_dir.clone()).chain(unseal_file).chain(sealing_file).collect(),
@@ -242,6 +244,7 @@ fn start_proxy(
         api: Some(api_address(listen)).filter(|address| address.port() != 0),
         workers,
         access_log: args.access_log.clone().map_or(AccessLog::Off, AccessLog::File),
+        request_log: logs::request_sink(args),
         limits: Limits { connections_max: connections_max(workers), ..Limits::default() },
         trusted_proxies: args.trusted_proxies.clone(),
         mesh: Some(modules.mesh.clone()),

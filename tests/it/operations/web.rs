@@ -14,6 +14,11 @@ fn response_body(dashboard: &WebDashboard, key: &str, method: &str, path: &str) 
     body
 }
 
+/// The initial value of the Scale dialog on the page of a service.
+fn desired_replicas(page: &Value) -> Option<u64> {
+    json_array(&page["actions"]).iter().find_map(|action| action["replicas"].as_u64())
+}
+
 /// Whether a metrics sample has requests, latency, memory and a ready replica.
 fn is_complete(sample: &Value) -> bool {
     let fields = ["requests", "p99_us", "memory_bytes", "ready"];
@@ -33,22 +38,22 @@ pub fn pages_and_scale(install: &Installation) {
     let get = |path: &str| response_body(&dashboard, &key, "GET", path);
 
     let overview = get("overview");
-    assert_eq!(json_array(&overview["sections"][1]["blocks"][0]["table"]["rows"]).len(), 3, "the nodes of {overview}");
+    assert_eq!(json_array(&overview["sections"][0]["blocks"][0]["table"]["rows"]).len(), 3, "the nodes of {overview}");
     assert!(
-        json_array(&overview["services"]["rows"]).iter().any(|row| row["service"] == project.service),
+        json_array(&overview["services"]["rows"]).iter().any(|row| row["links"]["0"] == format!("#/{service}")),
         "{overview}"
     );
-    assert_eq!(get(&service)["replicas"], 1);
+    assert_eq!(desired_replicas(&get(&service)), Some(1));
 
     let (history, _) = wait_for("a sample with requests, latency and memory", WAIT_TIMEOUT, || {
-        let history = get(&format!("{service}/metrics"));
+        let history = get(&format!("{service}/metrics/hour"));
         json_array(&history["samples"]).iter().any(is_complete).then_some(history)
     });
     assert_eq!(history["deploys"][0]["service"], project.service, "{history}");
 
     response_body(&dashboard, &key, "POST", &format!("{service}/scale/3"));
     wait_until("three ready replicas", WAIT_TIMEOUT, || project.status()["ready"] == 3);
-    assert_eq!(get(&service)["replicas"], 3);
+    assert_eq!(desired_replicas(&get(&service)), Some(3));
     load.stop();
 }
 
@@ -59,7 +64,7 @@ pub fn failover(install: &Installation) {
     let dashboard = WebDashboard::start(install.client(leader));
     let key = dashboard.sign_in();
     let service = format!("services/{}", project.service);
-    assert_eq!(response_body(&dashboard, &key, "GET", &service)["replicas"], 1);
+    assert_eq!(desired_replicas(&response_body(&dashboard, &key, "GET", &service)), Some(1));
 
     install.cluster.run(leader, &["systemctl", "stop", "orca"]).assert_success();
     let elapsed = wait_until("an overview from the new leader", WAIT_TIMEOUT, || {

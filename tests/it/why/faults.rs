@@ -356,7 +356,7 @@ fn module_faults(environment: &Environment) -> Vec<Fault> {
             .expect_cause("module-invalid", ["is truncated after 11 bytes"]),
         Fault::new("traps", probe_module_toml("traps", &deploy_table()))
             .after_deploy(|case| (0..20).for_each(|_| case.get("/trap")))
-            .expect_cause("errors", ["it is ready, but 20 of its 20 requests in the last minute ended in an error"]),
+            .expect_cause("errors", ["it is ready, but 20 of its 20 requests in the last minute"]),
         Fault::new("module-lost", probe_module_toml("module-lost", &deploy_table()))
             .on_node(TargetNode::WithoutEngine)
             .after_deploy(|case| {

@@ -57,6 +57,7 @@ const ALLOWLISTS: [Allowlist; 27] = [
             "orca-config",
             "orca-diagnose",
             "orca-files",
+            "orca-logs",
             "orca-model",
             "orca-outbound",
             "orca-source",

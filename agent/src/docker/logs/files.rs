@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::Deserialize;
@@ -102,6 +103,30 @@ impl Reader {
         let state = Mutex::new(State { newest, gap: None, files });
         let backlog = Arc::new(Backlog { path, limits, state, changed: Notify::new() });
         Ok(Reader { backlog, current: Cursor::at(Arc::clone(&log_files[index].file), offset), starts_with_gap })
+    }
+
+    /// Skips most records of the current file that are older than `since`. Otherwise each start of Orca would parse a
+    /// whole file of every container.
+    pub fn skip_before(&mut self, since: Timestamp) -> io::Result<()> {
+        let file = &self.current.file;
+        let mut start = self.current.offset;
+        let mut end = file.metadata()?.len();
+
+        while end.saturating_sub(start) > 2 * CHUNK_SIZE as u64 {
+            let middle = start + (end - start) / 2;
+            let mut probe = Cursor::at(Arc::clone(file), middle);
+            // The first piece is the end of a record.
+            let pieces = probe.read()?;
+            let is_old = |piece: &Piece| matches!(piece, Piece::Record(record) if record.at() < since);
+            if pieces.len() > 1 && pieces[1..].iter().all(is_old) {
+                start = probe.offset - probe.partial.len() as u64;
+            } else {
+                end = middle;
+            }
+        }
+
+        self.current.offset = start;
+        Ok(())
     }
 
     /// The next records and gaps; none if everything written so far has been read.
@@ -401,6 +426,27 @@ mod tests {
 
         fn reader(&self, tail: Option<u32>) -> Reader {
             Reader::open(self.path(0), Limits { file_bytes: 64 << 20, files: self.files }, None, tail).unwrap()
+        }
+    }
+
+    #[test]
+    fn skipping_to_a_time_passes_most_older_records_and_no_newer_one() {
+        const RECORDS: u64 = 2_000;
+        // With two files, one file with such old records would count as the remainder of a rotation.
+        let writer = Writer::new(3);
+        let records = (0..RECORDS).map(|second| {
+            let time = jiff::Timestamp::from_second(second as i64).unwrap().to_string();
+            format!("{}\n", serde_json::json!({"log": format!("{second:300}\n"), "stream": "stdout", "time": time}))
+        });
+        writer.append(records.collect::<String>().as_bytes());
+
+        for since in [0, 700, RECORDS - 1, RECORDS] {
+            let mut reader = writer.reader(None);
+            reader.skip_before(Timestamp(since * 1000)).unwrap();
+            let seconds: Vec<u64> = read(&mut reader).split_whitespace().map(|text| text.parse().unwrap()).collect();
+            let first = RECORDS - seconds.len() as u64;
+            assert!(seconds.into_iter().eq(first..RECORDS));
+            assert!(first <= since && since - first < 600, "{first} for {since}");
         }
     }
 

@@ -4,7 +4,8 @@
 //! A limit applies to all descendants, so the effective limit is the smallest between the process's cgroup and the
 //! root. Version 1 has one hierarchy for each resource and version 2 a unified one; a machine may have both.
 //!
-//! It also reads the throttling and OOM counters of containers.
+//! It also reads the throttling and OOM counters of containers, and finds the cgroups in which the node's load is
+//! measured.
 
 use std::path::{Path, PathBuf};
 
@@ -33,8 +34,29 @@ pub(crate) struct Cgroups {
     /// Version 1.
     memory: Vec<PathBuf>,
     cpu: Vec<PathBuf>,
+    cpu_accounting: Vec<PathBuf>,
     /// Version 2.
     unified: Vec<PathBuf>,
+}
+
+/// The cgroups that stand for the node: the one with the smallest limit of a resource, or else the container in which
+/// the node runs. Absent where the node has the whole machine.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct NodeScope {
+    pub(crate) cpu: Option<ResourceGroup>,
+    pub(crate) memory: Option<ResourceGroup>,
+    pub(crate) io: Option<ResourceGroup>,
+}
+
+/// The directories of one cgroup in the hierarchies that have it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResourceGroup {
+    /// The distance from the visible root.
+    pub(crate) depth: usize,
+    /// In the version 1 hierarchy of the resource.
+    pub(crate) v1: Option<PathBuf>,
+    pub(crate) v1_accounting: Option<PathBuf>,
+    pub(crate) unified: Option<PathBuf>,
 }
 
 impl Limits {
@@ -76,7 +98,7 @@ impl Cgroups {
     }
 
     /// Parses the text of `/proc/self/cgroup` and `/proc/self/mountinfo`.
-    pub(super) fn parse(cgroups: &str, mounts: &str) -> Cgroups {
+    pub(crate) fn parse(cgroups: &str, mounts: &str) -> Cgroups {
         let mut groups = Cgroups::default();
         for mount in mounts.lines().filter_map(Mount::parse) {
             if mount.kind == "cgroup2" {
@@ -85,7 +107,9 @@ impl Cgroups {
                 }
                 continue;
             }
-            for (controller, directories) in [("memory", &mut groups.memory), ("cpu", &mut groups.cpu)] {
+            for (controller, directories) in
+                [("memory", &mut groups.memory), ("cpu", &mut groups.cpu), ("cpuacct", &mut groups.cpu_accounting)]
+            {
                 let has_controller = |list: &str| list.split(',').any(|name| name == controller);
                 if has_controller(mount.options)
                     && let Some(path) = cgroup_path(cgroups, has_controller)
@@ -95,6 +119,45 @@ impl Cgroups {
             }
         }
         groups
+    }
+
+    /// Finds the cgroups in which the node's load is measured; `read` returns the text of a file.
+    pub(crate) fn node_scope(&self, read: impl Fn(&Path) -> Option<String>) -> NodeScope {
+        let depth_count = self.memory.len().max(self.cpu.len()).max(self.unified.len());
+        let limits: Vec<_> = (0..depth_count).map(|depth| self.at_depth(depth).limits(&read)).collect();
+        let cpu = limits.iter().enumerate().filter_map(|(depth, limits)| Some((limits.cpu?, depth))).min();
+        let memory = limits.iter().enumerate().filter_map(|(depth, limits)| Some((limits.memory?, depth))).min();
+
+        let container = self.is_in_container(&read).then_some(0);
+        NodeScope {
+            cpu: cpu.map(|(_, depth)| depth).or(container).map(|depth| self.resource_group(&self.cpu, depth)),
+            memory: memory.map(|(_, depth)| depth).or(container).map(|depth| self.resource_group(&self.memory, depth)),
+            io: container.map(|depth| self.resource_group(&[], depth)),
+        }
+    }
+
+    /// Whether the visible root is not the machine's root, which alone has `release_agent` and lacks `cgroup.type`.
+    fn is_in_container(&self, read: impl Fn(&Path) -> Option<String>) -> bool {
+        match self.cpu.last() {
+            Some(root) => read(&root.join("cpu.shares")).is_some() && read(&root.join("release_agent")).is_none(),
+            None => self.unified.last().is_some_and(|root| read(&root.join("cgroup.type")).is_some()),
+        }
+    }
+
+    /// Only the cgroups at this distance from the visible root.
+    fn at_depth(&self, depth: usize) -> Cgroups {
+        let [memory, cpu, unified] =
+            [&self.memory, &self.cpu, &self.unified].map(|groups| Vec::from_iter(directory_at(groups, depth)));
+        Cgroups { memory, cpu, unified, ..Cgroups::default() }
+    }
+
+    fn resource_group(&self, v1: &[PathBuf], depth: usize) -> ResourceGroup {
+        ResourceGroup {
+            depth,
+            v1: directory_at(v1, depth),
+            v1_accounting: directory_at(&self.cpu_accounting, depth),
+            unified: directory_at(&self.unified, depth),
+        }
     }
 
     /// Reads the current limits; `read` returns the text of a file.
@@ -159,6 +222,10 @@ fn cgroup_path(cgroups: &str, is_match: impl Fn(&str) -> bool) -> Option<&str> {
         let path = parts.next()?;
         is_match(controllers).then_some(path)
     })
+}
+
+fn directory_at(groups: &[PathBuf], depth: usize) -> Option<PathBuf> {
+    groups.iter().rev().nth(depth).cloned()
 }
 
 fn min_limit<T: Ord>(current: Option<T>, limit: T) -> Option<T> {

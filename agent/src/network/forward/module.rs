@@ -11,7 +11,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use orca_dataplane::{Body, BodyError, ModuleError, SelectedReplica, Services, WhenBusy, strip_hop_fields};
+use orca_dataplane::{
+    Body, BodyError, ModuleError, RequestTrace, SelectedReplica, Services, WhenBusy, strip_hop_fields,
+};
 use orca_model::id::ServiceName;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -31,6 +33,7 @@ pub(super) async fn serve(caller: TcpStream, service: ServiceName, services: Ser
 async fn respond(request: Request<Incoming>, service: &ServiceName, services: &Services) -> Response<InFlightBody> {
     let mut request = request.map(Body::from);
     strip_hop_fields(request.headers_mut());
+    let trace = RequestTrace::new(&request);
     let deadline = Instant::now() + services.hold(service);
     let mut busy_replicas = Vec::new();
 
@@ -54,7 +57,7 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
         match selected.call(request, when_busy) {
             Ok(pending) => {
                 let result = pending.await;
-                selected.count(result.as_ref().ok().map(Response::status));
+                selected.count(&trace, result.as_ref().ok().map(Response::status));
                 return match result {
                     Ok(mut response) => {
                         selected.record_success();

@@ -269,24 +269,27 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 
 fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
     let rows = webhooks.iter().map(|webhook| {
-        let last = match &webhook.last {
-            _ if webhook.is_deploying() => Text::styled(TextStyle::Cyan, "a push is being deployed"),
-            None => Text::styled(TextStyle::Dim, "no push yet"),
-            Some(last) => {
-                let style = if last.status == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
-                Text::styled(style, last.summary.clone())
-                    .append(TextStyle::Dim, format!(", {} ago", screen.age_of(last.at)))
-            }
-        };
         vec![
             Text::plain(webhook.name.clone()),
             Text::styled(TextStyle::Dim, webhook.id.to_string()),
             Text::plain(format!("{} {}", webhook.repo, webhook.branch)),
             Text::plain(webhook.describe_action()),
-            last,
+            last_push_text(screen, webhook),
         ]
     });
     table(0, &[Align::Left; 5], rows.collect())
+}
+
+pub fn last_push_text(screen: &Screen, webhook: &WebhookInfo) -> Text {
+    match &webhook.last {
+        _ if webhook.is_deploying() => Text::styled(TextStyle::Cyan, "a push is being deployed"),
+        None => Text::styled(TextStyle::Dim, "no push yet"),
+        Some(last) => {
+            let style = if last.status == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
+            Text::styled(style, last.summary.clone())
+                .append(TextStyle::Dim, format!(", {} ago", screen.age_of(last.at)))
+        }
+    }
 }
 
 async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Result<ExitCode, Failure> {

@@ -1,5 +1,6 @@
-//! `init`: creates a service.toml from a template. A test parses every template, so they stay valid.
+//! `init`: creates a service.toml from a template, or adds a template to one. A test parses every template, so they stay valid.
 
+mod append;
 mod scaffold;
 
 use std::io;
@@ -7,12 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use orca_config::generate::{secrets, templates};
+use orca_config::generate::{connection_variable, secrets, templates, with_dockerfile};
 use orca_config::toml::SourceFile;
 use orca_model::id::Label;
 use orca_model::spec::Project;
+use orca_source::Detected;
 use serde::Serialize;
 
+use self::append::ExistingFile;
 use self::scaffold::{CreatedFiles, TemplateFile};
 use crate::commands::exit_success;
 use crate::exit::Failure;
@@ -24,10 +27,10 @@ use crate::output::text::{Align, Text, TextStyle, table};
 pub struct InitArgs {
     /// Template to use; omit it to list the templates
     pub template: Option<Template>,
-    /// Output file
+    /// Output file; if it exists, the services of the template are added to it
     #[arg(short, long, value_name = "FILE", default_value = "service.toml")]
     pub file: PathBuf,
-    /// Overwrite the output file if it exists; other files are never overwritten
+    /// Overwrite the output file instead of adding to it; other files are never overwritten
     #[arg(long)]
     pub force: bool,
 }
@@ -62,19 +65,21 @@ struct TemplateInfo {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Image,
+    /// The user's own image, which is built from a Dockerfile if there is one.
+    Application,
     EmbeddedModule,
     RustProject,
 }
 
 fn template_info(template: Template) -> TemplateInfo {
-    use Source::{EmbeddedModule, Image, RustProject};
+    use Source::{Application, EmbeddedModule, Image, RustProject};
     let (description, text, source) = match template {
         Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule),
-        Template::Web => ("an HTTP service from an image", templates::WEB, Image),
+        Template::Web => ("an HTTP service from an image", templates::WEB, Application),
         Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject),
-        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Image),
-        Template::Worker => ("a process without a port", templates::WORKER, Image),
-        Template::Job => ("a scheduled job", templates::JOB, Image),
+        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Application),
+        Template::Worker => ("a process without a port", templates::WORKER, Application),
+        Template::Job => ("a scheduled job", templates::JOB, Application),
         Template::Postgres => ("PostgreSQL with a volume", templates::POSTGRES, Image),
         Template::Mysql => ("MySQL with a volume", templates::MYSQL, Image),
         Template::Mariadb => ("MariaDB with a volume", templates::MARIADB, Image),
@@ -94,6 +99,15 @@ impl TemplateInfo {
         self.text.replace("{project}", project.as_str())
     }
 
+    /// As [`text`](Self::text), but an application is built from the Dockerfile in `directory`, if there is one.
+    fn text_in(&self, directory: &Path, project: &Label) -> String {
+        let text = self.text(project);
+        match find_dockerfile(directory).filter(|_| self.source == Source::Application) {
+            Some(dockerfile) => with_dockerfile(&text, dockerfile.port),
+            None => text,
+        }
+    }
+
     fn project(&self, name: &Label) -> Project {
         let file = SourceFile { name: "service.toml".to_owned(), text: self.text(name) };
         orca_config::toml::project(&file, name).expect("a test parses every template")
@@ -102,7 +116,7 @@ impl TemplateInfo {
     /// The files that belong next to the service.toml.
     fn files(&self) -> &'static [TemplateFile] {
         match self.source {
-            Source::Image => &[],
+            Source::Image | Source::Application => &[],
             Source::EmbeddedModule => scaffold::HELLO_MODULE,
             Source::RustProject => scaffold::RUST_PROJECT,
         }
@@ -111,7 +125,7 @@ impl TemplateInfo {
     /// The commands to run next.
     fn next_commands(&self, project: &Label, path: &Path) -> Vec<String> {
         let steps = match self.source {
-            Source::Image => vec![deploy_command(path)],
+            Source::Image | Source::Application => vec![deploy_command(path)],
             // This is the first project of a new user, who has no server yet.
             Source::EmbeddedModule => vec![up_command(path)],
             Source::RustProject => vec![build_command(path), deploy_command(path)],
@@ -120,23 +134,71 @@ impl TemplateInfo {
     }
 }
 
-pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct InitOutput<'a> {
-        file: &'a Path,
-        /// All files that were written, starting with `file`.
-        files: &'a [PathBuf],
-        #[serde(rename = "next")]
-        next_commands: &'a [String],
-    }
+/// The result of applying a template.
+#[derive(Debug, Serialize)]
+struct InitOutput {
+    file: PathBuf,
+    /// All files that were written, starting with `file`.
+    files: Vec<PathBuf>,
+    /// Whether the services were added to an existing file.
+    #[serde(rename = "appended")]
+    is_appended: bool,
+    /// The edits that remain for the user.
+    notes: Vec<String>,
+    #[serde(rename = "next")]
+    next_commands: Vec<String>,
+}
 
+pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     let Some(template) = args.template else { return list(output) };
+    let result = apply_template(template, &args.file, args.force)?;
+
+    if output.json {
+        output.print_json("file", &result);
+        return exit_success();
+    }
+    for file in &result.files {
+        let verb = if result.is_appended { "Added the template to" } else { "Wrote" };
+        output.print(&format!("{verb} {}.\n", file.display()));
+    }
+    for note in result.notes {
+        output.print_notice(&Text::plain(note));
+    }
+    for command in result.next_commands {
+        output.print_notice(&Text::styled(TextStyle::Dim, "  then  ").append(TextStyle::Plain, command));
+    }
+    exit_success()
+}
+
+fn apply_template(template: Template, path: &Path, force: bool) -> Result<InitOutput, Failure> {
     let info = template_info(template);
-    let path = &args.file;
-    if !args.force && scaffold::exists(path) {
+    if force || !scaffold::exists(path) {
+        return create_project(&info, path, force);
+    }
+    // These templates are complete projects, with further files.
+    if !info.files().is_empty() {
         return Err(already_exists_failure(path));
     }
 
+    let existing = ExistingFile::read(path, project_of(path)?).map_err(|cause| cannot_append_failure(path, cause))?;
+    let project = existing.project().clone();
+    let addition = info.text_in(path.parent().unwrap_or(Path::new("")), &project);
+    let text = existing.with_addition(&addition).map_err(|cause| cannot_append_failure(path, cause))?;
+    write(path, &text, true)?;
+
+    let variable = template.to_possible_value().and_then(|value| connection_variable(value.get_name()));
+    let note =
+        variable.map(|variable| format!("To connect to it, add this to [service.env] of your service: {variable}"));
+    Ok(InitOutput {
+        file: path.to_owned(),
+        files: vec![path.to_owned()],
+        is_appended: true,
+        notes: Vec::from_iter(note),
+        next_commands: info.next_commands(&project, path),
+    })
+}
+
+fn create_project(info: &TemplateInfo, path: &Path, force: bool) -> Result<InitOutput, Failure> {
     let directory = path.parent().unwrap_or(Path::new(""));
     std::fs::create_dir_all(directory).map_err(|error| write_failure(path, &error))?;
     let project = project_of(path)?;
@@ -148,33 +210,38 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
         return Err(Failure::invalid_input(format!("{} already exists", other.display()))
             .with_fix("move it, or use another directory: orca init hello --file hello/service.toml"));
     }
+
     // An existing Rust project only needs the service.toml, and /dev/stdout is not in a project directory.
     let skips_project_files = conflict.is_some() || directory == Path::new("/dev");
     let extra = if skips_project_files { &[] } else { info.files() };
     let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| write_failure(&path, &error))?;
-    write(path, &info.text(&project), args.force)?;
-    let mut written = created.keep();
-    written.insert(0, path.clone());
+    write(path, &info.text_in(directory, &project), force)?;
+    let mut files = created.keep();
+    files.insert(0, path.to_owned());
 
-    let next = info.next_commands(&project, path);
-    if output.json {
-        output.print_json("file", &InitOutput { file: path, files: &written, next_commands: &next });
-        return exit_success();
-    }
-    for file in &written {
-        output.print(&format!("Wrote {}.\n", file.display()));
-    }
-    if let Some(other) = conflict {
-        output.print_notice(&Text::plain(format!(
+    let mut notes = Vec::from_iter(conflict.map(|other| {
+        format!(
             "{} already exists, so no Rust project was created. Set `module` in {} to the path of your component.",
             other.display(),
             path.display()
-        )));
+        )
+    }));
+    if info.source == Source::Image && find_dockerfile(directory).is_some() {
+        notes.push(format!("To add the application of the Dockerfile, run `orca init web --file {}`.", path.display()));
     }
-    for command in next {
-        output.print_notice(&Text::styled(TextStyle::Dim, "  then  ").append(TextStyle::Plain, command));
-    }
-    exit_success()
+
+    let next_commands = info.next_commands(&project, path);
+    Ok(InitOutput { file: path.to_owned(), files, is_appended: false, notes, next_commands })
+}
+
+fn find_dockerfile(directory: &Path) -> Option<Detected> {
+    orca_source::detect(directory).filter(|detected| detected.file.eq_ignore_ascii_case("Dockerfile"))
+}
+
+fn cannot_append_failure(path: &Path, cause: String) -> Failure {
+    Failure::invalid_input(format!("{} already exists, and the template cannot be added to it", path.display()))
+        .with_cause(cause)
+        .with_fix("correct the file and try again, or replace it with --force")
 }
 
 /// The project of a file that is yet to be written.
@@ -269,6 +336,67 @@ mod tests {
     fn the_next_step_finds_the_file() {
         assert_eq!(deploy_command(Path::new("service.toml")), "orca deploy");
         assert_eq!(deploy_command(Path::new("services/db/service.toml")), "orca deploy -f services/db/service.toml");
+    }
+
+    /// The path of the service.toml of a project called `app`, which has these files.
+    fn project_with_files(root: &Path, files: &[(&str, &str)]) -> PathBuf {
+        let directory = root.join("app");
+        std::fs::create_dir(&directory).unwrap();
+        for (name, content) in files {
+            std::fs::write(directory.join(name), content).unwrap();
+        }
+        directory.join("service.toml")
+    }
+
+    fn read_project(path: &Path) -> Project {
+        let file = SourceFile { name: path.display().to_string(), text: std::fs::read_to_string(path).unwrap() };
+        files::parse_project(file, &Label::new("app").unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_database_is_added_to_the_project_of_an_existing_file() {
+        let root = tempfile::tempdir().unwrap();
+        let original = "project = 'shop'\n[[service]]\nname = 'api'\nimage = 'api:${TAG}' # no final newline";
+        let path = project_with_files(root.path(), &[("service.toml", original), (".env", "TAG=1\n")]);
+
+        let result = apply_template(Template::Postgres, &path, false).unwrap();
+        assert_eq!(result.next_commands[0], "orca secrets generate POSTGRES_PASSWORD --project shop");
+        assert!(result.notes[0].contains("DATABASE_URL = \"postgres://"), "{result:?}");
+        assert_eq!(Vec::from_iter(read_project(&path).services.keys().map(Label::as_str)), ["api", "postgres"]);
+
+        let appended = std::fs::read_to_string(&path).unwrap();
+        assert!(appended.starts_with(original), "{appended}");
+        assert!(apply_template(Template::Postgres, &path, false).is_err());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), appended);
+    }
+
+    #[test]
+    fn a_file_that_is_or_would_become_invalid_is_not_changed() {
+        let routed = "[[service]]\nname = 'api'\nimage = 'api:1'\nport = 80\nroutes = ['/*']\n";
+        for original in ["mine", "service = [{ name = 'api', image = 'api:1' }]", routed] {
+            let root = tempfile::tempdir().unwrap();
+            let path = project_with_files(root.path(), &[("service.toml", original)]);
+
+            let failure = apply_template(Template::Web, &path, false).unwrap_err();
+            assert!(failure.message.contains("already exists"), "{failure:?}");
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), original);
+        }
+    }
+
+    #[test]
+    fn an_application_is_built_from_the_dockerfile_beside_it() {
+        let root = tempfile::tempdir().unwrap();
+        let path = project_with_files(root.path(), &[("Dockerfile", "FROM node:22\nEXPOSE 3000\n")]);
+        for template in [Template::Web, Template::Worker, Template::Job, Template::Redis] {
+            apply_template(template, &path, false).unwrap();
+        }
+
+        for service in read_project(&path).services.values() {
+            let name = service.name.as_str();
+            assert_eq!(service.build.is_some(), name != "redis", "{name}");
+            assert_eq!(service.port == Some(3000), name == "web", "{name}");
+            assert!(name == "redis" || service.command.is_empty() && service.liveness.is_none(), "{name}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use orca_wire::message::client::Request;
 use orca_wire::message::output::Change;
 use serde::Serialize;
 
-use super::{project_rollback, redeploy_warnings};
+use super::{project_rollback, redeploy_warnings, rollback_preview};
 use crate::commands::wait::rollout;
 use crate::commands::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
@@ -58,6 +58,9 @@ pub struct RollbackArgs {
     /// Continue even if the service would start without its data
     #[arg(long)]
     pub allow_empty_volumes: bool,
+    /// Show the changes without applying them
+    #[arg(long)]
+    pub dry_run: bool,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -275,13 +278,19 @@ pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> 
 }
 
 pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RollbackArgs { service, to, allow_empty_volumes, wait } = args;
+    let RollbackArgs { service, to, allow_empty_volumes, dry_run, wait } = args;
     if let ServiceArg::Project(project) = service {
         if to.is_some() {
             return Err(Failure::invalid_input("--to needs a service, because each service has its own revisions")
                 .with_fix(format!("omit it, or name a service: orca rollback {project}/SERVICE --to REVISION")));
         }
+        if dry_run {
+            return Box::pin(rollback_preview::show_project(project, allow_empty_volumes, global, output)).await;
+        }
         return Box::pin(project_rollback::run(project, allow_empty_volumes, wait, global, output)).await;
+    }
+    if dry_run {
+        return Box::pin(rollback_preview::show_service(&service, to, allow_empty_volumes, global, output)).await;
     }
 
     change_one(&service, wait, global, output, |service| Request::Rollback { service, to, allow_empty_volumes }).await

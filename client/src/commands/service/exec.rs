@@ -4,6 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use orca_model::id::ReplicaId;
 use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
@@ -28,6 +29,9 @@ pub struct ExecArgs {
     /// Replica to run the command in, such as r12 [default: any ready replica]
     #[arg(long, value_name = "REPLICA")]
     pub replica: Option<ReplicaId>,
+    /// User to run the command as, by name or ID [default: the user of the container]
+    #[arg(short, long, value_name = "USER[:GROUP]", value_parser = NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
     /// Do not allocate a terminal
     #[arg(short = 'T', long)]
     pub no_tty: bool,
@@ -37,12 +41,12 @@ pub struct ExecArgs {
 }
 
 pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Failure> {
-    let ExecArgs { service, replica, no_tty, command } = args;
+    let ExecArgs { service, replica, user, no_tty, command } = args;
     let session = connect_session(global).await?;
     let (service, named_replica) = session.resolve(&service).await?;
     let wants_terminal = !no_tty && terminal::is_interactive();
     let size = wants_terminal.then(terminal::window_size);
-    let request = Exec { service, replica: replica.or(named_replica), command, terminal: size, stdin: true };
+    let request = Exec { service, replica: replica.or(named_replica), command, terminal: size, stdin: true, user };
 
     let mut stream = session.stream(&Request::Exec(request)).await?;
     // An interactive command may be idle for as long as its user is.

@@ -191,15 +191,8 @@ async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) ->
         return Err(failure.with_fix(format!("orca job history {name}")));
     };
 
-    let args = LogsArgs {
-        service: ServiceArg::Full(name),
-        follow,
-        since: None,
-        tail: None,
-        replica: Some(replica),
-        grep: None,
-        timestamps,
-    };
+    let services = vec![ServiceArg::Full(name)];
+    let args = LogsArgs { services, follow, replica: Some(replica), timestamps, ..LogsArgs::default() };
     logs::logs(args, global, output).await
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use orca_model::autoscale::AutoscaleStatus;
 use orca_model::diagnosis::Diagnosis;
-use orca_model::diagnosis::health::HealthCheck;
+use orca_model::diagnosis::health::{HealthCheck, HealthSeverity};
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::Receipt;
 use orca_model::status::{ReplicaStatus, ServiceStatus, Status};
@@ -263,9 +263,13 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         service: &'a ServiceName,
         state: orca_model::status::ServiceState,
         diagnosis: Option<&'a Diagnosis>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        severity: Option<HealthSeverity>,
         checks: &'a [HealthCheck],
         #[serde(skip_serializing_if = "Option::is_none")]
         autoscale: Option<&'a AutoscaleStatus>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        requests: Option<&'a orca_model::status::requests::RequestSummary>,
     }
 
     let session = connect_session(global).await?;
@@ -278,8 +282,10 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
                     service: &status.name,
                     state: status.state,
                     diagnosis: diagnosis.as_ref(),
+                    severity: status.severity,
                     checks: &checks,
                     autoscale: status.autoscale.as_ref(),
+                    requests: status.requests.as_ref(),
                 },
             );
             continue;

@@ -3,14 +3,9 @@
 //!
 //! A drill is a test restore of the latest backup.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_config::export::{Export, SERVICE_FILE};
 use orca_model::backup::{Drill, Snapshot};
 use orca_model::id::{OperationId, ServiceName};
 use orca_model::resource::Memory;
@@ -28,16 +23,6 @@ use crate::context::{ClientEnvironment, select_cluster};
 use crate::exit::Failure;
 use crate::output::backup::STATE_LABEL;
 use crate::session::{ResponseStreamError, Session, decode};
-
-#[derive(Debug, thiserror::Error)]
-pub enum ExportError {
-    #[error("{0} has not been loaded")]
-    NotLoaded(ServiceName),
-    #[error("{} already exists; choose another directory", .0.display())]
-    Exists(PathBuf),
-    #[error("cannot write {}: {error}", .path.display())]
-    Unwritable { path: PathBuf, error: io::Error },
-}
 
 /// Requests a change. Its progress appears in the updates that the cluster pushes.
 pub async fn request_change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
@@ -300,50 +285,12 @@ async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failu
     Ok(session)
 }
 
-/// Returns the path of the service file. Never replaces a file. Only the owner can read the files, because
-/// variables may contain passwords.
-pub fn write_export(export: &Export, directory: &Path) -> Result<PathBuf, ExportError> {
-    // No shell has expanded the path.
-    let directory = &match (directory.strip_prefix("~"), ClientEnvironment::read().home) {
-        (Ok(rest), Some(home)) => home.join(rest),
-        _ => directory.to_owned(),
-    };
-
-    let pages = export.pages.iter().map(|(name, html)| (directory.join(name), html));
-    let files: Vec<_> = pages.chain([(directory.join(SERVICE_FILE), &export.text)]).collect();
-    if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
-        return Err(ExportError::Exists(path.clone()));
-    }
-
-    fs::create_dir_all(directory).map_err(|error| ExportError::Unwritable { path: directory.clone(), error })?;
-    for (path, content) in &files {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(content.as_bytes()))
-            .map_err(|error| ExportError::Unwritable { path: path.clone(), error })?;
-    }
-    Ok(directory.join(SERVICE_FILE))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use orca_model::backup::CopyConsistency;
     use orca_model::time::Timestamp;
 
     use super::*;
-
-    #[test]
-    fn an_export_replaces_no_file() {
-        let root = tempfile::tempdir().unwrap();
-        let directory = root.path().join("shop/api");
-        let pages = BTreeMap::from([("api.503.html".to_owned(), "busy".to_owned())]);
-        write_export(&Export { text: "first".to_owned(), pages }, &directory).unwrap();
-        let second = Export { text: "second".to_owned(), pages: BTreeMap::new() };
-        assert!(write_export(&second, &directory).unwrap_err().to_string().contains("service.toml already exists"));
-        let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
-        assert_eq!([read(SERVICE_FILE), read("api.503.html")], ["first", "busy"]);
-    }
 
     #[test]
     fn a_failed_drill_and_an_inconsistent_copy_are_not_reported_as_successes() {

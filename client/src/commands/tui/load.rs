@@ -1,12 +1,8 @@
 //! Requests the data of a view, and converts the responses to rows. One such request is called a load.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use orca_config::export::{Export, required_services};
 use orca_model::event::{EVENTS_MAX, Event};
-use orca_model::id::ServiceName;
-use orca_model::spec::Project;
 use orca_model::status::certificate::CertificateStatus;
 use orca_model::status::operation::OperationSummary;
 use orca_model::webhook::settings::WebhookSettings;
@@ -22,9 +18,10 @@ use orca_wire::message::output::{History, Secrets};
 use super::feed::{FeedConnection, FeedMessage, Sender, failure_line};
 use super::page;
 use crate::commands::security::certs;
+use crate::commands::service::export::export_service;
 use crate::commands::storage::{operation, volume};
 use crate::context::ClientEnvironment;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::output::Screen;
 use crate::session::Session;
 
@@ -82,7 +79,7 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
         Load::Certificates => {
             let certificates = session.call(call::Certificates).await?.certificates;
             let now = crate::time::now();
-            let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
+            let screen = Screen { width: 0, colour: true, now, zone: crate::time::local_zone() };
             ModelUpdate::Certificates(certificates.into_iter().map(|status| certificate_row(&screen, status)).collect())
         }
         Load::Webhooks => {
@@ -94,9 +91,9 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
             let BackupList { repository, volumes, states, read_errors, .. } = session.call_slow(call::Backups).await?;
             ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: read_errors })
         }
-        Load::Metrics(subject) => {
-            let history = session.call(call::Metrics { subject: subject.clone() }).await?;
-            ModelUpdate::Metrics(subject.clone(), Box::new(history))
+        Load::Metrics(subject, period) => {
+            let history = session.call(call::Metrics { subject: subject.clone(), period: *period }).await?;
+            ModelUpdate::Metrics(subject.clone(), *period, Box::new(history))
         }
         Load::Volumes => ModelUpdate::Volumes(volume::fetch_volumes(session).await?),
         Load::Operations => {
@@ -110,32 +107,11 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
             return Ok(FeedMessage::History(service, revisions, receipts));
         }
         Load::Spec(service) => {
-            return Ok(FeedMessage::Export(service.clone(), export_service(session, service).await?));
+            return Ok(FeedMessage::Export(service.clone(), export_service(session, service, None).await?));
         }
     };
 
     Ok(FeedMessage::Update(update))
-}
-
-/// Includes the services that it refers to, because a file without them is invalid.
-async fn export_service(session: &Session, service: &ServiceName) -> Result<Export, Failure> {
-    let mut project = Project { name: service.project.clone(), services: BTreeMap::new() };
-    let mut missing = vec![service.service.clone()];
-    while let Some(name) = missing.pop() {
-        if project.services.contains_key(&name) {
-            continue;
-        }
-        match session.call(call::Spec { service: project.service_name(&name) }).await {
-            Ok(response) => {
-                missing.extend(required_services(&response.spec).cloned());
-                project.services.insert(name, *response.spec);
-            }
-            // The export warns about a dependency that was removed.
-            Err(failure) if failure.exit == Exit::NotFound && name != service.service => {}
-            Err(failure) => return Err(failure),
-        }
-    }
-    Ok(Export::new(&project, service.service.as_str()))
 }
 
 async fn stored_events(session: &Session) -> Result<Vec<Event>, Failure> {

@@ -98,6 +98,7 @@ pub fn to_tui_style(text_style: TextStyle) -> Style {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::diagnosis::health::HealthSeverity;
     use orca_model::id::Revision;
     use orca_model::report::replica::Phase;
     use orca_model::state::Outcome;
@@ -118,6 +119,17 @@ mod tests {
         for state in states {
             let (text_style, symbol, word) = status::state_appearance(state);
             assert_eq!(labels::state(state), (to_tui_style(text_style), symbol, word));
+        }
+
+        for (severity, expected) in [(HealthSeverity::Critical, "✖ failing"), (HealthSeverity::Warning, "▲ running")]
+        {
+            let mut service = sample::api();
+            service.severity = Some(severity);
+
+            let (text_style, symbol, word) = status::service_appearance(&service);
+            assert_eq!(format!("{symbol} {word}"), expected);
+            assert_eq!(labels::service(&service), (to_tui_style(text_style), symbol, word));
+            assert!(service.is_unhealthy());
         }
 
         let phases = [
@@ -179,6 +191,8 @@ mod tests {
             is_settled: number == 5,
             rescale_of: None,
             commit: None,
+            compared_with: None,
+            changes: Vec::new(),
         }
     }
 

@@ -75,7 +75,7 @@ impl Access {
                     .take_if(|(code, expiry)| now < *expiry && matches_secret(bearer, code))
                     .ok_or(Rejection::InvalidLink)?;
             }
-            Route::Identity | Route::Cluster(_) => {
+            Route::Identity | Route::Read(_) | Route::Logs(_) | Route::Change(_) => {
                 if !self.session_keys.iter().any(|key| matches_secret(bearer, key)) {
                     return Err(Rejection::NoSession);
                 }

@@ -1,28 +1,29 @@
 //! Sends the dashboard's requests to the cluster, and converts the responses to the JSON that the pages read.
 
 use bytes::Bytes;
-use jiff::tz::TimeZone;
-use orca_model::id::Label;
+use orca_model::event::Event;
+use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::state::Role;
-use orca_model::time::Timestamp;
-use orca_wire::message::agent::{LogLine, LogStream};
+use orca_model::status::rollback::RollbackPreview;
+use orca_model::version::ClusterVersion;
 use orca_wire::message::call;
-use orca_wire::message::client::{Request, Response};
-use orca_wire::message::output::Whoami;
+use orca_wire::message::client::{EventsQuery, Request};
+use orca_wire::message::output::{Change, Spec, Whoami};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::pages::{backups, certificates, history, operations, overview, service};
-use crate::commands::service::logs::escape::sanitize_line;
+use super::pages::{
+    actions, backups, certificates, configuration, events, history, jobs, nodes, operations, overview, service,
+    webhooks,
+};
+use super::rights::Rights;
+use super::route::Resource;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
-use crate::session::{ResponseStream, ResponseStreamError, Session, unexpected_response};
-use crate::time;
+use crate::session::{Session, decode};
 
-/// When the queue is full, the cluster's stream waits for the browser.
-const LINE_QUEUE_MAX: usize = 64;
-/// A line can have 1 MiB, and a page with thousands of those would become unresponsive.
-const LINE_BYTES_MAX: usize = 8 * 1024;
+/// The number of events that a page lists.
+const EVENTS_MAX: u32 = 1000;
 
 /// The user on whose behalf the dashboard acts.
 #[derive(Debug, Serialize)]
@@ -31,6 +32,7 @@ pub struct Identity {
     pub name: String,
     role: Role,
     project: Option<Label>,
+    pub rights: Rights,
 }
 
 pub enum Reply {
@@ -44,103 +46,116 @@ struct Accepted {
     message: String,
 }
 
-#[derive(Serialize)]
-struct DisplayedLine {
-    at: Timestamp,
-    replica: String,
-    stderr: bool,
-    text: String,
-}
-
 pub async fn fetch_identity(session: &Session) -> Result<Identity, Failure> {
     let Whoami { cluster, name, role, project, .. } = session.call(call::Whoami).await?;
-    Ok(Identity { cluster, name, role, project })
+    let rights = Rights::new(role, project.is_some());
+    Ok(Identity { cluster, name, role, project, rights })
 }
 
-/// Sends a request without retrying. The page retries a failed read, and only the user may retry a change.
-pub async fn execute(session: &Session, request: &Request) -> Result<Reply, Failure> {
-    // A request would wait for its whole timeout if the context lists only a server that has stopped.
-    if session.connect().await.is_err() {
-        session.reset_failover();
-        session.connect().await?;
-    }
+pub async fn fetch_cluster_version(session: &Session) -> Result<ClusterVersion, Failure> {
+    Ok(session.nodes().await?.iter().map(|node| node.cluster_version).min().unwrap_or_default())
+}
 
-    let reply = match request {
-        Request::Logs(_) => session.follow(request).await.map(stream_logs),
-        Request::Backups => {
-            session.request_slow(request).await.and_then(|response| page_json(request, response)).map(Reply::Json)
+pub async fn read(session: &Session, screen: &Screen, rights: Rights, resource: Resource) -> Result<Bytes, Failure> {
+    Ok(match resource {
+        Resource::Overview => to_json(&overview::page(screen, &session.status(None).await?)),
+        Resource::Nodes => to_json(&[nodes::table_section(screen, &session.nodes().await?)]),
+        Resource::Node(name) => read_node(session, screen, rights, &name).await?,
+        Resource::Jobs => {
+            let attempts = session.call(call::Attempts { service: None }).await?;
+            to_json(&jobs::page(screen, rights, &session.status(None).await?.services, &attempts))
         }
-        _ => session.request(request).await.and_then(|response| page_json(request, response)).map(Reply::Json),
-    };
-
-    if reply.as_ref().is_err_and(Failure::is_transient) {
-        // The connection to a machine that lost power would appear healthy for half a minute.
-        session.reset_failover();
-    }
-    reply
-}
-
-/// Converts a response to the JSON of the page that shows it.
-fn page_json(request: &Request, response: Response) -> Result<Bytes, Failure> {
-    let screen = Screen { width: 0, colour: false, now: time::now(), zone: TimeZone::system() };
-    Ok(match response {
-        Response::Status(status) => match (request, status.services.first()) {
-            (Request::Status { service: Some(_) }, Some(first)) => {
-                to_json(&service::page(&screen, &status.nodes, first))
-            }
-            _ => to_json(&overview::page(&screen, &status)),
-        },
-        Response::History { revisions, receipts, .. } => to_json(&history::page(&screen, &revisions, &receipts)),
-        Response::Metrics(metrics) => to_json(&metrics),
-        Response::Backups(list) => to_json(&backups::page(&screen, &list)),
-        Response::Certificates { certificates, .. } => to_json(&certificates::page(&screen, &certificates)),
-        Response::Operations { operations } => to_json(&operations::page(&screen, &operations)),
-        Response::Revised { revision, .. } => accepted_json(format!("Created revision {revision}.")),
-        Response::Done { .. } => accepted_json("The cluster accepted the change.".to_owned()),
-        Response::Unchanged { .. } => accepted_json("Nothing to change.".to_owned()),
-        other => return Err(unexpected_response(&other)),
+        Resource::Events(service) => to_json(&events::page(screen, &fetch_events(session, service).await?)),
+        Resource::Backups => to_json(&backups::page(screen, &session.call_slow(call::Backups).await?)),
+        Resource::Certificates => {
+            to_json(&certificates::page(screen, &session.call(call::Certificates).await?.certificates))
+        }
+        Resource::Operations => to_json(&operations::page(screen, rights, &session.call(call::Operations).await?)),
+        Resource::Webhooks => to_json(&webhooks::page(screen, &session.call(call::ListWebhooks).await?)),
+        Resource::Metrics(subject, period) => to_json(&session.call(call::Metrics { subject, period }).await?),
+        Resource::Service(name) => read_service(session, screen, rights, name).await?,
+        Resource::History(service) => {
+            to_json(&history::page(screen, rights, &session.call(call::History { service }).await?))
+        }
+        Resource::Configuration { service, revision, base } => {
+            read_configuration(session, service, revision, base).await?
+        }
+        Resource::Rollback(service, to) => plan_rollback(session, service, to).await?,
     })
 }
 
-fn accepted_json(message: String) -> Bytes {
-    to_json(&Accepted { message })
+async fn read_node(session: &Session, screen: &Screen, rights: Rights, name: &str) -> Result<Bytes, Failure> {
+    let cluster = session.status(None).await?;
+    let node = cluster.nodes.iter().find(|node| node.name == name);
+    let node = node.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no node named {name}")))?;
+    Ok(to_json(&nodes::page(screen, rights, &cluster, node)))
 }
 
-fn stream_logs(stream: ResponseStream) -> Reply {
-    let (sender, lines) = mpsc::channel(LINE_QUEUE_MAX);
-    tokio::spawn(async move {
-        tokio::select! {
-            () = forward_logs(stream, &sender) => {}
-            () = sender.closed() => {}
-        }
-    });
-    Reply::Lines(lines)
-}
+async fn fetch_events(session: &Session, service: Option<ServiceName>) -> Result<Vec<Event>, Failure> {
+    let query = EventsQuery { service, project: None, since: None, last: Some(EVENTS_MAX), follow: false };
+    let mut stream = session.follow(&Request::Events(query)).await?;
 
-async fn forward_logs(mut stream: ResponseStream, sender: &mpsc::Sender<Bytes>) {
-    let failure = loop {
-        match stream.next::<LogLine>().await {
-            Ok(Some(line)) => {
-                if sender.send(to_json(&displayed_line(&line))).await.is_err() {
-                    return;
-                }
-            }
-            Ok(None) => return,
-            Err(ResponseStreamError::Refused(failure)) => break failure,
-            Err(ResponseStreamError::Lost(error)) => break Failure::from_error(Exit::Unreachable, &error),
-        }
-    };
-    // The browser may have disconnected.
-    drop(sender.send(error_json(&failure)).await);
-}
-
-fn displayed_line(line: &LogLine) -> DisplayedLine {
-    let (prefix, omitted) = line.text.split_at(line.text.floor_char_boundary(LINE_BYTES_MAX));
-    let mut text = sanitize_line(prefix, false);
-    if !omitted.is_empty() {
-        text.push_str(&format!(" [{} more bytes]", omitted.len()));
+    let mut events = Vec::new();
+    while let Some(event) = stream.next::<Event>().await.map_err(|error| error.into_failure(session))? {
+        events.push(event);
     }
-    DisplayedLine { at: line.at, replica: line.replica.to_string(), stderr: line.stream == LogStream::Stderr, text }
+    Ok(events)
+}
+
+async fn read_service(session: &Session, screen: &Screen, rights: Rights, name: ServiceName) -> Result<Bytes, Failure> {
+    let attempts = session.call(call::Attempts { service: Some(name.clone()) }).await?;
+    let cluster = session.status(Some(name.clone())).await?;
+
+    let found = cluster.services.first().zip(attempts.first());
+    let (status, attempts) = found.ok_or_else(|| Failure::new(Exit::NotFound, format!("{name} is not deployed")))?;
+    Ok(to_json(&service::page(screen, rights, &cluster.nodes, status, attempts)))
+}
+
+async fn read_configuration(
+    session: &Session,
+    service: ServiceName,
+    revision: Option<Revision>,
+    base: Option<Revision>,
+) -> Result<Bytes, Failure> {
+    let revisions = session.call(call::History { service: service.clone() }).await?.revisions;
+    let shown = fetch_spec(session, service.clone(), revision).await?;
+    let base = match base {
+        Some(base) => Some(fetch_spec(session, service, Some(base)).await?),
+        None => None,
+    };
+    Ok(to_json(&configuration::page(&revisions, &shown, base.as_ref())))
+}
+
+async fn fetch_spec(session: &Session, service: ServiceName, revision: Option<Revision>) -> Result<Spec, Failure> {
+    match revision {
+        Some(revision) => session.call(call::RevisionSpec { service, revision }).await,
+        None => session.call(call::Spec { service }).await,
+    }
+}
+
+/// A cluster that is not upgraded yet has no dry run, so its rollback is offered without the changes.
+async fn plan_rollback(session: &Session, service: ServiceName, to: Option<Revision>) -> Result<Bytes, Failure> {
+    let request = Request::from(call::PlanRollback { service: service.clone(), to, allow_empty_volumes: false });
+    if request.requirement().check(fetch_cluster_version(session).await?).is_err() {
+        return Ok(to_json(&actions::rollback(&service, to)));
+    }
+
+    let preview: RollbackPreview = decode(session.request(&request).await?)?;
+    match actions::planned_rollback(&preview) {
+        Some(action) => Ok(to_json(&action)),
+        None => Err(Failure::new(Exit::Conflict, format!("{service} already has or is returning to this revision"))),
+    }
+}
+
+/// Sends a change without retrying, because only the user may repeat it.
+pub async fn change(session: &Session, request: &Request) -> Result<Bytes, Failure> {
+    let message = match decode::<Change>(session.request(request).await?)? {
+        Change::Revised { revision, .. } => format!("Created revision {revision}."),
+        Change::AttemptRequested { attempt, .. } => format!("Requested run #{attempt}."),
+        Change::Done { .. } => "The cluster accepted the change.".to_owned(),
+        Change::Unchanged { .. } => "Nothing to change.".to_owned(),
+    };
+    Ok(to_json(&Accepted { message }))
 }
 
 /// One line of JSON.
@@ -160,27 +175,14 @@ pub fn error_json(error: &Failure) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::id::{NodeId, ReplicaId};
+    use orca_wire::message::client::Response;
 
     use super::*;
-
-    fn displayed_text(text: String) -> String {
-        let replica = ReplicaId(1);
-        let node = NodeId(1);
-        displayed_line(&LogLine { at: Timestamp(0), replica, node, stream: LogStream::Stdout, text }).text
-    }
-
-    #[test]
-    fn a_log_line_loses_its_colours_and_is_truncated_between_characters() {
-        assert_eq!(displayed_text("\x1b[31m<b>failed</b>\x1b[0m\n".to_owned()), "<b>failed</b>");
-        let start = "a".repeat(LINE_BYTES_MAX - 1);
-        assert_eq!(displayed_text(format!("{start}üb")), format!("{start} [3 more bytes]"));
-    }
 
     #[test]
     fn a_response_that_no_page_shows_is_not_passed_to_the_browser() {
         let response = Response::BackupKey { repository: None, key: Some("hunter2".to_owned()) };
-        let failure = page_json(&Request::Backups, response).unwrap_err();
+        let failure = decode::<Change>(response).unwrap_err();
         assert!(!String::from_utf8_lossy(&error_json(&failure)).contains("hunter2"));
     }
 }

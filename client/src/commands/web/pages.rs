@@ -3,19 +3,50 @@
 //! The pages use the wording of the CLI's output. The browser receives only what it displays, so the size of the
 //! overview does not depend on the number of replicas.
 
+pub mod actions;
 pub mod backups;
 pub mod certificates;
+pub mod configuration;
+pub mod events;
 pub mod history;
+pub mod jobs;
+pub mod nodes;
 pub mod operations;
 pub mod overview;
 pub mod service;
+pub mod webhooks;
 
-use orca_model::id::{Revision, ServiceName};
+use std::collections::BTreeMap;
+
+use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
+use orca_model::id::ServiceName;
 use orca_model::status::{ServiceState, ServiceStatus};
 use serde::{Serialize, Serializer};
 
 use crate::output::status;
 use crate::output::text::{Text, TextStyle};
+
+/// The page of a service or a node.
+#[derive(Debug, Default, Serialize)]
+pub struct Details {
+    summary: Text,
+    urls: Vec<String>,
+    actions: Vec<Action>,
+    rollback: Option<RollbackCheck>,
+    /// Problems and the rollout in progress, which are shown on every tab.
+    current: Vec<Section>,
+    /// Shown below the charts.
+    sections: Vec<Section>,
+    has_charts: bool,
+}
+
+/// The dry run that decides whether a rollback is offered. It may query nodes, so it is not part of every refresh.
+#[derive(Debug, Serialize)]
+struct RollbackCheck {
+    path: String,
+    /// The page repeats the dry run when this changes.
+    key: String,
+}
 
 #[derive(Debug, Serialize)]
 pub struct Section {
@@ -28,43 +59,91 @@ pub struct Section {
 #[serde(rename_all = "snake_case")]
 enum Block {
     Lines(Vec<Text>),
+    /// Users' text, in which spaces and backticks have no meaning to the page.
+    Verbatim(Vec<Text>),
     Fields(Vec<(&'static str, Text)>),
     Table(Table),
+    Finding(Finding),
+    /// Shows only the cause of each finding until the user opens it.
     Findings(Vec<Finding>),
-    Progress { done: usize, total: u32 },
+    Progress {
+        done: usize,
+        total: u32,
+    },
 }
 
 #[derive(Debug, Serialize)]
-struct Table {
+pub struct Table {
     columns: &'static [&'static str],
     rows: Vec<Row>,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Row {
-    /// One cell for each column. The first cell identifies the row.
+    /// Identifies the row, if its first cell does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// One cell for each column.
     cells: Vec<Text>,
     /// Lines below the row.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<Text>,
-    /// The service to which the first cell links.
+    /// Users' text below the notes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    verbatim: Vec<Text>,
+    /// The target of each cell that is a link, by column.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    links: BTreeMap<usize, String>,
+    /// A button in the last cell.
     #[serde(skip_serializing_if = "Option::is_none")]
-    service: Option<ServiceName>,
-    /// The target of a rollback button in the last cell.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rollback: Option<Revision>,
-    /// The description of the operation that a button in the last cell cancels. The first cell is its ID.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cancel: Option<String>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, Serialize)]
 struct Finding {
+    key: String,
     critical: bool,
     cause: String,
-    evidence: Vec<String>,
+    evidence: Vec<Text>,
     fix: Option<String>,
     services: Vec<ServiceName>,
+}
+
+/// A button, and the dialog in which the user confirms its change.
+#[derive(Debug, Serialize)]
+pub struct Action {
+    label: String,
+    title: String,
+    effect: String,
+    /// The route below `/api/`.
+    path: String,
+    /// The initial value of an input, whose final value is appended to the path.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas: Option<u32>,
+    /// Whether a GET of the path returns the action again, with its current changes.
+    has_dry_run: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    changes: Vec<Text>,
+}
+
+impl Action {
+    fn new(label: impl Into<String>, title: String, effect: impl Into<String>, path: String) -> Action {
+        let label = label.into();
+        Action { label, title, effect: effect.into(), path, replicas: None, has_dry_run: false, changes: Vec::new() }
+    }
+}
+
+impl From<&HealthFinding> for Finding {
+    fn from(finding: &HealthFinding) -> Finding {
+        Finding {
+            key: finding.key.clone(),
+            critical: finding.severity == HealthSeverity::Critical,
+            cause: finding.cause.clone(),
+            evidence: finding.evidence.iter().map(dim).collect(),
+            fix: finding.fix.clone(),
+            services: finding.services.clone(),
+        }
+    }
 }
 
 impl Block {
@@ -103,17 +182,67 @@ fn dim(text: impl Into<String>) -> Text {
     Text::styled(TextStyle::Dim, text)
 }
 
+fn service_link(service: &ServiceName) -> String {
+    format!("#/services/{service}")
+}
+
+fn node_link(node: &str) -> String {
+    format!("#/nodes/{node}")
+}
+
 fn state_label(service: &ServiceStatus) -> Text {
-    let (style, symbol, word) = match service.state {
-        ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-        _ => status::service_appearance(service),
-    };
+    if service.job && service.state == ServiceState::Running && !service.is_unhealthy() {
+        return dim("○ job");
+    }
+
+    let (style, symbol, word) = status::service_appearance(service);
     Text::styled(style, format!("{symbol} {word}"))
+}
+
+/// The severity of a service's finding. An older server sends none, so the state decides.
+fn severity(service: &ServiceStatus) -> Option<HealthSeverity> {
+    let by_state =
+        if service.state == ServiceState::Degraded { HealthSeverity::Warning } else { HealthSeverity::Critical };
+    service.severity.or(service.is_unhealthy().then_some(by_state))
 }
 
 #[cfg(test)]
 mod tests {
+    use orca_model::id::{ReplicaId, Revision};
+    use orca_model::state::Role;
+    use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
+    use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+
     use super::*;
+    use crate::commands::web::rights::Rights;
+    use crate::output::sample::{seconds_ago, service_name};
+
+    pub(super) fn admin() -> Rights {
+        Rights::new(Role::Admin, false)
+    }
+
+    pub(super) fn attempts(attempts: Vec<AttemptStatus>) -> ServiceAttempts {
+        let job = !attempts.is_empty();
+        ServiceAttempts { service: service_name("shop/report"), job, schedule: None, retry: None, next: None, attempts }
+    }
+
+    /// A run that has exited with this code, or is still active.
+    pub(super) fn attempt(number: u64, code: Option<i64>) -> AttemptStatus {
+        let last_lines = vec!["no such table".to_owned()];
+        AttemptStatus {
+            number,
+            purpose: AttemptPurpose::Job { due: None },
+            revision: Revision(1),
+            tries: 1,
+            requested_at: seconds_ago(60),
+            attached: false,
+            omitted_volumes: Vec::new(),
+            replica: Some(ReplicaId(number)),
+            node: None,
+            ended: code.map(|_| seconds_ago(50)),
+            result: code.map(|code| AttemptResult::Exited { code, out_of_memory: false, last_lines }),
+        }
+    }
 
     impl Table {
         /// One line for each row and each note. Empty cells are shown as `-`.
@@ -140,22 +269,29 @@ mod tests {
 
     fn outline_block(block: &Block) -> String {
         match block {
-            Block::Lines(lines) => lines.iter().map(|line| line.render(false) + "\n").collect(),
+            Block::Lines(lines) | Block::Verbatim(lines) => {
+                lines.iter().map(|line| line.render(false) + "\n").collect()
+            }
             Block::Fields(fields) => {
                 fields.iter().map(|(name, value)| [*name, ": ", &value.render(false), "\n"].concat()).collect()
             }
             Block::Table(table) => table.outline(),
-            Block::Findings(findings) => findings.iter().map(|finding| finding.cause.clone() + "\n").collect(),
+            Block::Finding(finding) => outline_finding(finding),
+            Block::Findings(findings) => findings.iter().map(outline_finding).collect(),
             Block::Progress { done, total } => format!("progress {done}/{total}\n"),
         }
+    }
+
+    fn outline_finding(finding: &Finding) -> String {
+        format!("{}: {}\n", if finding.critical { "critical" } else { "warning" }, finding.cause)
     }
 
     #[test]
     fn blocks_have_the_form_that_the_script_reads() {
         let cells = vec![Text::plain("<b>").append(TextStyle::Red, "").append(TextStyle::Dim, "v2")];
-        let rows = vec![Row { cells, rollback: Some(Revision(2)), ..Row::default() }];
+        let rows = vec![Row { cells, links: [(0, node_link("n1"))].into(), ..Row::default() }];
         let blocks = [Block::table_or(&["Name"], rows, "none"), Block::Progress { done: 1, total: 3 }];
-        let row = serde_json::json!({ "cells": [[["plain", "<b>"], ["dim", "v2"]]], "rollback": 2 });
+        let row = serde_json::json!({ "cells": [[["plain", "<b>"], ["dim", "v2"]]], "links": { "0": "#/nodes/n1" } });
         let expected = serde_json::json!([
             { "table": { "columns": ["Name"], "rows": [row] } },
             { "progress": { "done": 1, "total": 3 } },

@@ -1,13 +1,12 @@
-//! The routes of the dashboard. They list every cluster request that a browser can cause, and none of those returns a
-//! specification, a token or a key. All parameters are in the path, so no request body is read.
+//! The routes of the dashboard. They list everything that a browser can read or change, which includes no secret, token
+//! or key. The parameters of a change are in the path, so no request body is read.
 
 use hyper::Method;
-use orca_model::id::ServiceName;
-use orca_model::status::metrics::MetricSubject;
-use orca_wire::message::client::{LogsQuery, Request};
+use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::state::Availability;
+use orca_model::status::metrics::{MetricPeriod, MetricSubject};
+use orca_wire::message::client::Request;
 
-/// The number of earlier lines with which a log stream starts.
-const LOG_TAIL: u32 = 500;
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 
 macro_rules! asset {
@@ -16,14 +15,17 @@ macro_rules! asset {
     };
 }
 
-static ASSETS: [Asset; 11] = [
+static ASSETS: [Asset; 14] = [
     asset!("index.html", "text/html; charset=utf-8"),
     asset!("icon.svg", "image/svg+xml"),
     asset!("style.css", "text/css; charset=utf-8"),
     asset!("actions.js", JAVASCRIPT_TYPE),
     asset!("api.js", JAVASCRIPT_TYPE),
     asset!("blocks.js", JAVASCRIPT_TYPE),
+    asset!("configuration.js", JAVASCRIPT_TYPE),
+    asset!("details.js", JAVASCRIPT_TYPE),
     asset!("dom.js", JAVASCRIPT_TYPE),
+    asset!("filter.js", JAVASCRIPT_TYPE),
     asset!("logs.js", JAVASCRIPT_TYPE),
     asset!("main.js", JAVASCRIPT_TYPE),
     asset!("pages.js", JAVASCRIPT_TYPE),
@@ -44,28 +46,57 @@ pub enum Route {
     /// Exchanges the code of the link for a session key.
     SignIn,
     Identity,
-    Cluster(Box<Request>),
+    Read(Resource),
+    /// The search is in the query string.
+    Logs(LogScope),
+    Change(Box<Request>),
+}
+
+/// The contents of a page, or of a part of one.
+#[derive(Debug)]
+pub enum Resource {
+    Overview,
+    Nodes,
+    Node(String),
+    Jobs,
+    Events(Option<ServiceName>),
+    Backups,
+    Certificates,
+    Operations,
+    Webhooks,
+    Metrics(MetricSubject, MetricPeriod),
+    Service(ServiceName),
+    History(ServiceName),
+    /// Without `revision`, the current one. It is compared with `base`.
+    Configuration {
+        service: ServiceName,
+        revision: Option<Revision>,
+        base: Option<Revision>,
+    },
+    /// The dry run of a rollback.
+    Rollback(ServiceName, Option<Revision>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum LogScope {
+    AllServices,
+    Service(ServiceName),
+    /// Orca's own log.
+    Node(String),
 }
 
 impl Route {
     pub fn parse(method: &Method, path: &str) -> Option<Route> {
         let segments: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
-        let request = match (method.as_str(), segments.as_slice()) {
-            ("GET", [""]) => return find_asset("index.html"),
-            ("GET", [name]) => return find_asset(name),
-            ("POST", ["api", "session"]) => return Some(Route::SignIn),
-            ("GET", ["api", "identity"]) => return Some(Route::Identity),
-            ("GET", ["api", "overview"]) => Request::Status { service: None },
-            ("GET", ["api", "backups"]) => Request::Backups,
-            ("GET", ["api", "certificates"]) => Request::Certificates,
-            ("GET", ["api", "operations"]) => Request::Operations,
-            ("POST", ["api", "operations", id, "cancel"]) => Request::CancelOperation { id: id.parse().ok()? },
-            (_, ["api", "services", project, service, rest @ ..]) => {
-                service_request(method, ServiceName::new(project.parse().ok()?, service.parse().ok()?), rest)?
-            }
-            _ => return None,
-        };
-        Some(Route::Cluster(Box::new(request)))
+        match (method.as_str(), segments.as_slice()) {
+            ("GET", [""]) => find_asset("index.html"),
+            ("GET", [name]) => find_asset(name),
+            ("POST", ["api", "session"]) => Some(Route::SignIn),
+            ("GET", ["api", "identity"]) => Some(Route::Identity),
+            ("GET", ["api", rest @ ..]) => log_scope(rest).map(Route::Logs).or_else(|| resource(rest).map(Route::Read)),
+            ("POST", ["api", rest @ ..]) => change(rest).map(|request| Route::Change(Box::new(request))),
+            _ => None,
+        }
     }
 }
 
@@ -73,25 +104,93 @@ fn find_asset(name: &str) -> Option<Route> {
     ASSETS.iter().find(|asset| asset.name == name).map(Route::Asset)
 }
 
-fn service_request(method: &Method, service: ServiceName, segments: &[&str]) -> Option<Request> {
-    Some(match (method.as_str(), segments) {
-        ("GET", []) => Request::Status { service: Some(service) },
-        ("GET", ["history"]) => Request::History { service },
-        ("GET", ["metrics"]) => Request::Metrics { subject: MetricSubject::Service(service) },
-        ("GET", ["logs"]) => {
-            let tail = Some(LOG_TAIL);
-            Request::Logs(LogsQuery { service, replica: None, since: None, tail, follow: true, grep: None })
-        }
-        ("POST", ["restart"]) => Request::Restart { service },
-        ("POST", ["scale", replicas]) => {
-            Request::Scale { service, replicas: replicas.parse().ok()?, allow_empty_volumes: false }
-        }
-        ("POST", ["rollback"]) => Request::Rollback { service, to: None, allow_empty_volumes: false },
-        ("POST", ["rollback", revision]) => {
-            Request::Rollback { service, to: Some(revision.parse().ok()?), allow_empty_volumes: false }
-        }
+fn log_scope(segments: &[&str]) -> Option<LogScope> {
+    match segments {
+        ["logs"] => Some(LogScope::AllServices),
+        ["services", project, service, "logs"] => service_name(project, service).map(LogScope::Service),
+        ["nodes", node, "logs"] => node_name(node).map(LogScope::Node),
+        _ => None,
+    }
+}
+
+fn resource(segments: &[&str]) -> Option<Resource> {
+    Some(match segments {
+        ["overview"] => Resource::Overview,
+        ["jobs"] => Resource::Jobs,
+        ["events"] => Resource::Events(None),
+        ["backups"] => Resource::Backups,
+        ["certificates"] => Resource::Certificates,
+        ["operations"] => Resource::Operations,
+        ["webhooks"] => Resource::Webhooks,
+        ["metrics", period] => metrics(MetricSubject::Cluster, period)?,
+        ["nodes"] => Resource::Nodes,
+        ["nodes", node] => Resource::Node(node_name(node)?),
+        ["nodes", node, "metrics", period] => metrics(MetricSubject::Node(node_name(node)?), period)?,
+        ["services", project, service, rest @ ..] => service_resource(service_name(project, service)?, rest)?,
         _ => return None,
     })
+}
+
+fn service_resource(service: ServiceName, segments: &[&str]) -> Option<Resource> {
+    Some(match segments {
+        [] => Resource::Service(service),
+        ["history"] => Resource::History(service),
+        ["events"] => Resource::Events(Some(service)),
+        ["metrics", period] => metrics(MetricSubject::Service(service), period)?,
+        ["configuration", revision, base] => {
+            let revision = if *revision == "current" { None } else { Some(revision.parse().ok()?) };
+            let base = if *base == "none" { None } else { Some(base.parse().ok()?) };
+            Resource::Configuration { service, revision, base }
+        }
+        ["rollback"] => Resource::Rollback(service, None),
+        ["rollback", revision] => Resource::Rollback(service, Some(revision.parse().ok()?)),
+        _ => return None,
+    })
+}
+
+fn metrics(subject: MetricSubject, period: &str) -> Option<Resource> {
+    let period = MetricPeriod::ALL.into_iter().find(|known| known.name() == period)?;
+    Some(Resource::Metrics(subject, period))
+}
+
+fn change(segments: &[&str]) -> Option<Request> {
+    Some(match segments {
+        ["operations", id, "cancel"] => Request::CancelOperation { id: id.parse().ok()? },
+        ["nodes", node, "drain"] => {
+            Request::SetNodeAvailability { node: node_name(node)?, availability: Availability::Drain }
+        }
+        ["nodes", node, "undrain"] => {
+            Request::SetNodeAvailability { node: node_name(node)?, availability: Availability::Serve }
+        }
+        ["services", project, service, rest @ ..] => service_change(service_name(project, service)?, rest)?,
+        _ => return None,
+    })
+}
+
+fn service_change(service: ServiceName, segments: &[&str]) -> Option<Request> {
+    Some(match segments {
+        ["restart"] => Request::Restart { service },
+        ["stop"] => Request::Stop { service },
+        ["start"] => Request::Start { service },
+        ["promote"] => Request::Promote { service },
+        ["scale", replicas] => Request::Scale { service, replicas: replicas.parse().ok()?, allow_empty_volumes: false },
+        ["rollback"] => Request::Rollback { service, to: None, allow_empty_volumes: false },
+        ["rollback", revision] => {
+            Request::Rollback { service, to: Some(revision.parse().ok()?), allow_empty_volumes: false }
+        }
+        // A browser cannot supply a command.
+        ["run"] => Request::RunOnce { service, command: Vec::new(), attach: false, input: None },
+        ["runs", attempt, "stop"] => Request::StopAttempt { service, attempt: attempt.parse().ok()? },
+        _ => return None,
+    })
+}
+
+fn service_name(project: &str, service: &str) -> Option<ServiceName> {
+    Some(ServiceName::new(project.parse().ok()?, service.parse().ok()?))
+}
+
+fn node_name(segment: &str) -> Option<String> {
+    segment.parse::<Label>().is_ok().then(|| segment.to_owned())
 }
 
 #[cfg(test)]
@@ -110,20 +209,39 @@ mod tests {
 
     #[test]
     fn a_change_needs_post() {
-        let actions = ["restart", "scale/3", "rollback", "rollback/2"];
+        let actions =
+            ["restart", "stop", "start", "promote", "run", "runs/2/stop", "scale/3", "rollback", "rollback/2"];
         let paths = actions.map(|action| format!("/api/services/shop/api/{action}"));
-        for path in paths.into_iter().chain(["/api/operations/op7/cancel".to_owned()]) {
-            let route = Route::parse(&Method::POST, &path);
-            assert!(matches!(route, Some(Route::Cluster(request)) if request.may_change()), "{path}");
+        let others = ["/api/operations/op7/cancel", "/api/nodes/n1/drain", "/api/nodes/n1/undrain"];
+        for path in paths.iter().map(String::as_str).chain(others) {
+            let route = Route::parse(&Method::POST, path);
+            assert!(matches!(route, Some(Route::Change(request)) if request.may_change()), "{path}");
             for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
-                assert!(Route::parse(&method, &path).is_none(), "{method} {path}");
+                let route = Route::parse(&method, path);
+                assert!(matches!(route, None | Some(Route::Read(Resource::Rollback(..)))), "{method} {path}");
             }
         }
     }
 
     #[test]
+    fn a_service_or_a_node_may_have_the_name_of_a_page() {
+        assert!(matches!(Route::parse(&Method::GET, "/api/nodes/logs"), Some(Route::Read(Resource::Node(_)))));
+        assert!(matches!(Route::parse(&Method::GET, "/api/services/a/logs"), Some(Route::Read(Resource::Service(_)))));
+    }
+
+    #[test]
     fn other_operations_and_invalid_parameters_have_no_route() {
-        let operations = ["spec", "remove", "scale", "scale/-1", "scale/NaN", "scale/4294967296", "rollback/x"];
+        let operations = [
+            "spec",
+            "remove",
+            "scale",
+            "scale/-1",
+            "scale/NaN",
+            "scale/4294967296",
+            "rollback/x",
+            "run/sh",
+            "metrics/year",
+        ];
         let operations = operations.map(|operation| format!("/api/services/shop/api/{operation}"));
         let others = ["", "/../package.json", "/api/secrets", "/api/services/shop", "/api/services/shop/%3Cb%3E"];
         for path in operations.iter().map(String::as_str).chain(others) {

@@ -11,8 +11,9 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::net::TcpStream;
@@ -20,9 +21,12 @@ use tokio::sync::mpsc;
 
 use super::access::{Access, Rejection};
 use super::api::{self, Identity, Reply};
+use super::logs;
 use super::route::Route;
 use crate::exit::{Exit, Failure};
+use crate::output::Screen;
 use crate::session::Session;
+use crate::time;
 
 /// A connection that sends no request within this time is closed, so that it does not keep its slot.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,8 +81,12 @@ impl Server {
     pub async fn serve(self: Arc<Self>, socket: TcpStream) {
         let service = service_fn(move |request: Request<Incoming>| {
             let admitted = self.access.lock().admit(&request, Instant::now());
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            let zone = browser_zone(request.headers()).unwrap_or_else(time::local_zone);
+            let screen = Screen { width: 0, colour: false, now: time::now(), zone };
+
             let server = Arc::clone(&self);
-            Box::pin(async move { Ok::<_, Infallible>(server.respond(admitted).await) })
+            Box::pin(async move { Ok::<_, Infallible>(server.respond(admitted, &query, &screen).await) })
         });
 
         let connection = http1::Builder::new()
@@ -90,7 +98,8 @@ impl Server {
         }
     }
 
-    async fn respond(&self, admitted: Result<Route, Rejection>) -> Response<Body> {
+    async fn respond(&self, admitted: Result<Route, Rejection>, query: &str, screen: &Screen) -> Response<Body> {
+        let session = &self.session;
         let reply = match admitted {
             Err(rejection) => return json_response(rejection.status(), api::error_json(&rejection.failure())),
             Ok(Route::Asset(asset)) => {
@@ -99,7 +108,14 @@ impl Server {
             }
             Ok(Route::SignIn) => self.sign_in(),
             Ok(Route::Identity) => Ok(Reply::Json(api::to_json(&self.identity))),
-            Ok(Route::Cluster(request)) => Box::pin(api::execute(&self.session, &request)).await,
+            Ok(Route::Read(resource)) => {
+                let read = Box::pin(api::read(session, screen, self.identity.rights, resource));
+                self.with_failover(read).await.map(Reply::Json)
+            }
+            Ok(Route::Logs(scope)) => self.with_failover(Box::pin(logs::search(session, screen, scope, query))).await,
+            Ok(Route::Change(request)) => {
+                self.with_failover(Box::pin(api::change(session, &request))).await.map(Reply::Json)
+            }
         };
 
         match reply {
@@ -107,6 +123,22 @@ impl Server {
             Ok(Reply::Lines(lines)) => build_response(StatusCode::OK, "application/x-ndjson", Body::Stream(lines)),
             Err(failure) => json_response(http_status(failure.exit), api::error_json(&failure)),
         }
+    }
+
+    /// Runs the requests once. After a failure, the next requests try the other servers.
+    async fn with_failover<T>(&self, requests: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        // A request would wait for its whole timeout if the context lists only a server that has stopped.
+        if self.session.connect().await.is_err() {
+            self.session.reset_failover();
+            self.session.connect().await?;
+        }
+
+        let result = requests.await;
+        if result.as_ref().is_err_and(Failure::is_transient) {
+            // The connection to a machine that lost power would appear healthy for half a minute.
+            self.session.reset_failover();
+        }
+        result
     }
 
     fn sign_in(&self) -> Result<Reply, Failure> {
@@ -134,6 +166,11 @@ impl hyper::body::Body for Body {
             Body::Stream(_) => SizeHint::default(),
         }
     }
+}
+
+/// Behind an SSH tunnel, the browser may be in another time zone than this process.
+fn browser_zone(headers: &HeaderMap) -> Option<TimeZone> {
+    time::named_zone(headers.get("orca-time-zone")?.to_str().ok()?)
 }
 
 fn random_secret() -> Result<String, Failure> {

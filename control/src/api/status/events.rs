@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use orca_model::event::Event;
+use orca_model::event::{Event, EventKind};
 use orca_model::id::Label;
 use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
@@ -74,7 +74,12 @@ fn is_visible_in(core: &Core, caller_project: Option<&Label>, event: &Event) -> 
 
     // A preview belongs to the project that it was created from.
     let state = core.raft.state();
-    state.owner(&service.project) == caller_project && state.history_start(&service.project) <= Some(event.at)
+    // A finding can quote the service's log.
+    let history_start = match event.kind {
+        EventKind::ProblemFound => state.log_history_start(&service.project),
+        _ => state.history_start(&service.project),
+    };
+    state.owner(&service.project) == caller_project && history_start <= Some(event.at)
 }
 
 fn matches_query(query: &EventsQuery, event: &Event) -> bool {

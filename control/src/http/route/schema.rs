@@ -6,6 +6,7 @@ use orca_model::spec::{Project, Settings};
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Ask, CreateToken, Generate, NewWebhook, Progress, Response};
+use orca_wire::message::logs::LogRecord;
 use orca_wire::message::volume::MoveStep;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -89,6 +90,7 @@ fn responses() -> Schemas {
     generator.subschema_for::<BackupStep>();
     generator.subschema_for::<Event>();
     generator.subschema_for::<LogLine>();
+    generator.subschema_for::<LogRecord>();
     generator.subschema_for::<MoveStep>();
     generator.subschema_for::<Progress>();
     generator.subschema_for::<Response>();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
-use orca_model::id::{Label, OperationId, ServiceName};
+use orca_model::id::{Label, OperationId, Revision, ServiceName};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
 use orca_model::spec::{BuildSpec, Placement, Settings};
 use orca_model::state::Role::{Admin, Deployer, Viewer};
@@ -25,6 +25,7 @@ use orca_wire::message::client::{
     Ask, Connect, CreateToken, EventsQuery, Exec, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason,
     Refused, Request, SetSecret,
 };
+use orca_wire::message::logs::{LogSearch, LogSelection, LogSource, LogTarget};
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::update::{UpdateEvent, UpdateRequest};
 use orca_wire::message::volume::{NodeVolume, Seed, VolumeRequest};
@@ -73,9 +74,14 @@ fn samples() -> Vec<(Role, Request)> {
         Request::Why { .. } => (Viewer, Request::Why { service: service() }),
         Request::History { .. } => (Viewer, Request::History { service: service() }),
         Request::Spec { .. } => (Deployer, Request::Spec { service: service() }),
-        Request::Metrics { .. } => (Viewer, Request::Metrics { subject: MetricSubject::Cluster }),
+        Request::RevisionSpec { .. } => (Deployer, Request::RevisionSpec { service: service(), revision: Revision(1) }),
+        Request::Metrics { .. } => (Viewer, Request::Metrics { subject: MetricSubject::Cluster, period: Default::default() }),
         Request::Events(_) => (Viewer, events()),
         Request::Logs(_) => (Viewer, logs()),
+        Request::SearchLogs(_) =>
+            (Viewer, search_logs(LogSource::Output(vec![LogTarget::Service(service())])))
+            and (Viewer, search_logs(LogSource::Requests(vec![LogTarget::Project(label())])))
+            and (Admin, search_logs(LogSource::Node(unknown_name()))),
         Request::Doctor => (Viewer, Request::Doctor),
         Request::Ask(_) => (Viewer, Request::Ask(Box::new(Ask { without_model: true, ..Ask::default() }))),
         Request::Generate(_) => (Viewer, generate()),
@@ -96,6 +102,10 @@ fn samples() -> Vec<(Role, Request)> {
             (Deployer, Request::RollbackProject { project: label(), allow_empty_volumes: false }),
         Request::Rollback { .. } =>
             (Deployer, Request::Rollback { service: service(), to: None, allow_empty_volumes: false }),
+        Request::PlanRollback { .. } =>
+            (Deployer, Request::PlanRollback { service: service(), to: None, allow_empty_volumes: false }),
+        Request::PlanProjectRollback { .. } =>
+            (Deployer, Request::PlanProjectRollback { project: label(), allow_empty_volumes: false }),
         Request::SetMaintenance { .. } => (Deployer, Request::SetMaintenance { service: service(), enabled: true }),
         Request::Remove { .. } => (Deployer, Request::Remove { service: service(), volumes: false }),
         Request::RunOnce { .. } => (Deployer, run_once(Vec::new())) and (Deployer, run_once(vec!["sh".to_owned()])),
@@ -288,13 +298,17 @@ fn logs() -> Request {
     Request::Logs(LogsQuery { service: service(), replica: None, since: None, tail: None, follow: false, grep: None })
 }
 
+fn search_logs(source: LogSource) -> Request {
+    Request::SearchLogs(Box::new(LogSearch { source, selection: LogSelection::default() }))
+}
+
 fn generate() -> Request {
     Request::Generate(Generate { description: "redis".to_owned(), project: label(), without_model: true })
 }
 
 fn exec() -> Request {
     let command = vec!["sh".to_owned()];
-    Request::Exec(Exec { service: service(), replica: None, command, terminal: None, stdin: false })
+    Request::Exec(Exec { service: service(), replica: None, command, terminal: None, stdin: false, user: None })
 }
 
 fn run_once(command: Vec<String>) -> Request {

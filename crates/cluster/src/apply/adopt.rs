@@ -516,6 +516,8 @@ impl StateChange<'_> {
         self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;
         self.prune_project_record(&service.project);
+        let now = self.wall_time();
+        self.state.record_project_removal(&service.project, now);
         self.state.routes.retain(|_, holder| holder != service);
         self.state.spread_records.remove(service);
         self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
@@ -571,7 +573,27 @@ mod tests {
     use orca_model::state::State;
 
     use super::*;
-    use crate::apply::service::tests::apply;
+    use crate::apply::service::tests::{apply, deploy};
+
+    #[test]
+    fn the_logs_of_a_project_start_after_the_removal_of_an_earlier_one_with_its_name() {
+        let mut state = State { version: ClusterVersion::V3, ..State::default() };
+        let file = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[[service]]\nname = \"db\"\nimage = \"db:1\"\n";
+        deploy(&mut state, "shop", file);
+        let shop = "shop".parse().unwrap();
+
+        for service in ["shop/web", "shop/db"] {
+            assert_eq!(state.log_history_start(&shop), None);
+            let steps = vec![Step::Delete { service: service.parse().unwrap() }];
+            let parent = state.generation;
+            let applied = apply(&mut state, Command::ApplyPlan { parent, steps, announcements: Vec::new() });
+            assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
+        }
+
+        let removed_at = state.events.back().unwrap().at;
+        deploy(&mut state, "shop", file);
+        assert_eq!(state.log_history_start(&shop), Some(removed_at));
+    }
 
     #[test]
     fn a_route_that_moves_to_another_service_is_reported_as_written() {

@@ -7,6 +7,7 @@ use orca_model::version::ClusterVersion;
 
 use super::*;
 use crate::apply::put::tests::put;
+use crate::apply::rollback_preview::preview_rollback;
 use crate::apply::service::tests::apply;
 use crate::verdict::tests::{receipt, rollout, service};
 
@@ -140,6 +141,58 @@ fn a_rollback_skips_a_service_that_has_returned_and_a_migration_that_has_run() {
     state.services.get_mut(&name("migrate")).unwrap().attempts.completed = Some(Revision(2));
     let plan = rollback::plan(&state, &shop()).unwrap();
     assert!(plan.targets.is_empty() && plan.warnings[0].contains("has already run"), "{plan:?}");
+}
+
+fn rollback_command(service: &str, to: Option<u64>) -> Command {
+    Command::Rollback { service: name(service), to: to.map(Revision), if_generation: None }
+}
+
+#[test]
+fn a_rollback_preview_has_the_changes_and_the_refusals_of_the_rollback() {
+    let mut state = changed_project();
+    let cancelled = preview_rollback(&state, &[rollback_command("web", None)]).unwrap().services.remove(0);
+    assert_eq!((cancelled.from, cancelled.to, cancelled.cancels_rollout), (Revision(2), Revision(1), true));
+    assert_eq!(cancelled.changes, ["image app:2 -> app:1"]);
+
+    settle(&mut state);
+    let commands = [rollback_command("api", Some(1)), rollback_command("db", Some(1))];
+    let preview = preview_rollback(&state, &commands).unwrap();
+    let api = &preview.services[0];
+    assert_eq!((api.to, api.cancels_rollout, api.replaces), (Revision(1), false, true));
+    assert_eq!(preview.unchanged, [name("db")]);
+
+    apply(&mut state, rollback_command("api", Some(1)));
+    assert_eq!(state.services[&name("api")].changes_of(Revision(3)), api.changes);
+
+    let refusal = preview_rollback(&state, &[rollback_command("web", Some(9))]).unwrap_err();
+    assert_eq!(apply(&mut state, rollback_command("web", Some(9))), CommandResult::Refused(refusal));
+}
+
+#[test]
+fn a_revision_is_compared_with_the_one_that_served_and_not_with_a_cancelled_one() {
+    let mut state = changed_project();
+    apply(&mut state, rollback_command("web", None));
+    settle(&mut state);
+    deploy(&mut state, "shop", &(service_file(&[("web", 3)]) + "env = { PASSWORD = 'hunter2' }\n"));
+
+    let web = &state.services[&name("web")];
+    assert_eq!(web.replaced_revision(Revision(3)), Some(Revision(1)));
+    assert_eq!(web.changes_of(Revision(3)), ["image app:1 -> app:3", "env PASSWORD added"]);
+    assert_eq!(web.changes_of(Revision(2)), ["image app:1 -> app:2"]);
+    assert_eq!((web.replaced_revision(Revision(1)), web.changes_of(Revision(1))), (None, Vec::new()));
+}
+
+#[test]
+fn a_redeploy_that_pulled_another_image_changes_the_digest() {
+    let mut state = changed_project();
+    settle(&mut state);
+    apply(&mut state, Command::Restart { service: name("db"), pull: true });
+
+    let db = state.services.get_mut(&name("db")).unwrap();
+    for (revision, digest) in [(1, "sha256:aaaaaaaaaaaaaaaa"), (2, "sha256:bbbbbbbbbbbbbbbb")] {
+        db.revisions.get_mut(&Revision(revision)).unwrap().digest = Some(digest.to_owned());
+    }
+    assert_eq!(db.changes_of(Revision(2)), ["image digest sha256:aaaaaaaaaaaa -> sha256:bbbbbbbbbbbb"]);
 }
 
 /// The result of a deploy of revision 2 of `web`.

@@ -3,11 +3,16 @@ use std::sync::Arc;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{ReplicaId, Revision};
+use orca_model::report::load::{NodeLoad, Pressure};
 use orca_model::report::replica::{NodeReport, ReplicaUsage};
 use orca_model::report::traffic::{Counters, HISTOGRAM_BUCKETS, Histogram, ServiceTraffic, Traffic, bucket_of};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::State;
+use orca_model::status::metrics::MetricPeriod::{Day, Hour, Week};
+use orca_model::status::metrics::{MetricCursor, SAMPLES_MAX};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::apply::Apply as _;
@@ -103,7 +108,19 @@ impl Fixture {
     }
 
     fn service(&self) -> MetricHistory {
-        self.query(|recorder, view| recorder.service(view, &web())).unwrap()
+        self.service_for(Hour)
+    }
+
+    fn service_for(&self, period: MetricPeriod) -> MetricHistory {
+        self.query(|recorder, view| recorder.service(view, &web(), period)).unwrap()
+    }
+
+    /// Records one sample of these requests, which ends two steps after `pause`.
+    fn sample_after(&mut self, pause: Duration, requests: u64, millis: u64) {
+        self.now = self.now + pause;
+        self.step(&[N1]);
+        self.serve(N1, requests, 0, millis);
+        self.step(&[N1]);
     }
 }
 
@@ -133,10 +150,11 @@ fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas()
         cpu_millis: 500,
         memory_bytes: 2_000,
         ready: 1,
+        host: None,
     };
     assert_eq!((fixture.service().samples, fixture.service().end), (vec![Some(expected)], fixture.now));
-    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view)).latest(), Some(expected));
-    let node_sample = fixture.query(|recorder, view| recorder.node(view, N2)).latest().unwrap();
+    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view, Hour)).latest(), Some(expected));
+    let node_sample = fixture.query(|recorder, view| recorder.node(view, N2, Hour)).latest().unwrap();
     assert_eq!((node_sample.requests, node_sample.cpu_millis, node_sample.ready), (1.0, 250, 0));
 
     fixture.step(&[N1, N2]);
@@ -166,11 +184,14 @@ fn an_unreachable_node_has_a_gap_and_its_return_causes_no_spike() {
         fixture.step(nodes);
     }
     assert_eq!(rates(&fixture.service()), [Some(3.0), Some(1.0), Some(1.0), Some(3.0)]);
-    assert_eq!(rates(&fixture.query(|recorder, view| recorder.node(view, N2))), [Some(2.0), None, None, Some(2.0)]);
+    assert_eq!(
+        rates(&fixture.query(|recorder, view| recorder.node(view, N2, Hour))),
+        [Some(2.0), None, None, Some(2.0)]
+    );
 }
 
 #[test]
-fn the_time_under_another_leader_is_a_gap() {
+fn the_time_without_a_leader_is_a_gap() {
     let mut fixture = Fixture::new();
     (0..2).for_each(|_| fixture.step(&[N1, N2]));
     fixture.now = fixture.now + STEP * 2;
@@ -178,7 +199,7 @@ fn the_time_under_another_leader_is_a_gap() {
     fixture.serve(N1, 1_000, 0, 1);
     (0..2).for_each(|_| fixture.step(&[N1, N2]));
     assert_eq!(rates(&fixture.service()), [Some(0.0), None, None, None, Some(0.0)]);
-    fixture.now = fixture.now + PERIOD * 2;
+    fixture.now = fixture.now + Hour.duration() * 2;
     assert!(fixture.service().samples.is_empty());
 }
 
@@ -197,16 +218,186 @@ fn counters_that_wrap_or_decrease_give_no_false_latency() {
 }
 
 #[test]
-fn one_hour_is_kept_in_a_fixed_size_until_the_service_is_removed() {
+fn each_period_keeps_its_last_samples() {
     let mut fixture = Fixture::new();
-    (0..SAMPLES_MAX + 40).for_each(|_| fixture.step(&[N1, N2]));
-    assert_eq!(fixture.service().samples.len(), SAMPLES_MAX);
-    let bytes = fixture.recorder.services[&web()].samples.capacity() * size_of::<Option<MetricSample>>();
-    assert!(500 * bytes <= 8_000_000, "{bytes} bytes for each service");
-    fixture.state.services.remove(&web());
-    fixture.step(&[N1, N2]);
-    assert!(fixture.recorder.services.is_empty());
-    assert_eq!(fixture.query(|recorder, view| recorder.service(view, &web())), None);
+    (0..SAMPLES_MAX + 40).for_each(|_| fixture.sample_after(Week.step() - STEP * 2, 10, 1));
+    (0..SAMPLES_MAX + 40).for_each(|_| fixture.step(&[N1]));
+
+    let measured = MetricPeriod::ALL.map(|period| fixture.service_for(period).samples.iter().flatten().count());
+    assert_eq!((measured[0], measured[2]), (SAMPLES_MAX, SAMPLES_MAX));
+    // The last 400 measurements fill 17 or 18 samples of the day, and each earlier 28 minutes fill one.
+    assert!((65..=68).contains(&measured[1]), "{measured:?}");
+    assert_eq!(Week.duration(), Duration::from_secs(7 * 86_400));
+    assert!(export(&fixture.recorder.store, None).0.iter().all(|record| record.points.len() <= SAMPLES_MAX));
+}
+
+#[test]
+fn a_long_period_keeps_peaks_gaps_and_the_lowest_ready_count() {
+    let mut fixture = Fixture::new();
+    fixture.now = Timestamp(0) + Week.step() * 1_000;
+    let replica = Arc::new(ReplicaReport::minimal(web(), Revision(1), Phase::Ready, START));
+    fixture.sample_after(Duration::ZERO, 10, 100);
+    fixture.reports.get_mut(&N1).unwrap().replicas.insert(ReplicaId(1), replica);
+    fixture.sample_after(Duration::ZERO, 5_000, 1);
+    fixture.sample_after(Week.step() * 2, 10, 1);
+
+    let week = fixture.service_for(Week);
+    assert_eq!(rates(&week), [Some(500.0), None, Some(1.0)]);
+    assert_eq!(week.samples[0].map(|sample| (sample.p99_us, sample.ready)), Some((Some(106_496), 0)));
+    assert_eq!((week.step_secs, week.end), (1_680, Timestamp(0) + Week.step() * 1_003));
+    assert_eq!(fixture.service_for(Day).samples.iter().map(Option::is_some).filter(|is_some| !is_some).count(), 13);
+}
+
+#[test]
+fn a_wrong_clock_costs_only_the_samples_that_were_taken_with_it() {
+    let year = Duration::from_secs(365 * 86_400);
+    // A clock that is ahead displaces the oldest samples, which have left the hour by then.
+    for (is_ahead, lost) in [(true, 5), (false, 10)] {
+        let mut fixture = Fixture::new();
+        fixture.now = START + year * 2;
+        (0..=SAMPLES_MAX).for_each(|_| fixture.step(&[N1]));
+
+        fixture.inventory.record_clock(if is_ahead { fixture.now + year } else { fixture.now - year }, fixture.now);
+        (0..5).for_each(|_| fixture.step(&[N1]));
+        assert_eq!(fixture.service().samples.len(), 5);
+
+        fixture.inventory.record_clock(fixture.now, fixture.now);
+        fixture.step(&[N1]);
+        assert_eq!(fixture.service().samples.iter().flatten().count(), SAMPLES_MAX - lost);
+
+        let (_, cursor) = export(&fixture.recorder.store, None);
+        fixture.step(&[N1]);
+        let (records, _) = export(&fixture.recorder.store, Some(cursor));
+        assert!(!records.is_empty() && records.iter().all(|record| record.points.len() == 1), "{records:?}");
+    }
+}
+
+#[test]
+fn a_clock_offset_of_half_a_step_leaves_no_gaps() {
+    let mut fixture = Fixture::new();
+    for offset in [4_900, 5_100].repeat(5) {
+        fixture.inventory.record_clock(fixture.now + Duration::from_millis(offset), fixture.now);
+        fixture.step(&[N1]);
+    }
+    assert_eq!(rates(&fixture.service()), [Some(0.0); 9]);
+}
+
+fn export(store: &MetricStore, after: Option<MetricCursor>) -> (Vec<SeriesRecord>, MetricCursor) {
+    let mut export = store.export(after);
+    let records = std::iter::from_fn(|| export.next_series(store)).flatten().collect();
+    (records, export.cursor)
+}
+
+#[test]
+fn a_follower_that_copies_exports_continues_the_history_as_leader() {
+    let mut fixture = Fixture::new();
+    let mut follower = MetricRecorder::new(MetricStore::new(1 << 32));
+    let mut cursor = None;
+    // The third pause is too long for an incremental export.
+    for (hours, is_full) in [(0, true), (0, false), (3, true), (0, false)] {
+        fixture.sample_after(Hour.duration() * hours, 10 + u64::from(hours), 1);
+        assert_eq!(fixture.recorder.store.export(cursor).is_full(), is_full);
+        let (records, next) = export(&fixture.recorder.store, cursor);
+        follower.store.merge(records, fixture.now);
+        cursor = Some(next);
+    }
+    assert_eq!(export(&fixture.recorder.store, cursor).0, []);
+
+    fixture.now = fixture.now + STEP;
+    let before = MetricPeriod::ALL.map(|period| fixture.service_for(period));
+    fixture.recorder = follower;
+    assert_eq!(MetricPeriod::ALL.map(|period| fixture.service_for(period)), before);
+    fixture.sample_after(Duration::ZERO, 70, 1);
+    assert!(rates(&fixture.service()).ends_with(&[Some(1.0), None, None, Some(7.0)]));
+}
+
+#[test]
+fn older_samples_from_another_server_are_exported_once() {
+    let mut old_leader = Fixture::new();
+    old_leader.sample_after(Duration::ZERO, 10, 1);
+    let mut leader = Fixture::new();
+    leader.sample_after(STEP * 2, 20, 1);
+    let (missing, _) = export(&old_leader.recorder.store, None);
+
+    for is_new in [true, false] {
+        let (_, cursor) = export(&leader.recorder.store, None);
+        leader.recorder.store.merge(missing.clone(), leader.now);
+        assert_eq!(leader.recorder.store.export(Some(cursor)).is_full(), is_new);
+        assert_eq!(rates(&leader.service()), [Some(1.0), None, Some(2.0)]);
+    }
+}
+
+fn service_count(store: &MetricStore) -> usize {
+    let records = export(store, None).0.into_iter();
+    records.filter(|record| record.period.is_hour() && matches!(record.key, SeriesKey::Service(_))).count()
+}
+
+#[test]
+fn a_removed_service_expires_after_a_day_and_their_number_is_bounded() {
+    let mut fixture = Fixture::new();
+    fixture.sample_after(Duration::ZERO, 10, 1);
+    let mut store = std::mem::take(&mut fixture.recorder.store);
+    let point = Point { interval: interval_at(fixture.now), values: Values([0; VALUE_COUNT]) };
+    for number in 0..80 {
+        let key = SeriesKey::Service(format!("preview/s{number}").parse().unwrap());
+        store.merge([SeriesRecord { key, period: Hour, points: vec![point] }], fixture.now);
+    }
+
+    store.expire(&fixture.state, fixture.now + Day.duration());
+    assert_eq!(service_count(&store), 51);
+    store.expire(&fixture.state, fixture.now + Day.duration() + STEP);
+    assert_eq!(service_count(&store), 1);
+}
+
+#[test]
+fn a_node_has_its_load_and_capacity_and_a_service_the_limits_of_all_replicas() {
+    let mut fixture = Fixture::new();
+    let limited = "[[service]]\nname = 'web'\nimage = 'web:1'\nreplicas = 3\n[service.resources]\nmemory = '64Mi'\n";
+    fixture.apply(Command::PutServices(put("shop", limited)));
+    let cpu_pressure = Some(Pressure { percent: 62, ..Pressure::default() });
+    let load =
+        NodeLoad { cpu: Cpu(1_500), cpu_pressure, io_pressure: Some(Pressure::default()), ..NodeLoad::default() };
+    fixture.reports.get_mut(&N1).unwrap().facts = HostFacts {
+        cpu: Cpu(2_000),
+        memory: Memory(4 << 30),
+        memory_available: Memory(1 << 30),
+        load: Some(load),
+        ..HostFacts::default()
+    };
+    (0..2).for_each(|_| fixture.step(&[N1, N2]));
+
+    let [new, old] = [N1, N2].map(|node| fixture.query(|recorder, view| recorder.node(view, node, Day)));
+    let expected = HostSample {
+        cpu_millis: 1_500,
+        memory_bytes: 3 << 30,
+        cpu_pressure: Some(62),
+        memory_pressure: None,
+        io_pressure: Some(0),
+    };
+    assert_eq!([&new, &old].map(|history| history.latest().unwrap().host), [Some(expected), None]);
+    assert_eq!(new.limits, MetricLimits { cpu_millis: Some(2_000), memory_bytes: Some(4 << 30) });
+    assert_eq!(fixture.service().limits, MetricLimits { cpu_millis: None, memory_bytes: Some(192 << 20) });
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 16, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_order_and_repetition_of_records_do_not_matter(
+        points in prop::collection::vec((0..1_000_u32, any::<[u32; VALUE_COUNT]>()), 0..800),
+    ) {
+        let mut records = Vec::new();
+        for (interval, values) in points {
+            let points = vec![Point { interval, values: Values(values) }];
+            records.push(SeriesRecord { key: SeriesKey::Cluster, period: Hour, points });
+        }
+
+        let mut forward = MetricStore::default();
+        let mut backward = MetricStore::default();
+        forward.merge(records.clone(), START);
+        backward.merge(records.iter().rev().chain(&records).cloned(), START);
+        prop_assert_eq!(export(&forward, None).0, export(&backward, None).0);
+    }
 }
 
 fn marker_notes(fixture: &Fixture) -> Vec<String> {
@@ -216,12 +407,12 @@ fn marker_notes(fixture: &Fixture) -> Vec<String> {
 #[test]
 fn the_revisions_of_the_last_hour_are_marked() {
     let mut fixture = Fixture::new();
-    fixture.now = START + PERIOD / 2;
+    fixture.now = START + Hour.duration() / 2;
     fixture.apply(Command::Scale { service: web(), replicas: 3 });
     assert_eq!(marker_notes(&fixture), ["deploy", "scale to 3"]);
-    fixture.now = START + PERIOD + STEP;
+    fixture.now = START + Hour.duration() + STEP;
     assert_eq!(marker_notes(&fixture), ["scale to 3"]);
-    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view)).deploys, fixture.service().deploys);
+    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view, Hour)).deploys, fixture.service().deploys);
 }
 
 #[test]

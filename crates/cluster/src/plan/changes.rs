@@ -117,6 +117,7 @@ impl Changes {
             certificates: _,
             webhooks: _,
             projects_with_kept_volumes: _,
+            removed_projects: _,
             volumes_created: _,
             pushed_images: _,
             backups: _,

@@ -1,4 +1,4 @@
-//! The inputs of the analysis: the cluster's status and the dependencies between services.
+//! The inputs of the analysis: the cluster's status, events and findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,23 +7,17 @@ use ipnet::IpNet;
 use orca_cluster::view::View;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::Health;
-use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::Event;
-use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::id::{Label, ServiceName};
 use orca_model::report::waiting::WaitReason;
-use orca_model::resource::Memory;
 use orca_model::secret::SecretName;
 use orca_model::spec::edge::{Edge, RateLimit};
-use orca_model::spec::template::Template;
 use orca_model::spec::{Host, Service};
-use orca_model::state::{SecretRecord, State};
-use orca_model::status::{NodeStatus, ServiceState, ServiceStatus};
+use orca_model::status::{NodeStatus, ServiceStatus};
 use orca_model::time::Timestamp;
 
-use crate::{status, why};
-
-/// The maximum number of diagnoses considered per service.
-const DIAGNOSES_MAX: usize = 6;
+use crate::health::{Evaluation, ServiceFinding};
+use crate::status;
 
 /// A snapshot limited to the services that the caller may see. It contains no variable values.
 #[derive(Debug, Clone, Default)]
@@ -34,90 +28,59 @@ pub struct Facts {
     pub nodes: Vec<NodeStatus>,
     /// Oldest first.
     pub events: Vec<Arc<Event>>,
-    /// The recent log lines that were fetched, oldest first.
-    pub lines: BTreeMap<ServiceName, Vec<Line>>,
     /// The `orca doctor` checks of the responding server.
     pub findings: Vec<Finding>,
     /// The result of the cluster's health checks.
     pub health: Health,
 }
 
-/// The status, diagnoses and relevant settings of one service.
+/// The status, finding and relevant settings of one service.
 #[derive(Debug, Clone)]
 pub struct ServiceFacts {
     pub status: ServiceStatus,
-    /// Its diagnoses, worst first.
-    pub diagnoses: Vec<Diagnosis>,
-    pub port: Option<u16>,
-    pub memory: Option<Memory>,
+    pub finding: Option<ServiceFinding>,
     pub hosts: BTreeSet<String>,
-    /// The services in `depends_on` and those that its variables name as a host.
-    pub dependencies: BTreeSet<ServiceName>,
     /// The secrets that it refers to.
-    pub secrets: BTreeMap<SecretName, SecretVersion>,
+    pub secrets: Vec<SecretName>,
     /// The proxy's configured rejection rules: the HTTP status, the key, and a description of the setting.
     pub rejection_rules: Vec<(u16, &'static str, String)>,
 }
 
-/// When and by whom a secret's current value was set.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SecretVersion {
-    pub at: Timestamp,
-    pub by: String,
-    /// Whether the secret had a different value before.
-    pub is_changed: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
-    pub at: Timestamp,
-    pub replica: Option<ReplicaId>,
-    pub text: String,
-}
-
 impl Facts {
-    /// The caller adds log lines, findings and health. `can_read` is called for each project, and once for items
-    /// without a project.
+    /// The caller adds the server's own findings. `can_read` is called for each project, and once for items without a
+    /// project. `evaluation` must be limited to the same scope.
     pub fn of(
         view: View<'_>,
         waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+        mut evaluation: Evaluation,
         can_read: impl Fn(Option<&Label>) -> bool,
     ) -> Facts {
-        let status = status::status(view, waiting);
-        let services = status.services.into_iter().filter(|service| can_read(Some(&service.name.project)));
-        let services = services.filter_map(|status| {
+        let status = status::status_of(view, waiting, |name| can_read(Some(&name.project)));
+        let services = status.services.into_iter().filter_map(|status| {
             let name = status.name.clone();
             let spec = view.state.services.get(&name)?.spec();
-            let waiting = waiting.get(&name).map_or(&[][..], Vec::as_slice);
-            let mut dependencies = find_dependencies(view.state, &name, spec);
-            dependencies.retain(|dependency| can_read(Some(&dependency.project)));
+            let secrets = spec.secrets().into_iter().filter_map(|secret| view.state.secret(&name.project, secret));
+
             let service = ServiceFacts {
-                diagnoses: why::diagnoses(view, &name, waiting, DIAGNOSES_MAX),
-                port: spec.port,
-                memory: spec.resources.memory,
-                hosts: hosts(spec),
-                dependencies,
-                secrets: secrets(view.state, &name.project, spec),
-                rejection_rules: rejection_rules(&spec.edge),
                 status,
+                finding: evaluation.services.remove(&name),
+                hosts: hosts(spec),
+                secrets: secrets.map(|(secret, _)| secret).collect(),
+                rejection_rules: rejection_rules(&spec.edge),
             };
             Some((name, service))
         });
+        let services = services.collect();
 
+        let events = view.state.events.iter();
+        let events = events.filter(|event| can_read(event.service.as_ref().map(|service| &service.project)));
         Facts {
             now: status.at,
-            services: services.collect(),
+            services,
             nodes: status.nodes,
-            events: view
-                .state
-                .events
-                .iter()
-                .filter(|event| can_read(event.service.as_ref().map(|service| &service.project)))
-                .cloned()
-                .collect(),
-            lines: BTreeMap::new(),
+            events: events.cloned().collect(),
             findings: Vec::new(),
-            health: Health::default(),
+            health: evaluation.health,
         }
     }
 
@@ -129,30 +92,12 @@ impl Facts {
 
 impl ServiceFacts {
     pub fn is_unhealthy(&self) -> bool {
-        self.diagnoses.iter().any(is_problem)
-            || match self.status.state {
-                ServiceState::Running
-                | ServiceState::Starting
-                | ServiceState::Stopped
-                | ServiceState::Removing
-                | ServiceState::Updating => false,
-                ServiceState::RollingBack
-                | ServiceState::Canary
-                | ServiceState::Degraded
-                | ServiceState::Unknown
-                | ServiceState::Failing
-                | ServiceState::CrashLooping => true,
-            }
+        self.finding.as_ref().is_some_and(|finding| finding.severity.is_some())
     }
 
     /// Whether a volume was not backed up last time, or cannot be restored.
     pub fn lacks_backup(&self) -> bool {
         self.status.backups.iter().any(|backup| backup.record.current_error().is_some())
-    }
-
-    /// Whether requests or connections to it fail now.
-    pub fn is_down(&self) -> bool {
-        self.status.ready == 0 && !self.status.job
     }
 }
 
@@ -179,51 +124,6 @@ fn hosts(spec: &Service) -> BTreeSet<String> {
     hosts.collect()
 }
 
-fn find_dependencies(state: &State, name: &ServiceName, spec: &Service) -> BTreeSet<ServiceName> {
-    let mut dependencies: BTreeSet<ServiceName> =
-        spec.depends_on.iter().map(|label| ServiceName::new(name.project.clone(), label.clone())).collect();
-
-    // A variable may still contain a host name after its secrets are removed.
-    for value in spec.env.values().map(without_secrets) {
-        let hosts = value.split(['/', '@', ',', ' ']).filter_map(|part| part.split(':').next());
-        dependencies.extend(hosts.filter_map(|host| resolve_host(state, name, host)));
-    }
-
-    dependencies.remove(name);
-    dependencies
-}
-
-/// The service that a container of `from` reaches by this name.
-fn resolve_host(state: &State, from: &ServiceName, host: &str) -> Option<ServiceName> {
-    let (service, project) = match host.split_once('.') {
-        Some((service, project)) => (service, Label::new(project).ok()?),
-        None => (host, from.project.clone()),
-    };
-    let name = ServiceName::new(project, Label::new(service).ok()?);
-    state.services.contains_key(&name).then_some(name)
-}
-
-fn secrets(state: &State, project: &Label, spec: &Service) -> BTreeMap<SecretName, SecretVersion> {
-    let records = spec.secrets().into_iter().filter_map(|name| state.secret(project, name));
-    records.map(|(name, record)| (name, current_version(record))).collect()
-}
-
-fn current_version(record: &SecretRecord) -> SecretVersion {
-    SecretVersion { at: record.at, by: record.by.to_string(), is_changed: record.version > 1 }
-}
-
-fn is_problem(diagnosis: &Diagnosis) -> bool {
-    // After a reboot, the service's state shows whether it has recovered.
-    !matches!(
-        diagnosis.code,
-        Code::Starting | Code::LocalOnlyDns | Code::Stopped | Code::Removing | Code::EndedWithEngine
-    )
-}
-
 fn join_networks(networks: &BTreeSet<IpNet>) -> String {
     networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn without_secrets(value: &Template) -> String {
-    value.resolve(|_| Some(String::new())).unwrap_or_default()
 }

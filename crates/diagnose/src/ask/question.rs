@@ -9,6 +9,7 @@ use orca_model::spec::Host;
 use orca_model::time::Timestamp;
 
 use super::facts::{Facts, ServiceFacts};
+use super::intent::Intent;
 use crate::line::is_file;
 
 /// The maximum number of bytes of a question that are parsed.
@@ -30,6 +31,7 @@ pub struct Question {
     pub unknown_hosts: BTreeSet<String>,
     /// Set if the question is about past changes rather than a problem.
     pub history: Option<HistoryFilter>,
+    pub intent: Intent,
 }
 
 /// A filter for the requested changes.
@@ -309,6 +311,7 @@ impl Question {
             words.iter().filter_map(|word| word.parse::<u16>().ok()).filter(|status| (400..600).contains(status));
         question.statuses = numbers.chain(named_statuses).collect();
         question.history = parse_history(&words, facts.now);
+        question.intent = Intent::of(&words);
         if question.has_named_target() {
             return question;
         }

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::sync::Arc;
 
 use orca_cluster::view::View;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
-use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::ReplicationReport;
 use orca_model::report::symptoms::{ConnectResult, ServiceSymptoms, Symptoms};
 use orca_model::report::waiting::WaitReason;
@@ -24,6 +25,17 @@ pub struct Inputs<'a> {
     pub disk: &'a DiskProbe,
     /// The expiry time of each user-provided certificate; `None` if it cannot be read.
     pub supplied_certificates: &'a BTreeMap<ServiceName, Option<Timestamp>>,
+    /// The recent lines of replicas, oldest first. Only those of the services in scope and their dependencies in the same
+    /// project are read.
+    pub logs: &'a BTreeMap<ReplicaId, Arc<[TimedLine]>>,
+}
+
+/// A log line whose secrets are redacted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimedLine {
+    /// Wall-clock time.
+    pub at: Timestamp,
+    pub text: String,
 }
 
 /// The part of the cluster to report on. A narrower scope has only the findings that affect its services.
@@ -111,14 +123,12 @@ pub(super) struct Check {
     pub success_text: &'static str,
     /// The reason why the check is incomplete.
     pub unknown_reason: Option<String>,
-    /// A symptom that has no finding here, because the finding of another check explains it.
-    pub explained_symptom: Option<String>,
     pub findings: Vec<HealthFinding>,
 }
 
 impl Check {
     pub fn new(name: &'static str, success_text: &'static str) -> Check {
-        Check { name, success_text, unknown_reason: None, explained_symptom: None, findings: Vec::new() }
+        Check { name, success_text, unknown_reason: None, findings: Vec::new() }
     }
 
     /// Removes the services outside the scope, and the findings that affect no others. For this to be sufficient, the
@@ -152,6 +162,7 @@ pub(super) fn warning(code: impl Display, subject: impl Display, cause: String, 
         cause,
         evidence: Vec::new(),
         fix: Some(fix),
+        caused_by: None,
     }
 }
 

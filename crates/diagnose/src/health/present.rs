@@ -1,60 +1,13 @@
-//! Converts the results of the health checks into the response types of `orca why` and `orca doctor`.
+//! Converts the results of the health checks into the response type of `orca doctor`.
 
-use orca_model::diagnosis::cause::ServiceCause;
+use orca_model::diagnosis::Code;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::{
     BACKUP_FAILED, BACKUP_OVERDUE, CLOCK_SKEW, CheckOutcome, HOST, HOST_UNWRITABLE, Health, HealthFinding,
     HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE, REPLICATION,
 };
-use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::id::ServiceName;
-use orca_model::state::Evidence;
 
 use super::{hosts, replication};
-
-/// Returns `service_diagnosis`, unless a finding explains it and replaces it. Other findings become evidence.
-pub fn diagnosis(health: &Health, service: &ServiceName, service_diagnosis: Option<Diagnosis>) -> Option<Diagnosis> {
-    let others = health.findings.iter().filter(|finding| !finding.is_service_diagnosis());
-    let mut findings: Vec<(Code, &HealthFinding)> = others
-        .filter_map(|finding| Some((finding.diagnosis_code()?, finding)))
-        .filter(|(code, finding)| *code == Code::DiskHangs || finding.services.contains(service))
-        .collect();
-
-    let service_code = service_diagnosis.as_ref().map(|service_diagnosis| service_diagnosis.code);
-    let mut diagnosis = match findings.iter().position(|(code, _)| takes_precedence(*code, service_code)) {
-        Some(index) => {
-            let (code, finding) = findings.remove(index);
-            let fix = finding.fix.clone();
-            Diagnosis {
-                code,
-                cause: cause_without_service(finding, service).to_owned(),
-                evidence: Vec::new(),
-                fix,
-                replica: None,
-            }
-            .with_observations(finding.evidence.iter().cloned())
-            .with_observations(service_diagnosis.map(|service_diagnosis| format!("also: {}", service_diagnosis.cause)))
-        }
-        None => service_diagnosis?,
-    };
-
-    let other_causes = findings.iter().map(|(_, finding)| cause_without_service(finding, service));
-    diagnosis.evidence.extend(other_causes.map(|cause| Evidence::Observation(format!("also: {cause}"))));
-    Some(diagnosis)
-}
-
-/// Whether a finding with this code replaces the service's own diagnosis.
-fn takes_precedence(code: Code, service_code: Option<Code>) -> bool {
-    match service_code {
-        None => true,
-        Some(Code::Errors | Code::BadResponse) => matches!(code, Code::DiskHangs | Code::LinkBlocked),
-        Some(_) => code == Code::DiskHangs,
-    }
-}
-
-fn cause_without_service<'a>(finding: &'a HealthFinding, service: &'a ServiceName) -> &'a str {
-    ServiceCause::decode(&finding.cause, service).map_or(finding.cause.as_str(), |decoded| decoded.cause)
-}
 
 /// The lines of `orca doctor`. It shows replication and the hosts in more detail itself, so they are omitted.
 pub fn doctor(health: &Health) -> Vec<Finding> {

@@ -1,18 +1,17 @@
-//! Failed TLS handshakes with replicas, and failed requests and connections that no other finding explains.
-
-use std::time::Duration;
+//! Failed TLS handshakes with replicas. The check also fails for the [symptoms](crate::why::symptom) of requests, which
+//! are part of the service's own finding.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
+use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::ServiceName;
-use orca_model::report::symptoms::{ConnectResult, Rejection, ServiceSymptoms};
+use orca_model::report::symptoms::{Rejection, ServiceSymptoms};
 
-use super::check::{Check, Inputs, count_connections, is_connect_failure, service_cause, severity, warning};
+use super::check::{Check, Inputs, service_cause, severity, warning};
 
+pub(super) const CHECK: &str = "requests";
+
+/// The fewest failed handshakes per minute that are critical.
 const FAILURES_MIN: u64 = 10;
-const PERCENT_MIN: u64 = 5;
-/// The one-minute window, and the delay until a sample is reported.
-const COUNTING_PERIOD: Duration = Duration::from_secs(70);
 /// The fewest failed handshakes per minute that are reported. Any client of a wildcard domain can cause one.
 const HANDSHAKE_FAILURES_MIN: u64 = 3;
 /// The reason for a failed handshake, its cause and its fix.
@@ -39,54 +38,12 @@ const HANDSHAKE_FAILURES: [(Rejection, &str, &str); 4] = [
     ),
 ];
 
-pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
-    let view = inputs.view;
-    let mut check = Check::new("requests", "few or no requests failed in the last minute");
+pub(super) fn check(inputs: &Inputs<'_>) -> Check {
+    let mut check = Check::new(CHECK, "few or no recent requests failed");
     check.unknown_reason = inputs.missing_measurements();
 
-    let nodes = inputs.symptoms();
-    for (name, _) in inputs.services_with_symptoms().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0)
-    {
-        check.findings.extend(handshake_finding(inputs, name));
-
-        let has_served_whole_window = has_served_for_the_window(inputs, name);
-        let mut failed = 0;
-        let mut total = 0;
-        let mut failing_nodes = Vec::new();
-        let mut evidence = Vec::new();
-        for (node, symptoms) in &nodes {
-            let Some(service) = symptoms.services.get(name) else { continue };
-            let failures = count_failures(service, has_served_whole_window);
-            let attempts = service.requests.last_minute + count_connections(service, |_| true);
-            failed += failures;
-            total += attempts;
-            if failures > 0 {
-                let node = view.state.node_name(*node);
-                evidence.push(format!("{failures} of {attempts} failed through {node}"));
-                evidence.extend(proxy_errors(&node, service));
-                failing_nodes.push(node);
-            }
-        }
-
-        if failed < FAILURES_MIN || failed * 100 < total * PERCENT_MIN {
-            continue;
-        }
-        let symptom =
-            service_cause(name, &format!("{failed} of {total} requests and connections failed in the last minute"));
-        if causes.iter().any(|cause| cause.severity == HealthSeverity::Critical && cause.services.contains(name)) {
-            check.explained_symptom = Some(symptom);
-            continue;
-        }
-
-        let cause = format!("{symptom}; the cause is unknown");
-        let fix = format!("read its log: orca logs {name} --tail 50");
-        check.findings.push(HealthFinding {
-            severity: severity(failed * 2 >= total),
-            services: vec![name.clone()],
-            nodes: failing_nodes,
-            evidence,
-            ..warning(Code::Errors, name, cause, fix)
-        });
+    for (name, deployed) in inputs.services_with_symptoms() {
+        check.findings.extend(handshake_finding(inputs, name).filter(|_| deployed.desired_replicas() > 0));
     }
     check
 }
@@ -116,44 +73,6 @@ fn handshake_finding(inputs: &Inputs<'_>, name: &ServiceName) -> Option<HealthFi
         evidence: vec![evidence],
         ..warning(Code::BadResponse, format!("{name}:tls"), cause, fix.to_owned())
     })
-}
-
-fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
-    let view = inputs.view;
-    let mut serving = view.state.placements_of(name).filter_map(|(id, placement)| view.serving_report(id, placement));
-    serving.any(|report| view.now.since(report.since) >= COUNTING_PERIOD)
-}
-
-/// Until a replica has served for the whole window, failures to reach one belong to an outage that has ended or has its
-/// own finding.
-fn count_failures(symptoms: &ServiceSymptoms, has_served_whole_window: bool) -> u64 {
-    let explained = HANDSHAKE_FAILURES.into_iter().map(|(reason, ..)| reason).chain([Rejection::Stopped]);
-    let explained: u64 = explained.map(|reason| rejection_count(symptoms, reason)).sum();
-    let requests = symptoms.failures.last_minute.saturating_sub(explained);
-    if has_served_whole_window {
-        return requests + count_connections(symptoms, is_connect_failure);
-    }
-    requests.saturating_sub(
-        rejection_count(symptoms, Rejection::NoReplica) + rejection_count(symptoms, Rejection::ConnectFailed),
-    ) + count_connections(symptoms, |result| result == ConnectResult::TimedOut)
-}
-
-fn proxy_errors(node: &str, symptoms: &ServiceSymptoms) -> Vec<String> {
-    let errors = symptoms.rejections.iter().filter(|(_, count)| count.last_minute > 0).filter_map(|(reason, count)| {
-        let reason = match reason {
-            Rejection::NoReplica => "no replica was available",
-            Rejection::ConnectFailed => "the connection to the replica failed",
-            Rejection::BadResponse => "the response was invalid or incomplete",
-            Rejection::ResponseTimeout => "the response exceeded `response_timeout_secs`",
-            Rejection::ModuleTrapped => "the module trapped",
-            Rejection::ModuleOutOfMemory => "the module ran out of memory",
-            Rejection::ModuleTimeout => "the module exceeded `timeout_secs`",
-            Rejection::ModuleBusy => "the module reached `max_concurrent`",
-            _ => return None,
-        };
-        Some(format!("{} times on {node}: {reason}", count.last_minute))
-    });
-    errors.collect()
 }
 
 fn rejection_count(symptoms: &ServiceSymptoms, reason: Rejection) -> u64 {

@@ -1,54 +1,120 @@
-//! The per-service diagnoses of [`why`](mod@crate::why), except those of normal operation.
+//! The problem that [`why`](mod@crate::why) finds in each service, and its severity. Normal operation has none.
 
-use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE, VOLUME_DIVERGED};
-use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::state::Evidence;
+use std::collections::BTreeMap;
+
+use orca_model::diagnosis::Code;
+use orca_model::diagnosis::health::HealthSeverity;
+use orca_model::id::ServiceName;
 use orca_model::status::{ServiceState, ServiceStatus};
 
-use super::check::{Check, Inputs, service_cause, severity};
-use crate::{status, why};
+use super::check::{Check, Inputs, severity};
+use crate::status;
+use crate::why::{self, Candidate};
 
-pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
+pub(super) const CHECK: &str = "services";
+
+#[derive(Debug, Clone)]
+pub(super) struct OwnProblem {
+    pub candidate: Candidate,
+    pub impact: Impact,
+    /// The code of the diagnosis in the service's status.
+    pub status_code: Code,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Impact {
+    /// A state that a user requested.
+    Intended,
+    /// A single exit, after which the service serves again.
+    Recovered,
+    /// A start within its timeout, or a node that is about to return or to be reported.
+    InProgress,
+    Problem(HealthSeverity),
+}
+
+impl Impact {
+    pub fn severity(self) -> Option<HealthSeverity> {
+        match self {
+            Impact::Problem(severity) => Some(severity),
+            Impact::Intended | Impact::Recovered | Impact::InProgress => None,
+        }
+    }
+}
+
+/// The check has no findings yet: the [ranking](super::ranking) turns the problems into findings.
+pub(super) fn check(inputs: &Inputs<'_>) -> (Check, BTreeMap<ServiceName, OwnProblem>) {
     let view = inputs.view;
-    let mut check = Check::new("services", "all replicas run as deployed");
-    for (name, deployed) in inputs.services() {
-        let waiting = inputs.waiting.get(name).map_or(&[][..], Vec::as_slice);
+    let mut check = Check::new(CHECK, "all replicas run as deployed");
+    let mut problems = BTreeMap::new();
+
+    for (name, _) in inputs.services() {
         if view.state.placements_of(name).any(|(_, placement)| view.inventory.last_report_at(placement.node).is_none())
         {
             check.unknown_reason = Some(format!("a node of {name} has not reported yet"));
         }
 
-        // The full status is expensive, and most services need none.
-        let Some(diagnosis) = why::why(view, name, waiting) else { continue };
-        let service = status::service(view, name, deployed, waiting);
-        if is_intended_or_recovered(&service, diagnosis.code) {
-            continue;
-        }
-        if is_in_progress(inputs, &service, diagnosis.code) {
+        let Some(problem) = own_problem(inputs, name) else { continue };
+        if problem.impact == Impact::InProgress {
             check.unknown_reason = Some(format!("{name} is not ready yet"));
-            continue;
         }
-
-        match causes.iter().find(|cause| cause.services.contains(name) && explains(cause, diagnosis.code)) {
-            Some(cause) => check.explained_symptom = Some(service_cause(name, &cause.cause)),
-            None => check.findings.push(finding(&service, diagnosis)),
-        }
+        problems.insert(name.clone(), problem);
     }
-    check
+
+    (check, problems)
 }
 
-/// A state that a user requested, or a single exit after which the service has recovered.
-fn is_intended_or_recovered(service: &ServiceStatus, code: Code) -> bool {
+pub(super) fn own_problem(inputs: &Inputs<'_>, name: &ServiceName) -> Option<OwnProblem> {
+    let view = inputs.view;
+    let deployed = view.state.services.get(name)?;
+    let waiting = inputs.waiting.get(name).map_or(&[][..], Vec::as_slice);
+
+    // The full status is expensive, and most services need none.
+    let candidate = why::worst_problem(view, name, waiting)?;
+    let service = status::service(view, name, deployed, waiting);
+    let impact = impact_of(inputs, &service, &candidate);
+    let status_code = candidate.diagnosis.code;
+
+    // One starting replica must not hide the failures of those that serve.
+    if impact == Impact::InProgress
+        && service.ready > 0
+        && service.rollout.is_none()
+        && let Some(candidate) = why::serving_problem(view, name, deployed)
+    {
+        return Some(OwnProblem { impact: impact_of(inputs, &service, &candidate), candidate, status_code });
+    }
+    Some(OwnProblem { candidate, impact, status_code })
+}
+
+/// The problem that remains if the service's symptom is dismissed.
+pub(super) fn minor_problem(inputs: &Inputs<'_>, name: &ServiceName) -> Option<OwnProblem> {
+    let deployed = inputs.view.state.services.get(name)?;
+    let waiting = inputs.waiting.get(name).map_or(&[][..], Vec::as_slice);
+
+    let candidate = why::minor_problem(inputs.view, name, deployed, waiting)?;
+    let impact = impact_of(inputs, &status::service(inputs.view, name, deployed, waiting), &candidate);
+    Some(OwnProblem { status_code: candidate.diagnosis.code, candidate, impact })
+}
+
+fn impact_of(inputs: &Inputs<'_>, service: &ServiceStatus, candidate: &Candidate) -> Impact {
+    if let Some(symptom) = &candidate.symptom {
+        return Impact::Problem(symptom.severity);
+    }
+
+    let code = candidate.diagnosis.code;
+    let is_complete = service.ready >= service.desired_replicas && service.rollout.is_none();
     match code {
-        Code::Stopped | Code::Removing => true,
-        Code::Exited | Code::EndedWithEngine | Code::RemovedOutside => {
-            service.ready >= service.desired_replicas && service.rollout.is_none()
+        Code::Stopped | Code::Removing => Impact::Intended,
+        Code::Exited | Code::EndedWithEngine | Code::RemovedOutside if is_complete => Impact::Recovered,
+        _ if is_in_progress(inputs, service, code) => Impact::InProgress,
+        Code::CertificateExpired | Code::ModuleMemory => Impact::Problem(HealthSeverity::Critical),
+        Code::BadResponse => {
+            let traffic = &service.recent_traffic;
+            Impact::Problem(severity(traffic.errors >= why::ERRORS_MIN && traffic.errors * 2 >= traffic.requests))
         }
-        _ => false,
+        _ => Impact::Problem(severity(service.desired_replicas > 0 && service.ready == 0)),
     }
 }
 
-/// A start within its timeout, or a node that is about to return or to be reported.
 fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> bool {
     match code {
         Code::Starting => true,
@@ -64,39 +130,5 @@ fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> b
             .iter()
             .any(|replica| !inputs.is_reporting(replica.node) && !inputs.is_unreachable(replica.node)),
         _ => false,
-    }
-}
-
-fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
-    let name = &service.name;
-    let is_down = service.desired_replicas > 0 && service.ready == 0;
-    let fails_requests = matches!(diagnosis.code, Code::Errors | Code::CertificateExpired | Code::ModuleMemory);
-    let replica = service.replicas.iter().filter(|replica| Some(replica.id) == diagnosis.replica);
-
-    HealthFinding {
-        key: HealthFinding::service_key(name),
-        code: diagnosis.code.to_string(),
-        severity: severity(is_down || fails_requests),
-        services: vec![name.clone()],
-        nodes: replica.map(|replica| replica.node_name.clone()).collect(),
-        cause: service_cause(name, &diagnosis.cause),
-        evidence: diagnosis.evidence.into_iter().map(evidence_text).collect(),
-        fix: diagnosis.fix,
-    }
-}
-
-/// Whether the finding of an earlier check is the cause of a diagnosis with this code.
-fn explains(cause: &HealthFinding, code: Code) -> bool {
-    match code {
-        Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
-        Code::VolumeElsewhere => cause.code == VOLUME_DIVERGED,
-        Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
-        _ => false,
-    }
-}
-
-fn evidence_text(evidence: Evidence) -> String {
-    match evidence {
-        Evidence::Observation(line) | Evidence::LogLine(line) => line,
     }
 }

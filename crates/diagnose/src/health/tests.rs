@@ -18,10 +18,14 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::{ReplicationReport, ServerReplication};
+use orca_model::report::error_lines::{ErrorLines, LineCounts};
 use orca_model::report::host_network::Firewall;
+use orca_model::report::load::{NodeLoad, Pressure};
 use orca_model::report::network::{PeerPath, PeerPathKind};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
-use orca_model::report::replica::{Cause, Engine, Exit, ExitReason, NodeReport, Phase, ReplicaError, ReplicaReport};
+use orca_model::report::replica::{
+    Cause, Engine, Exit, ExitReason, NodeReport, Phase, ProbeFailure, ProbeKind, ReplicaError, ReplicaReport,
+};
 use orca_model::report::symptoms::{
     Count, NodeCertificate, Rejection, ReplicaSymptoms, ResolverCheck, ServiceSymptoms, Symptoms, Throttling,
     UpstreamResult,
@@ -32,8 +36,8 @@ use orca_model::state::{Placement, PlacementState, State, Window};
 use orca_model::time::Timestamp;
 use orca_model::webhook::{PolledRepo, PushOutcome, PushResult};
 
-use super::{DiskProbe, Inputs, Scope, evaluate, present};
-use crate::why::{hung_disk_diagnosis, why};
+use super::{DiskProbe, Inputs, Scope, TimedLine, condense, evaluate, present};
+use crate::why::hung_disk_diagnosis;
 
 const NOW: Timestamp = Timestamp(1_797_627_600_000);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -63,6 +67,7 @@ struct TestCluster {
     replication: ReplicationReport,
     disk: DiskProbe,
     certificates: BTreeMap<ServiceName, Option<Timestamp>>,
+    logs: BTreeMap<ReplicaId, Arc<[TimedLine]>>,
 }
 
 impl TestCluster {
@@ -75,6 +80,7 @@ impl TestCluster {
             replication: ReplicationReport { leader: N1, term: 1, voters: 2, servers: Vec::new() },
             disk: DiskProbe::Responds,
             certificates: BTreeMap::new(),
+            logs: BTreeMap::new(),
         };
 
         for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
@@ -180,17 +186,19 @@ impl TestCluster {
             now: NOW,
         };
 
-        let health = evaluate(&Inputs {
+        let evaluation = evaluate(&Inputs {
             view,
             waiting: &BTreeMap::new(),
             scope,
             replication: Some(&self.replication),
             disk: &self.disk,
             supplied_certificates: &self.certificates,
+            logs: &self.logs,
         });
         let db = name("shop/db");
-        let diagnosis = present::diagnosis(&health, &db, why(view, &db, &[]));
-        (health, diagnosis)
+        let mut status = crate::status::service(view, &db, &self.state.services[&db], &[]);
+        evaluation.apply(&mut status);
+        (evaluation.health, status.diagnosis)
     }
 
     fn health(&self) -> Health {
@@ -206,6 +214,18 @@ impl TestCluster {
         let findings = self.health().findings;
         let keys: Vec<&str> = findings.iter().map(|finding| finding.key.as_str()).collect();
         assert_eq!(keys, expected, "{findings:#?}");
+    }
+}
+
+#[test]
+fn only_a_sustained_overload_is_a_finding() {
+    use orca_model::report::load::{NodeLoad, Pressure};
+
+    for (sustained_percent, expected) in [(None, &[][..]), (Some(70), &["node-overloaded:n1"])] {
+        let mut cluster = TestCluster::new();
+        let io_pressure = Some(Pressure { minute_percent: Some(90), sustained_percent, ..Pressure::default() });
+        cluster.report(N1).facts.load = Some(NodeLoad { io_pressure, ..NodeLoad::default() });
+        cluster.assert_findings(expected);
     }
 }
 
@@ -346,11 +366,8 @@ fn errors_without_a_known_cause_are_reported_with_evidence() {
     cluster.traffic(1000, 12);
     cluster.assert_findings(&[]);
     cluster.traffic(100, 20);
-    cluster.assert_findings(&["errors:shop/db"]);
-    assert_eq!(
-        cluster.why().cause,
-        "20 of 100 requests and connections failed in the last minute; the cause is unknown"
-    );
+    cluster.assert_findings(&["service:shop/db"]);
+    assert_eq!(cluster.why().cause, "it is ready, but 20 of 100 requests and connections failed in the last minute");
     assert_eq!(cluster.health().findings[0].evidence, ["20 of 100 failed through n1"]);
     cluster.traffic(100, 90);
     cluster.assert_findings(&["service:shop/db"]);
@@ -365,6 +382,84 @@ fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
     cluster.assert_findings(&[]);
     cluster.db().phase = Phase::Starting;
     cluster.assert_findings(&[]);
+}
+
+#[test]
+fn a_denied_call_explains_the_errors_of_its_caller() {
+    let mut cluster = TestCluster::new();
+    cluster.traffic(100, 90);
+    let callers = &mut cluster.symptoms(N2).callers;
+    callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(90));
+
+    cluster.assert_findings(&["call-denied:shop:blog/web"]);
+    assert_eq!(cluster.health().findings[0].severity, HealthSeverity::Critical);
+    assert!(cluster.why().fix.unwrap().contains("`internal = true`"));
+}
+
+#[test]
+fn error_lines_are_a_finding_unless_the_log_shows_that_they_are_harmless() {
+    for (text, cause) in [
+        (
+            "error: connect ECONNREFUSED 127.0.0.1:6379",
+            Some("it connects to 127.0.0.1:6379, which is its own container"),
+        ),
+        ("error: statsd: connect ECONNREFUSED 127.0.0.1:8125", None),
+    ] {
+        let mut cluster = TestCluster::new();
+        let counts = LineCounts { lines: 30, errors: 30, system_errors: 30 };
+        let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, clean_secs: 0 };
+        cluster.symptoms(N2).error_lines.insert(DB, series);
+        cluster.assert_findings(&["service:shop/db"]);
+
+        cluster.logs.insert(DB, condense(vec![TimedLine { at: NOW, text: text.to_owned() }]).into());
+        match cause {
+            Some(cause) => assert!(cluster.why().cause.contains(cause), "{:?}", cluster.why()),
+            None => assert_eq!((cluster.health().findings, cluster.evaluate(Scope::Cluster).1), (Vec::new(), None)),
+        }
+    }
+}
+
+#[test]
+fn an_overloaded_node_is_the_cause_of_slowness_and_is_notified_once() {
+    let mut cluster = TestCluster::new();
+    let cause = Cause::ProbeFailing {
+        purpose: ProbeKind::Readiness,
+        check: "GET /".to_owned(),
+        probe_failure: ProbeFailure::TimedOut,
+        tries: 5,
+        for_ms: 20_000,
+        listening: None,
+    };
+    cluster.db().current_error = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    assert!(!cluster.why().cause.contains("node n2"));
+
+    let pressure = Pressure { percent: 90, minute_percent: Some(90), sustained_percent: Some(90), is_estimate: false };
+    cluster.report(N2).facts.load = Some(NodeLoad { io_pressure: Some(pressure), ..NodeLoad::default() });
+    assert!(cluster.why().cause.contains("node n2 is overloaded"));
+
+    let causes: Vec<_> = cluster.health().findings.into_iter().map(|finding| finding.caused_by).collect();
+    assert_eq!(causes, [None, Some("node-overloaded:n2".to_owned())]);
+}
+
+#[test]
+fn a_worker_that_recycles_itself_is_no_finding_unless_it_exits_at_once() {
+    for (after_ms, expected) in [(25_000, &[][..]), (500, &["service:shop/db"])] {
+        let mut cluster = TestCluster::new();
+        let replica = cluster.db();
+        (replica.phase, replica.restarts, replica.failures) = (Phase::Starting, 5, 1);
+        replica.current_error = Some(ReplicaError { at: ago(1), cause: Cause::Exited, retry_at: None });
+        replica.last_exit = Some(Exit {
+            at: ago(1),
+            code: 0,
+            out_of_memory: false,
+            after_ms,
+            last_lines: vec!["processed 100 tasks".to_owned()],
+            end_reason: ExitReason::ProcessExited,
+            ended_by_reboot: false,
+        });
+
+        cluster.assert_findings(expected);
+    }
 }
 
 #[test]
@@ -442,9 +537,7 @@ fn a_power_failure_is_not_blamed_on_the_application() {
 
 #[test]
 fn rejections_throttling_and_denied_calls_are_findings_only_above_their_thresholds() {
-    for (amount, expected) in
-        [(1, &[][..]), (400, &["cpu-throttled:shop/db", "call-denied:shop:blog/web", "requests-rejected:shop/db:429"])]
-    {
+    for (amount, expected) in [(1, &[][..]), (400, &["service:shop/db", "call-denied:shop:blog/web"])] {
         let mut cluster = TestCluster::new();
         cluster.traffic(500, 0).rejections.insert(Rejection::RateLimited, count(amount));
         let symptoms = cluster.symptoms(N2);
@@ -452,6 +545,12 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
         symptoms.replicas.get_mut(&DB).unwrap().throttling = throttling;
         symptoms.callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(amount));
         cluster.assert_findings(expected);
+
+        if !expected.is_empty() {
+            let diagnosis = cluster.why();
+            assert_eq!(diagnosis.code, Code::CpuThrottled);
+            assert!(format!("{:?}", diagnosis.evidence).contains("also: the proxy rejects requests with status 429"));
+        }
     }
 }
 
@@ -474,7 +573,7 @@ fn refusals_at_a_proxy_limit_are_a_finding_for_routed_services() {
         let health = cluster.health();
         assert_eq!(health.findings[0].severity, severity);
         assert_eq!(health.findings[0].services, [name("site/web")]);
-        assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains(" limit"));
+        assert!(health.findings[0].cause.contains(" limit"));
 
         cluster.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
         cluster.assert_findings(&[]);
@@ -494,14 +593,14 @@ fn failed_handshakes_with_replicas_are_named() {
         cluster.assert_findings(&[]);
 
         cluster.traffic(100, 20).rejections.insert(reason, count(20));
-        cluster.assert_findings(&["bad-response:shop/db:tls"]);
+        cluster.assert_findings(&["service:shop/db"]);
         assert!(cluster.why().cause.contains(cause), "{}", cluster.why().cause);
     }
 }
 
 #[test]
 fn repeated_redirect_loops_are_a_finding() {
-    for (amount, expected) in [(1, &[][..]), (3, &["requests-rejected:shop/db:421"])] {
+    for (amount, expected) in [(1, &[][..]), (3, &["service:shop/db"])] {
         let mut cluster = TestCluster::new();
         cluster.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
         cluster.assert_findings(expected);
@@ -566,7 +665,7 @@ fn each_symptom_of_a_node_has_its_finding() {
     );
     assert_change_causes_finding(
         |cluster| cluster.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)),
-        "out-of-memory:shop/db",
+        "service:shop/db",
     );
     assert_change_causes_finding(|cluster| cluster.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
     assert_change_causes_finding(

@@ -132,7 +132,11 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
         LineError::TooManyFiles => Advice::new(
             Some(85),
             "it reached its limit on open files and connections",
-            "raise `ulimits = { nofile = 65535 }`, or find the files that it does not close",
+            // By default, a container has the highest limit that its node allows.
+            format!(
+                "find the files and connections that it does not close; `orca exec {name} -- cat /proc/1/limits` shows \
+                 the limit, and `ulimits` sets another"
+            ),
         ),
         LineError::Throttled => Advice::new(
             Some(72),
@@ -147,7 +151,7 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
         LineError::SchemaMismatch => Advice::new(
             Some(72),
             format!("its database does not have the tables that this version expects: {line}"),
-            "run the migrations of this version: `release.command` runs them before each deploy",
+            "run the migrations of this version: `command` in [service.release] runs them before each deploy",
         ),
         LineError::Startup { code, cause, fix } => {
             Advice { code: Some(*code), ..Advice::new(Some(88), cause.as_str(), fix.as_str()) }
@@ -158,10 +162,8 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
                 Some(_) => rule.cause.to_owned(),
             };
             let weight = if error.is_vague() { 68 } else { 78 };
-            Advice {
-                code: rule.code,
-                ..Advice::new(Some(weight), cause, rule.fix.replace("{name}", &name.to_string()))
-            }
+            let fix = rule.fix.replace("{name}", &name.to_string()).replace("{project}", name.project.as_str());
+            Advice { code: rule.code, ..Advice::new(Some(weight), cause, fix) }
         }
     }
 }
@@ -199,9 +201,17 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
         Some(other) => Advice::new(
             None,
             format!("it could not connect to {}, which is ready now", other.name),
-            format!("add `{}` to `depends_on`, or make it retry the connection", other.name.service),
+            retry_fix(name, other),
         ),
         None => Advice::new(None, format!("it cannot connect to {host}{port}"), GENERIC_FIX),
+    }
+}
+
+/// `depends_on` accepts only services of the same project.
+fn retry_fix(name: &ServiceName, other: &ReachableService) -> String {
+    match other.name.project == name.project {
+        true => format!("add `{}` to `depends_on`, or make it retry the connection", other.name.service),
+        false => "make it retry the connection".to_owned(),
     }
 }
 
@@ -220,7 +230,7 @@ fn unknown_host_advice(name: &ServiceName, others: &[ReachableService], peer: &P
         Some(other) if !other.is_ready => return unready_service_advice(other),
         Some(other) => {
             let cause = format!("it could not resolve `{host}`, although {} is ready now", other.name);
-            let fix = format!("orca restart {name}; to start it after that service, use `depends_on`");
+            let fix = format!("orca restart {name}; to prevent this, {}", retry_fix(name, other));
             return Advice::new(Some(70), cause, fix);
         }
         None => {}

@@ -9,7 +9,7 @@ pub struct Rule {
     /// A diagnosis code that replaces the generic one for the process's exit.
     pub code: Option<Code>,
     pub cause: &'static str,
-    /// `{name}` is replaced by the name of the service.
+    /// `{name}` is replaced by the name of the service, and `{project}` by that of its project.
     pub fix: &'static str,
 }
 
@@ -23,6 +23,11 @@ impl Rule {
     }
 }
 
+/// The cause of each rule.
+pub fn rule_causes() -> impl Iterator<Item = &'static str> {
+    SPECIFIC.iter().chain(GENERAL).map(|rule| rule.cause)
+}
+
 /// The first of `rules` that matches a line in lower case.
 pub fn find(rules: &'static [Rule], lowercase: &str) -> Option<&'static Rule> {
     rules.iter().find(|rule| rule.patterns.split('|').any(|pattern| matches_pattern(lowercase, pattern)))
@@ -32,6 +37,20 @@ pub fn find(rules: &'static [Rule], lowercase: &str) -> Option<&'static Rule> {
 fn matches_pattern(line: &str, pattern: &str) -> bool {
     pattern.split('*').try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some()
 }
+
+pub const SHARED_MEMORY_FULL: Rule = Rule::new(
+    "shared memory segment*no space left|/dev/shm*no space left|no space left*/dev/shm|insufficient shared memory",
+    "its shared memory (/dev/shm) is full",
+    "raise `shm_size` for this service",
+)
+.with_code(Code::DiskFull);
+
+pub const SQLITE_LOCKED: Rule = Rule::new(
+    "database is locked|database table is locked|sqlite_busy",
+    "a transaction of another connection holds the lock of its SQLite database",
+    "keep write transactions short, and make connections wait for the lock (PRAGMA busy_timeout=5000); in WAL mode \
+     (PRAGMA journal_mode=WAL), readers do not block writers",
+);
 
 /// Rules that take precedence over the parsers of hosts, names and variables.
 pub const SPECIFIC: &[Rule] = &[
@@ -45,13 +64,15 @@ pub const SPECIFIC: &[Rule] = &[
         "exec format error|invalid elf header|wrong elf class|error relocating|cannot execute binary file|\
          compiled against a different node|could not locate the query engine|for another platform",
         "a binary or native module is built for another platform, or a script has no `#!` line",
-        "build it inside the image for the node's architecture, and exclude node_modules in .dockerignore",
+        "build it inside the image for the node's architecture, and exclude node_modules in .dockerignore; start a \
+         script with a `#!` line",
     ),
     Rule::new(
         "exec /*: no such file or directory|exec ./*: no such file or directory|exec user process caused|\
          bad interpreter|cannot execute: required file not found|env: *no such file or directory",
         "its entry point cannot be started: the interpreter or loader is missing, or the script has CRLF line endings",
-        "convert the script to LF line endings, and install the interpreter of its `#!` line in the image",
+        "convert the script to LF line endings, and name an interpreter that the image has in its `#!` line; for a \
+         binary, install its C library",
     ),
     Rule::new(
         "address already in use|eaddrinuse|port * already in use|port * is in use",
@@ -67,15 +88,10 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "read-only file system|erofs:|erofs'",
         "it writes to a file system that is read-only",
-        "make it write to a volume without `read_only`, or to /tmp",
+        "make it write to a volume without `read_only`, or to a directory in `tmpfs`",
     )
     .with_code(Code::ReadOnly),
-    Rule::new(
-        "shared memory segment*no space left",
-        "its shared memory (/dev/shm) is full",
-        "raise `shm_size` for this service",
-    )
-    .with_code(Code::DiskFull),
+    SHARED_MEMORY_FULL,
     Rule::new(
         "limit for number of file watchers|inotify*limit",
         "it reached the node's limit on file watchers",
@@ -84,7 +100,8 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "no space left on device|enospc|disk quota exceeded|database or disk is full",
         "a disk it writes to is full",
-        "free space there; `docker system df` on the node shows how much images and volumes use",
+        "free space there; `docker system df` on the node shows how much images and volumes use; if it writes to \
+         /dev/shm, raise `shm_size`",
     )
     .with_code(Code::DiskFull),
     Rule::new(
@@ -92,6 +109,12 @@ pub const SPECIFIC: &[Rule] = &[
          access denied for user*to database|not authorized on * to execute",
         "its database user lacks a privilege",
         "grant the privilege as the database's administrator (GRANT), or make this user the owner of the database",
+    )
+    .with_code(Code::PermissionDenied),
+    Rule::new(
+        "bind*unix:*permission denied|listen unix*permission denied|listen eacces: permission denied /",
+        "it was denied permission to create its Unix socket",
+        "put the socket in a directory that its `user` can write to, such as /tmp",
     )
     .with_code(Code::PermissionDenied),
     Rule::new(
@@ -120,7 +143,7 @@ pub const SPECIFIC: &[Rule] = &[
          untrusted domain|host * is not trusted|invalid hostname",
         "it rejects the Host header of requests",
         "add the host to its allowed hosts (Django: ALLOWED_HOSTS; Rails: config.hosts; Vite: server.allowedHosts), \
-         or set `host` in [service.readiness] if only the probe is rejected",
+         or set `host` in [service.readiness] and [service.liveness] if only the probes are rejected",
     ),
     Rule::new(
         "server does not support ssl|ssl is not enabled on the server|server refused tls|wrong version number|\
@@ -162,8 +185,9 @@ pub const SPECIFIC: &[Rule] = &[
          invalid mysql server downgrade|unsupported redo log format|upgrade after a crash is not|\
          indexformattoo|cannot be downgraded|there appears to be postgresql data in",
         "the data in its volume was written by another version",
-        "return to the previous image (orca rollback {name}); then upgrade one major version at a time, or dump the \
-         data and restore it into an empty volume",
+        // After a failed deploy, `orca rollback` would skip that version, because it is already running again.
+        "set `image` to the version that wrote the data; then upgrade one major version at a time, or dump the data \
+         and restore it into an empty volume",
     ),
     Rule::new(
         "exists but is not empty|data directory has files in it",
@@ -174,12 +198,19 @@ pub const SPECIFIC: &[Rule] = &[
         "could not locate a valid checkpoint|disk image is malformed|bad file format reading the append|\
          page corruption",
         "its data files are corrupt",
-        "restore the volume from a backup; `orca backup --help` lists the commands",
+        "choose a backup from before the corruption with `orca backup list {name}`, then run: orca backup restore \
+         {name} --snapshot ID",
+    ),
+    SQLITE_LOCKED,
+    Rule::new(
+        "server is already running|pid file*exists|lock file*already exists",
+        "a lock or PID file is held by another process, or was left by an earlier run",
+        "if no other replica uses these files, remove the stale file in the entry point, before the server starts",
     ),
     Rule::new(
-        "server is already running|pid file*exists|lock file*already exists|unable to lock|database is locked",
-        "a lock or PID file is held by another process, or was left by an earlier run",
-        "let only one replica use the data, and remove a stale PID file in the entry point",
+        "unable to lock",
+        "another process holds a lock on its files",
+        "stop the other process; if it is the previous replica, set `strategy = \"recreate\"` in [service.deploy]",
     ),
     Rule::new(
         "dirty database version|checksum mismatch for migration|migration checksum mismatch|failed migration|\
@@ -235,14 +266,14 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "no application encryption key|missing*secret_key_base|missing encryption key|messageencryptor::invalidmessage",
         "its application key is missing or wrong",
-        "store the key with `orca secrets set`, and pass it in [service.env] (Laravel: APP_KEY; Rails: \
-         SECRET_KEY_BASE or RAILS_MASTER_KEY)",
+        "store the key with `orca secrets set NAME --project {project} --restart`, and pass it in [service.env] \
+         (Laravel: APP_KEY; Rails: SECRET_KEY_BASE or RAILS_MASTER_KEY)",
     ),
     Rule::new(
         "unable to locate credentials|invalidaccesskeyid|signaturedoesnotmatch|invalid api key|incorrect api key|\
          invalid token|401*unauthorized",
         "an API key or token is missing, or was rejected",
-        "set a valid key with `orca secrets set`, then run: orca restart {name}",
+        "store a valid key with `orca secrets set NAME --project {project} --restart`, and pass it in [service.env]",
     ),
 ];
 

@@ -58,6 +58,92 @@ pub fn is_advisory(line: &str) -> bool {
     levels.next().is_some_and(|level| LEVELS.contains(&level)) && !lowercase.contains("php")
 }
 
+/// An error that does not affect the application: a failure to send telemetry, a file that only crawlers request, or
+/// one after which the process reports that it continues.
+pub fn is_harmless(line: &str) -> bool {
+    const TELEMETRY: [&str; 9] = [
+        "statsd",
+        ":8125",
+        ":8126",
+        ":4317",
+        ":4318",
+        "failed to export",
+        "failed to send traces",
+        "failed to send metrics",
+        "failed to upload metrics",
+    ];
+    const CRAWLED: [&str; 9] = [
+        "ads.txt",
+        "robots.txt",
+        "favicon.ico",
+        "apple-touch-icon",
+        "sitemap.xml",
+        "security.txt",
+        "/wp-login.php",
+        "/xmlrpc.php",
+        "/.git/",
+    ];
+    const CONTINUING: [&str; 9] = [
+        "ignoring",
+        "(ignored)",
+        "continuing without",
+        "continuing anyway",
+        "falling back",
+        "using default",
+        "non-fatal",
+        "locale: not found",
+        "setlocale",
+    ];
+
+    let lowercase = line.to_lowercase();
+    // An uncaught exception is never harmless, whichever library raised it.
+    !is_exception(line)
+        && !has_fatal_level(line)
+        && (contains_any(&lowercase, &TELEMETRY)
+            || contains_any(&lowercase, &CRAWLED)
+            || contains_any(&lowercase, &CONTINUING))
+}
+
+/// Whether the line is the message of an exception or a panic, as opposed to one that the application chose to log.
+pub fn is_exception(line: &str) -> bool {
+    let first = line.split_whitespace().next().unwrap_or_default();
+    let is_class = ["Error:", "Exception:"].iter().any(|suffix| first.len() > suffix.len() && first.ends_with(suffix));
+
+    is_class
+        || contains_any(line, &["panic: ", "panicked at ", "panic serving ", "Caused by: ", "Uncaught ", "Unhandled "])
+}
+
+/// Whether the line has a level after which a process or a connection ends.
+pub fn has_fatal_level(line: &str) -> bool {
+    contains_any(line, &["FATAL", "PANIC", "CRITICAL", "[emerg]", "level=fatal", "Fatal error"])
+}
+
+/// Whether the line has the vocabulary of a failed call to another server.
+pub fn mentions_server(line: &str) -> bool {
+    const WORDS: [&str; 14] = [
+        "connect",
+        "database",
+        "operationalerror",
+        "interfaceerror",
+        "socket",
+        "timeout",
+        "timed out",
+        "unavailable",
+        "unreachable",
+        "upstream",
+        "gateway",
+        "fetch failed",
+        "http error 5",
+        "status code 5",
+    ];
+    contains_any(&line.to_lowercase(), &WORDS)
+}
+
+/// Whether the line reports a failed start in general terms.
+pub fn mentions_startup(line: &str) -> bool {
+    contains_any(&line.to_lowercase(), &["start", "initializ", "boot", "creating bean", "giving up", "exiting"])
+}
+
 /// A launcher's or supervisor's report that the process failed, without the reason.
 fn is_exit_summary(lowercase: &str) -> bool {
     const EXIT_SUMMARIES: [&str; 17] = [
@@ -110,17 +196,20 @@ fn mask_url(word: &str) -> String {
 
 /// `password=value`, `"token": "value"`, `Bearer value`.
 fn mask_values(mut line: String) -> String {
-    const KEYS: [&str; 7] = ["password", "passwd", "pwd", "secret", "token", "_key", "apikey"];
+    const KEYS: [&str; 9] = ["password", "passwd", "pwd", "secret", "token", "_key", "apikey", "api-key", "cookie"];
     const SEPARATORS: [&str; 9] = ["=\"", "='", "=", "\":\"", "\": \"", "': '", ": '", ": \"", " = "];
 
     let lowercase = line.to_ascii_lowercase();
     let key_ends = KEYS.iter().flat_map(|key| lowercase.match_indices(key).map(|(index, key)| index + key.len()));
     let values = key_ends.filter_map(|end| {
-        let separator = SEPARATORS.iter().find(|separator| lowercase[end..].starts_with(**separator))?;
+        let Some(separator) = SEPARATORS.iter().find(|separator| lowercase[end..].starts_with(**separator)) else {
+            return line[end..].strip_prefix(": ").is_some_and(starts_with_credential).then_some((end + 2, false));
+        };
         Some((end + separator.len(), separator.ends_with(['"', '\''])))
     });
-    let bearers = lowercase.match_indices("bearer ").map(|(index, word)| (index + word.len(), false));
-    let mut values: Vec<(usize, bool)> = values.chain(bearers).collect();
+    let schemes = lowercase.match_indices("bearer ").chain(lowercase.match_indices("authorization: basic "));
+    let mut values: Vec<(usize, bool)> =
+        values.chain(schemes.map(|(index, word)| (index + word.len(), false))).collect();
 
     // From the end, so that a replacement does not move the remaining offsets.
     values.sort_unstable();
@@ -131,6 +220,13 @@ fn mask_values(mut line: String) -> String {
         }
     }
     line
+}
+
+/// Whether the text after `password: ` is a value. A sentence, the name of a variable and MySQL's `NO` are not.
+fn starts_with_credential(text: &str) -> bool {
+    let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
+    let is_name = word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_punctuation());
+    !is_name && (rest.is_empty() || word.contains(|c: char| c.is_ascii_digit() || c == '='))
 }
 
 /// The line in quotation marks, cleaned and shortened.

@@ -4,14 +4,20 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
+use orca_model::report::excerpt::is_frame;
 use orca_model::report::replica::Phase;
 use orca_model::spec::{Service, Source};
 use orca_model::state::Evidence;
 
-use crate::line::{self, Advice, ERROR_SCORE_MIN, LineError, ReachableService};
+use crate::line::{self, Advice, ERROR_SCORE_MIN, LineError, Peer, ReachableService};
+
+/// The number of distinct messages that are kept of a replica's log.
+const RELEVANT_MESSAGES_MAX: usize = 30;
 
 /// The line that best explains a failure.
 #[derive(Debug)]
@@ -23,74 +29,152 @@ pub struct DecisiveLine {
     error: Option<LineError>,
 }
 
-/// Whether the diagnosis is a symptom that the service's recent log lines may explain.
+/// How much a line explains, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// A failed connection that the client will retry.
+    Warning,
+    /// An error that no rule recognizes, with its [score](line::error_score).
+    Unrecognized(u8),
+    Vague,
+    Specific,
+    /// An exception that no rule recognizes. It ended a request or the process, which a recognized line may not have.
+    Exception,
+    VagueFatal,
+    SpecificFatal,
+}
+
+/// Whether the diagnosis is a symptom that the recent log lines of running replicas may explain.
 pub fn needs_logs(diagnosis: &Diagnosis) -> bool {
+    is_serving(diagnosis.code) || is_failed_probe(diagnosis.code)
+}
+
+fn is_serving(code: Code) -> bool {
+    matches!(code, Code::Errors | Code::BadResponse | Code::Slow | Code::ErrorsLogged)
+}
+
+fn is_failed_probe(code: Code) -> bool {
     matches!(
-        diagnosis.code,
-        Code::Errors
-            | Code::NotListening
+        code,
+        Code::NotListening
             | Code::ProbeStatus
             | Code::ProbeTimeout
             | Code::ProbeFailing
             | Code::ProbeExit
-            | Code::ReleaseFailed
-            | Code::JobFailed
+            | Code::ProbeGrpc
     )
 }
 
-/// Adds the cause that `lines` (oldest first) show to a symptom. The code does not change.
-pub fn with_logs(view: View<'_>, name: &ServiceName, mut diagnosis: Diagnosis, lines: &[String]) -> Diagnosis {
-    // A failed command carries its own output; the service's log also has the lines of other replicas.
+/// The line that best explains a diagnosis. A failed process or command carries its own output, which comes before
+/// `lines` (oldest first).
+pub fn decisive_line_of(diagnosis: &Diagnosis, lines: &[String]) -> Option<DecisiveLine> {
+    let printed = printed_lines(diagnosis);
+    if !printed.is_empty() {
+        return find_decisive_line(&printed);
+    }
+
+    // A process that serves also logs successes between its errors.
+    if is_serving(diagnosis.code) { select_line(&messages(lines), lines) } else { find_decisive_line(lines) }
+}
+
+fn printed_lines(diagnosis: &Diagnosis) -> Vec<String> {
     let printed = diagnosis.evidence.iter().filter_map(|evidence| match evidence {
         Evidence::LogLine(line) => Some(line.clone()),
         Evidence::Observation(_) => None,
     });
-    let printed: Vec<String> = printed.collect();
-    let source = if printed.is_empty() { lines } else { printed.as_slice() };
-
-    let Some(deployed) = view.state.services.get(name) else { return diagnosis };
-    let Some(decisive_line) = find_decisive_line(source) else { return diagnosis };
-
-    let advice = decisive_line.explain(name, deployed.spec(), &reachable_services(view, name));
-    diagnosis.cause = format!("{}; according to its log, {}", diagnosis.cause, advice.cause);
-    if decisive_line.is_recognized() {
-        diagnosis.fix = Some(advice.fix);
-        crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
-    }
-    if printed.is_empty() {
-        diagnosis.evidence.push(Evidence::LogLine(line::sanitize(&lines[decisive_line.index])));
-    }
-    diagnosis
+    printed.collect()
 }
 
-/// In order of preference: the latest specific error, the latest vague one, the most informative unrecognized error,
-/// and a warning about a failed connection.
+/// The line that best explains why a process has exited or is not ready.
 pub fn find_decisive_line(lines: &[String]) -> Option<DecisiveLine> {
-    let mut messages = messages(lines);
+    let messages = messages(lines);
     // Errors before a successful start did not stop the process.
-    if let Some(started) = messages.iter().rposition(|(_, text)| is_success(text)) {
-        messages.drain(..started);
+    let started = messages.iter().rposition(|(_, text)| is_success(text)).unwrap_or(0);
+    select_line(&messages[started..], lines)
+}
+
+/// The latest message of the highest rank.
+fn select_line(messages: &[(usize, String)], lines: &[String]) -> Option<DecisiveLine> {
+    let mut ranked = Vec::new();
+    for (index, text) in messages.iter().filter(|(_, text)| !line::is_harmless(text)) {
+        let error = line::classify(text);
+        let has_trace = lines.get(index + 1).is_some_and(|next| is_frame(next));
+        if let Some(rank) = rank(text, error.as_ref(), has_trace) {
+            ranked.push((rank, DecisiveLine { index: *index, text: text.clone(), error }));
+        }
     }
 
-    let ranked = messages.into_iter().filter_map(|(index, text)| {
-        let error = line::classify(&text);
-        let score = line::error_score(&text);
-        let rank = match &error {
-            // Clients log the connection attempts that they will retry as warnings.
-            Some(LineError::Unreachable(_) | LineError::NoSuchHost(_) | LineError::LoginRefused)
-                if line::is_advisory(&text) =>
-            {
-                (0, 0)
-            }
-            Some(_) if line::is_advisory(&text) => return None,
-            Some(error) if error.is_vague() => (2, 0),
-            Some(_) => (3, 0),
-            None if score >= ERROR_SCORE_MIN => (1, score),
-            None => return None,
-        };
-        Some((rank, DecisiveLine { index, text, error }))
-    });
-    ranked.max_by_key(|(rank, _)| *rank).map(|(_, candidate)| candidate)
+    let best = (0..ranked.len()).max_by_key(|index| ranked[*index].0)?;
+    // An exception about a server often omits the details that the driver has logged.
+    let specific = ranked.iter().rposition(|(rank, _)| *rank == Rank::Specific);
+    let lacks_details = ranked[best].0 == Rank::VagueFatal && ranked[best].1.peer().is_some();
+    Some(ranked.swap_remove(specific.filter(|_| lacks_details).unwrap_or(best)).1)
+}
+
+fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> {
+    let score = line::error_score(text);
+    let is_fatal = score >= ERROR_SCORE_MIN && (has_trace || line::is_exception(text));
+
+    Some(match error {
+        Some(LineError::Unreachable(_) | LineError::NoSuchHost(_) | LineError::LoginRefused)
+            if line::is_advisory(text) =>
+        {
+            Rank::Warning
+        }
+        Some(_) if line::is_advisory(text) => return None,
+        Some(error) => match (error.is_vague(), is_fatal || line::has_fatal_level(text)) {
+            (true, true) => Rank::VagueFatal,
+            (true, false) => Rank::Vague,
+            (false, true) => Rank::SpecificFatal,
+            (false, false) => Rank::Specific,
+        },
+        // An exception that only reports a failed connection or start is the effect of an earlier line.
+        None if is_fatal && !line::mentions_server(text) && !line::mentions_startup(text) => Rank::Exception,
+        None if score >= ERROR_SCORE_MIN => Rank::Unrecognized(score),
+        None => return None,
+    })
+}
+
+/// The indexes of the lines that can affect [`decisive_line_of`]: the latest occurrence of each error or success, and
+/// the line after it.
+pub fn relevant_lines(lines: &[&str]) -> BTreeSet<usize> {
+    let mut seen = BTreeSet::new();
+    let mut relevant = BTreeSet::new();
+    let mut last_harmless = None;
+
+    for (index, text) in lines.iter().enumerate().rev() {
+        // Times, process IDs and counters differ between the occurrences of a message.
+        let message: String = text.chars().filter(|c| !c.is_ascii_digit()).collect();
+        if seen.contains(&message) || line::is_noise(text) {
+            continue;
+        }
+        // One harmless error shows that the log was read, and the others must not displace a real one.
+        if line::is_harmless(text) {
+            last_harmless = last_harmless.or(Some(index).filter(|_| line::error_score(text) >= ERROR_SCORE_MIN));
+            continue;
+        }
+
+        let is_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
+        if is_setting
+            || line::error_score(text) >= ERROR_SCORE_MIN
+            || is_success(text)
+            || line::classify(text).is_some()
+        {
+            relevant.extend([index, index + 1]);
+            seen.insert(message);
+        }
+        if seen.len() == RELEVANT_MESSAGES_MAX {
+            break;
+        }
+    }
+
+    relevant.extend(last_harmless);
+    relevant
+}
+
+/// Pydantic prints the name of a missing setting on a line of its own, before this one.
+fn is_required_field(text: &str) -> bool {
+    text.trim().to_lowercase().starts_with("field required")
 }
 
 /// The cleaned lines with their indexes. A message that spans two lines is joined.
@@ -99,8 +183,7 @@ fn messages(lines: &[String]) -> Vec<(usize, String)> {
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
     let joined = cleaned.iter().enumerate().map(|(index, (line_index, text))| {
         let text = match cleaned.get(index + 1) {
-            // Pydantic prints the name of a setting on a line of its own.
-            Some((_, next)) if next.to_lowercase().starts_with("field required") => {
+            Some((_, next)) if is_required_field(next) => {
                 format!("variable {} is required", text.to_uppercase())
             }
             Some((_, next)) if text.ends_with(':') && line::error_score(text) >= ERROR_SCORE_MIN => {
@@ -127,10 +210,7 @@ pub fn reachable_services(view: View<'_>, name: &ServiceName) -> Vec<ReachableSe
     let others = view.state.services.iter().filter(|(other, _)| *other != name);
     let others = others.filter(|(other, deployed)| other.project == name.project || deployed.spec().internal);
     let described = others.map(|(other, deployed)| {
-        let is_ready = view.state.placements_of(other).any(|(id, placement)| {
-            !view.inventory.is_unreachable(placement.node, view.now)
-                && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
-        });
+        let is_ready = ready_replica_exists(view, other);
         let image = match &deployed.spec().source {
             Source::Image(image) => image.clone(),
             Source::Module(_) => String::new(),
@@ -140,7 +220,62 @@ pub fn reachable_services(view: View<'_>, name: &ServiceName) -> Vec<ReachableSe
     described.collect()
 }
 
+pub fn ready_replica_exists(view: View<'_>, name: &ServiceName) -> bool {
+    view.state.placements_of(name).any(|(id, placement)| {
+        !view.inventory.is_unreachable(placement.node, view.now)
+            && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
+    })
+}
+
 impl DecisiveLine {
+    pub fn error(&self) -> Option<&LineError> {
+        self.error.as_ref()
+    }
+
+    /// The server to which a connection has failed.
+    pub fn peer(&self) -> Option<&Peer> {
+        match self.error.as_ref()? {
+            LineError::Unreachable(peer) | LineError::ConnectionClosed(peer) | LineError::NoSuchHost(peer) => {
+                Some(peer)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the outage of another server can be the reason for the line.
+    pub fn is_about_server(&self) -> bool {
+        self.peer().is_some() || self.error.is_none() && line::mentions_server(&self.text)
+    }
+
+    /// Adds the cause that the line shows to a symptom. The code does not change. The diagnosis of an exit already has
+    /// its cause.
+    pub fn annotate(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
+        let Some(deployed) = view.state.services.get(name) else { return };
+        if !needs_logs(diagnosis) && !matches!(diagnosis.code, Code::ReleaseFailed | Code::JobFailed) {
+            return;
+        }
+
+        let advice = self.explain(name, deployed.spec(), &reachable_services(view, name));
+        let cause = match may_quote(view, name, diagnosis) {
+            true => advice.cause,
+            false => advice.cause.replace(&format!(": {}", line::quote(&self.text)), ""),
+        };
+        diagnosis.cause = format!("{}; according to its log, {cause}", diagnosis.cause);
+
+        if self.is_recognized() || is_serving(diagnosis.code) {
+            diagnosis.fix = Some(advice.fix);
+            crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+        }
+        self.add_as_evidence(view, name, diagnosis);
+    }
+
+    /// Quotes the line, unless the diagnosis has the output already.
+    pub fn add_as_evidence(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
+        if printed_lines(diagnosis).is_empty() && may_quote(view, name, diagnosis) {
+            diagnosis.evidence.push(Evidence::LogLine(self.text.clone()));
+        }
+    }
+
     pub fn is_recognized(&self) -> bool {
         self.error.is_some()
     }
@@ -158,6 +293,7 @@ impl DecisiveLine {
         };
 
         let mut advice = line::advice(name, others, error, &self.text);
+        line::adapt_to_settings(&mut advice, error, spec, &self.text);
         if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = error {
             let hosts = match peer.host.as_deref() {
                 Some(host) if !peer.is_own_container() => vec![host],
@@ -181,6 +317,12 @@ impl DecisiveLine {
         }
         advice
     }
+}
+
+/// The leader cannot redact the previous value of a secret, which a running replica may still have. The output of an
+/// exit is redacted by its node.
+fn may_quote(view: View<'_>, name: &ServiceName, diagnosis: &Diagnosis) -> bool {
+    !printed_lines(diagnosis).is_empty() || view.state.outdated_secrets(name).is_empty()
 }
 
 /// The name of a variable whose value contains one of the hosts. Values are never shown.

@@ -115,6 +115,19 @@ pub fn diagnose_slow_probes(view: View<'_>, name: &ServiceName) -> Option<Diagno
     })
 }
 
+/// The next step for responses that exceed their timeout. A longer timeout does not help a deadlocked process, which
+/// the default probe does not detect, because the kernel still accepts its connections.
+pub fn timeout_fix(name: &ServiceName, spec: &Service) -> String {
+    let prevention = match spec.liveness {
+        Some(_) => "make [service.liveness] request a path that hangs with the others",
+        None => "set `health` to a path that hangs with the others",
+    };
+    format!(
+        "if it is blocked, run `orca restart {name}`, and {prevention}, so that Orca restarts it automatically; if it \
+         is only slow, raise `response_timeout_secs`"
+    )
+}
+
 /// Describes what the start deadline has done, or will not do, to a replica that is still starting.
 pub fn start_timeout_evidence(
     view: View<'_>,
@@ -163,22 +176,25 @@ fn diagnose_listener(spec: &Service, observation: ProbeObservation<'_>) -> Optio
         });
     }
 
-    let Some(other) = sockets.first() else {
+    if sockets.is_empty() {
         return Some(Diagnosis::new(
             Code::NotListening,
             format!("the process runs, but listens on no port; expected {port}"),
-            "read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`",
+            "read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs` in \
+             [service.deploy]",
         ));
-    };
+    }
 
     let mut ports: Vec<u16> = sockets.iter().map(SocketAddr::port).collect();
     ports.dedup();
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
-    Some(Diagnosis::new(
-        Code::ListensElsewhere,
-        format!("the process listens on port {ports}, not on {port}"),
-        format!("set `port = {}`, or make it listen on {port}", other.port()),
-    ))
+
+    // A port on the loopback address, such as that of a debugger, cannot be reached either.
+    let fix = match sockets.iter().find(|socket| !socket.ip().is_loopback()) {
+        Some(other) => format!("set `port = {}`, or make it listen on {port}", other.port()),
+        None => format!("make it listen on 0.0.0.0:{port}"),
+    };
+    Some(Diagnosis::new(Code::ListensElsewhere, format!("the process listens on port {ports}, not on {port}"), fix))
 }
 
 fn diagnose_http(observation: ProbeObservation<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnosis {

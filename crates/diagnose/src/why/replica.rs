@@ -15,12 +15,16 @@ use super::login::{diagnose_denied_pull, diagnose_login_problem};
 use super::output::{DecisiveLine, find_decisive_line, reachable_services};
 use super::{Evidence, describe_probe_failure, image, probe, reboot};
 use crate::compose_hints::RESTART_HINT;
-use crate::line::sanitize;
+use crate::line::{ERROR_SCORE_MIN, error_score, sanitize};
 
 /// Lines of a replica's output that are quoted.
 const QUOTED_LINES_MAX: usize = 5;
 /// A process that has outlived the previous one by this much will not exit for the same reason.
 const UPTIME_MARGIN_MS: u64 = 5_000;
+/// A process that exits sooner has done no useful work, and probably started a daemon.
+const RECYCLING_UPTIME_MIN_MS: u64 = 10_000;
+/// A single clean exit may be a `docker stop`, which is reported.
+const RECYCLING_RESTARTS_MIN: u32 = 2;
 
 /// Diagnoses a replica. Returns `None` if it is ready or shutting down.
 pub fn replica(
@@ -49,7 +53,7 @@ pub fn replica(
         return Some(diagnosis);
     }
 
-    let Some(error) = &report.current_error else {
+    let Some(error) = report.current_error.as_ref().filter(|_| !is_recycling(report)) else {
         return Some(diagnose_start_in_progress(name, id, report.phase, report.pulling));
     };
 
@@ -78,6 +82,29 @@ pub fn replica(
     diagnosis.evidence.extend(retry_evidence(error));
     diagnosis.replica = Some(id);
     Some(diagnosis)
+}
+
+/// Whether the process regularly exits with code 0 after it has been ready for a while, as workers do to release memory,
+/// and nothing else keeps it from starting again.
+pub fn is_recycling(report: &ReplicaReport) -> bool {
+    let Some(exit) = &report.last_exit else { return false };
+    let is_clean = exit.code == 0
+        && !exit.out_of_memory
+        && exit.end_reason == ExitReason::ProcessExited
+        && exit.last_lines.last().is_none_or(|line| error_score(line) < ERROR_SCORE_MIN);
+    let is_starting_normally = match report.current_error.as_ref().map(|error| &error.cause) {
+        None | Some(Cause::Exited) => true,
+        Some(Cause::ProbeFailing { for_ms, .. }) => {
+            report.phase == Phase::Starting && *for_ms < RECYCLING_UPTIME_MIN_MS
+        }
+        Some(_) => false,
+    };
+
+    is_clean
+        && is_starting_normally
+        && exit.after_ms >= RECYCLING_UPTIME_MIN_MS
+        && report.failures <= 1
+        && report.restarts >= RECYCLING_RESTARTS_MIN
 }
 
 /// The replica has no problem but is not ready yet.
@@ -219,7 +246,10 @@ pub fn diagnose_cause(
         Cause::Lost => Diagnosis::new(
             Code::RemovedOutside,
             "it may have run, but its container was removed before its exit status was read",
-            format!("check its effects; it runs again only on request: orca why {name}"),
+            match spec.job {
+                Some(_) => format!("check its effects; it runs again only on request: orca job run {name}"),
+                None => "check its effects; to run it again, repeat the command or the deploy".to_owned(),
+            },
         ),
         Cause::Disconnected { network, container } => Diagnosis::new(
             Code::Disconnected,
@@ -347,7 +377,8 @@ fn diagnose_liveness_failure(check: &str, probe_failure: &str, times: &str) -> D
     Diagnosis::new(
         Code::NotAlive,
         format!("its liveness probe failed, so it was killed and restarted{times}: {check} -> {probe_failure}"),
-        "read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`",
+        "read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold` in \
+         [service.liveness]",
     )
 }
 
@@ -406,7 +437,8 @@ pub fn diagnose_exit(
                 "it was not ready within {seconds} s, so it was restarted{times}: {check} -> {}",
                 describe_probe_failure(probe_failure)
             ),
-            "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs`",
+            "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs` in \
+             [service.deploy]",
         ),
         ExitReason::WithEngine => diagnose_engine_stop(),
         ExitReason::ProcessExited => describe_own_exit(view, name, spec, exit, decisive_line.as_ref(), &times),

@@ -724,7 +724,7 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
         crash-looping: it exits with code 0 after 0.3 s, 3 times in a row (crash-looping): the command succeeded, but a service must keep running
           it wrote nothing
           next try after 4 s
-          fix: keep its command in the foreground; for a task that ends, set `restart` to "on-failure" or "no"
+          fix: keep its command in the foreground; for a task that ends, define it as a [[job]], or set `restart = "on-failure"`
     "#]],
     );
     check_exit(
@@ -796,7 +796,7 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
         not-alive: its liveness probe failed, so it was killed and restarted, 3 times in a row (crash-looping): GET /healthz -> no answer in time
           log: got signal 15
           next try after 4 s
-          fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`
+          fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold` in [service.liveness]
     "#]],
     );
     check_exit(
@@ -924,11 +924,21 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
     check_error(
         http,
         Phase::Starting,
+        refused_probe(&["127.0.0.1:2019", "0.0.0.0:3000"]),
+        &expect![[r#"
+        listens-elsewhere: the process listens on port 2019, 3000, not on 8080
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: set `port = 3000`, or make it listen on 8080
+    "#]],
+    );
+    check_error(
+        http,
+        Phase::Starting,
         refused_probe(&[]),
         &expect![[r#"
         not-listening: the process runs, but listens on no port; expected 8080
           GET /healthz -> connection refused, 14 tries in 10.0 s
-          fix: read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`
+          fix: read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs` in [service.deploy]
     "#]],
     );
     check_error(
@@ -1172,7 +1182,7 @@ fn errors_are_reported_if_most_requests_fail() {
     assert_eq!(window(1000, 499), "nothing");
     expect![[r#"
         errors: it is ready, but 37 of its 40 requests in the last minute ended in an error (5xx)
-          fix: read its log: orca logs shop/api --tail 50; a 504 means that it took longer than `response_timeout_secs`
+          fix: read its log: orca logs shop/api --tail 50
     "#]]
     .assert_eq(&window(40, 37));
 
@@ -1210,6 +1220,19 @@ fn invalid_responses_are_reported_with_their_defect() {
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
     "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::BodyTruncated, 135)]));
+}
+
+#[test]
+fn a_present_outage_comes_before_earlier_lost_responses() {
+    for defect in [ResponseDefect::Late, ResponseDefect::NoResponse, ResponseDefect::Length] {
+        let mut world = World::new("");
+        let defects = ResponseDefects { counts: [(defect, 6)].into(), last: Timestamp(NOW.0 - 30_000) };
+        world.node_report.traffic.defects.insert(R7, defects);
+        world.recent.insert(name("api"), Window { requests: 70, errors: 70, ..Window::default() });
+
+        assert!(render(world.why()).starts_with("errors: "), "{defect}");
+    }
+    assert_eq!(diagnose_defects("", 60_000, &[(ResponseDefect::NoResponse, 6)]), "nothing");
 }
 
 fn diagnose_defects(extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]) -> String {
@@ -1486,7 +1509,7 @@ fn a_start_in_progress_is_not_the_cause_of_a_rollout_failure() {
     });
     assert_eq!(failure.cause, "it was not ready after 120 s");
     assert_eq!(evidence_text(&failure), "r7 has been starting for 8 s");
-    assert_eq!(failure.fix.unwrap(), "read its logs, or raise `ready_timeout_secs`");
+    assert_eq!(failure.fix.unwrap(), "read its logs, or raise `ready_timeout_secs` in [service.deploy]");
 }
 
 fn evidence_text(failure: &RolloutFailure) -> String {

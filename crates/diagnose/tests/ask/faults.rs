@@ -78,7 +78,7 @@ pub fn shop() -> World {
 }
 
 /// [`SHOP`] with `from` replaced by `to`.
-fn shop_with(from: &str, to: &str) -> String {
+pub fn shop_with(from: &str, to: &str) -> String {
     assert!(SHOP.contains(from), "{from}");
     SHOP.replace(from, to)
 }

@@ -10,8 +10,8 @@ use orca_cluster::leader::{Leader, LeaderAction};
 use orca_cluster::view::View;
 use orca_config::toml;
 use orca_config::toml::{SourceFile, render};
-use orca_diagnose::ask::{Facts, Line};
-use orca_diagnose::health::{self, DiskProbe, Inputs, Scope};
+use orca_diagnose::ask::Facts;
+use orca_diagnose::health::{self, DiskProbe, Evaluation, Inputs, Scope, TimedLine, condense};
 use orca_diagnose::why::explain_failure;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
@@ -62,7 +62,7 @@ pub struct World {
     unreachable: BTreeSet<NodeId>,
     /// The base of each node's reports, to which replicas and traffic are added.
     observed: BTreeMap<NodeId, NodeReport>,
-    lines: BTreeMap<ServiceName, Vec<Line>>,
+    lines: BTreeMap<ReplicaId, Vec<TimedLine>>,
 }
 
 pub fn service(name: &str) -> ServiceName {
@@ -190,10 +190,11 @@ impl World {
         self.load.entry(service(name)).or_default().push((revision, requests, errors));
     }
 
+    /// The service's first replica writes these lines now.
     pub fn add_log_lines(&mut self, name: &str, lines: &[&str]) {
-        let at = self.now;
-        let lines = lines.iter().map(|text| Line { at, replica: None, text: (*text).to_owned() });
-        self.lines.entry(service(name)).or_default().extend(lines);
+        let (replica, _) = self.state.placements_of(&service(name)).next().expect("a replica");
+        let lines = lines.iter().map(|text| TimedLine { at: self.now, text: (*text).to_owned() });
+        self.lines.entry(replica).or_default().extend(lines);
     }
 
     pub fn node(&self, name: &str) -> NodeId {
@@ -364,25 +365,31 @@ impl World {
         report
     }
 
-    /// The current input of `orca ask`.
-    pub fn facts(&self) -> Facts {
-        let view = View {
+    fn view(&self) -> View<'_> {
+        View {
             state: &self.state,
             inventory: self.leader.inventory(),
             sent_versions: self.leader.sent_versions(),
             recent_traffic: self.leader.recent_traffic().as_ref(),
             now: self.now,
-        };
-        let mut facts = Facts::of(view, self.leader.waiting(), |_| true);
-        facts.lines.clone_from(&self.lines);
-        facts.health = health::evaluate(&Inputs {
-            view,
+        }
+    }
+
+    pub fn evaluate(&self, scope: Scope<'_>) -> Evaluation {
+        let logs = self.lines.iter().map(|(replica, lines)| (*replica, condense(lines.clone()).into())).collect();
+        health::evaluate(&Inputs {
+            view: self.view(),
             waiting: self.leader.waiting(),
-            scope: Scope::Cluster,
+            scope,
             replication: None,
             disk: &DiskProbe::Responds,
             supplied_certificates: &BTreeMap::new(),
-        });
-        facts
+            logs: &logs,
+        })
+    }
+
+    /// The current input of `orca ask`.
+    pub fn facts(&self) -> Facts {
+        Facts::of(self.view(), self.leader.waiting(), self.evaluate(Scope::Cluster), |_| true)
     }
 }

@@ -9,6 +9,7 @@ use crate::id::ServiceName;
 // Codes that several modules match on, and that are not a service's `Code`.
 pub const NODE_UNREACHABLE: &str = "node-unreachable";
 pub const NODE_CUT_OFF: &str = "node-cut-off";
+pub const NODE_OVERLOADED: &str = "node-overloaded";
 pub const REPLICATION: &str = "replication";
 pub const HOST: &str = "host";
 pub const HOST_UNWRITABLE: &str = "host-unwritable";
@@ -47,6 +48,9 @@ pub struct HealthFinding {
     pub cause: String,
     pub evidence: Vec<String>,
     pub fix: Option<String>,
+    /// The key of the finding whose effect this one is. Only that finding is notified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caused_by: Option<String>,
 }
 
 impl Health {

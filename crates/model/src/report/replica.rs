@@ -15,6 +15,7 @@ pub use self::changes::ReportDelta;
 use crate::gpu::Gpu;
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceName};
 use crate::network::xdp::DeviceHook;
+use crate::report::load::NodeLoad;
 use crate::report::log_export::ExportStatus;
 use crate::report::login::LoginProblem;
 use crate::report::module_memory::ModuleMemoryUse;
@@ -101,6 +102,15 @@ fn shift_back(at: &mut Timestamp, millis: i64) {
 }
 
 impl HostFacts {
+    /// The memory in use, without the cache that the kernel can reclaim.
+    pub fn memory_used(&self) -> Memory {
+        Memory(self.memory.0.saturating_sub(self.memory_available.0))
+    }
+
+    pub fn memory_used_percent(&self) -> u64 {
+        self.memory_used().0.saturating_mul(100) / self.memory.0.max(1)
+    }
+
     /// Whether they differ in more than continuous measurements.
     pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
         // Of the network, only the key and the paths to peers affect the tables.
@@ -109,6 +119,7 @@ impl HostFacts {
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
+            load: before.load,
             module_memory: before.module_memory.clone(),
             ports: before.ports.clone(),
             log_exports: before.log_exports.clone(),
@@ -214,6 +225,9 @@ pub struct HostFacts {
     pub memory: Memory,
     pub memory_available: Memory,
     pub disk_available: Memory,
+    /// The CPU use and the resource pressure. Absent if the node has just started or runs an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<NodeLoad>,
     /// The GPUs that can be assigned to replicas.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<Gpu>,
@@ -415,6 +429,13 @@ pub enum Phase {
     /// The node is unreachable, so its last report may be outdated. Only a status has this phase; nodes never report
     /// it.
     Unknown,
+}
+
+impl Phase {
+    /// Whether the replica has a running process. One without a process may still report its last resource use.
+    pub fn has_process(self) -> bool {
+        matches!(self, Phase::Starting | Phase::Ready | Phase::Unready | Phase::Stopping)
+    }
 }
 
 /// The exit of a replica's process.

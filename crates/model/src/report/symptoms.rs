@@ -6,13 +6,17 @@
 mod window;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::window::{Observation, Observations, Window};
 use crate::id::{Label, ReplicaId, ServiceName};
+use crate::report::error_lines::ErrorLines;
 use crate::report::host_network::HostNetwork;
+use crate::report::requests::ServiceRequests;
 use crate::report::traffic::is_zero;
+use crate::shared::CowMap;
 use crate::time::Timestamp;
 
 /// The recent measurements of one node.
@@ -23,6 +27,12 @@ pub struct Symptoms {
     pub observed_secs: u64,
     /// Services without recent traffic on this node are omitted.
     pub services: BTreeMap<ServiceName, ServiceSymptoms>,
+    /// The latest requests of each service. Consecutive reports share the entries that did not change.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub requests: CowMap<ServiceName, Arc<ServiceRequests>>,
+    /// The running replicas that have logged errors recently.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub error_lines: BTreeMap<ReplicaId, ErrorLines>,
     /// The recent part of [`Traffic::refused`](crate::report::traffic::Traffic::refused).
     pub refused: BTreeMap<String, Count>,
     /// By calling project. Projects without such calls are omitted.

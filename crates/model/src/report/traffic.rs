@@ -248,6 +248,24 @@ impl Histogram {
         Histogram { counts }
     }
 
+    /// Creates an empty histogram that can [record](Histogram::record) any time without allocating.
+    pub fn preallocated() -> Histogram {
+        Histogram { counts: Vec::with_capacity(HISTOGRAM_BUCKETS) }
+    }
+
+    pub fn record(&mut self, time: Duration) {
+        let bucket = bucket_of(time);
+        if self.counts.len() <= bucket {
+            self.counts.resize(bucket + 1, 0);
+        }
+        self.counts[bucket] += 1;
+    }
+
+    /// The number of times in the bucket of `time` and in all later ones.
+    pub fn count_from(&self, time: Duration) -> u64 {
+        self.counts.iter().skip(bucket_of(time)).fold(0u64, |total, count| total.saturating_add(*count))
+    }
+
     pub fn counts(&self) -> &[u64] {
         &self.counts
     }

@@ -8,6 +8,7 @@
 use super::{DeployedService, Direction, RevisionRecord};
 use crate::id::Revision;
 use crate::spec::change::change;
+use crate::spec::image::short_digest;
 use crate::spec::{Service, Strategy};
 
 impl DeployedService {
@@ -37,6 +38,24 @@ impl DeployedService {
         found.map(|(revision, _)| *revision)
     }
 
+    /// The revision that this one replaced: the one that was serving when its rollout started, so that a failed deploy
+    /// in between does not count. Otherwise its predecessor. [`None`] if there is none, or it is no longer stored.
+    pub fn replaced_revision(&self, revision: Revision) -> Option<Revision> {
+        let finished = self.receipts.iter().filter(|receipt| receipt.revision == revision).map(|receipt| receipt.from);
+        let active = self.rollout.iter().filter(|rollout| rollout.to == revision).map(|rollout| rollout.from);
+        let serving = finished.chain(active).flatten().find(|from| *from < revision);
+
+        let replaced = serving.unwrap_or(Revision(revision.0.saturating_sub(1)));
+        self.revisions.contains_key(&replaced).then_some(replaced)
+    }
+
+    /// Describes the differences between a revision and the [one that it replaced](Self::replaced_revision).
+    pub fn changes_of(&self, revision: Revision) -> Vec<String> {
+        let replaced = self.replaced_revision(revision).and_then(|replaced| self.revisions.get(&replaced));
+        let records = self.revisions.get(&revision).zip(replaced);
+        records.map(|(record, replaced)| record.changes_since(replaced)).unwrap_or_default()
+    }
+
     /// Whether this revision is or was the settled one. Every rollout starts from the settled revision, so receipts
     /// record the earlier ones.
     pub fn has_settled(&self, revision: Revision) -> bool {
@@ -64,6 +83,19 @@ impl RevisionRecord {
     /// Whether no registry has its image.
     pub fn has_local_image(&self) -> bool {
         self.local_image.is_some() || !self.built_on.is_empty()
+    }
+
+    /// Describes each difference from another revision, including a tag that resolved to another image. The values of
+    /// variables and secrets are never included.
+    pub fn changes_since(&self, earlier: &RevisionRecord) -> Vec<String> {
+        let mut changes = change(&earlier.spec, &self.spec).describe();
+        if earlier.spec.source == self.spec.source
+            && let (Some(old), Some(new)) = (&earlier.digest, &self.digest)
+            && old != new
+        {
+            changes.insert(0, format!("image digest {} -> {}", short_digest(old), short_digest(new)));
+        }
+        changes
     }
 
     /// Whether a later revision differs from this one only by restarts and the replica count. An image that was pulled

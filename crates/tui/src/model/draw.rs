@@ -2,7 +2,6 @@
 
 use orca_model::diagnosis::health::{BACKUP_OVERDUE, CheckOutcome, HealthSeverity};
 use orca_model::human::{age, count, format_thousands};
-use orca_model::status::metrics::MetricSubject;
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -244,9 +243,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Snapshots(volume) => format!("Backups of {volume}"),
         View::Operations => "Operations".to_owned(),
         View::Contexts => "Contexts".to_owned(),
-        View::Charts(MetricSubject::Cluster) => "Last hour of the cluster".to_owned(),
-        View::Charts(MetricSubject::Service(service)) => format!("Last hour of {service}"),
-        View::Charts(MetricSubject::Node(node)) => format!("Last hour of {}", sanitize(node)),
+        View::Charts(subject) => chart::title(subject, model.chart_period),
         View::Report(report) => sanitize(&report.title),
         View::Logs(selector) => {
             let replica = selector.replica.map(|replica| format!("/{replica}")).unwrap_or_default();

@@ -98,12 +98,8 @@ fn navigation_hints(view: &View) -> &'static [Hint] {
         View::Jobs => &[("enter", "runs"), ("l", "logs")],
         View::Volumes | View::Backups => &[("enter", "backups")],
         View::Contexts => &[("enter", "connect")],
-        View::Deliveries(_)
-        | View::Snapshots(_)
-        | View::Operations
-        | View::Charts(_)
-        | View::Report(_)
-        | View::Help => &[],
+        View::Charts(_) => &[("t", "hour, day, week")],
+        View::Deliveries(_) | View::Snapshots(_) | View::Operations | View::Report(_) | View::Help => &[],
     }
 }
 

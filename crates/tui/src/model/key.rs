@@ -175,6 +175,10 @@ impl Model {
             return Vec::new();
         }
 
+        if c == 't' && matches!(self.current_view().view, View::Charts(_)) {
+            return self.cycle_chart_period();
+        }
+
         if let Some(sort) = self.current_view().view.sorts().iter().copied().find(|sort| sort.letter() == c) {
             let view_state = self.current_view_mut();
             view_state.sort = match view_state.sort {

@@ -69,7 +69,9 @@ impl Model {
                 let pushes = events.into_iter().rev().filter(|event| is_push(event.kind));
                 self.deliveries = Loadable::Loaded(pushes.filter(|event| event.text.starts_with(&prefix)).collect());
             }
-            ModelUpdate::Metrics(subject, history) if self.is_displayed(Load::Metrics(subject.clone())) => {
+            ModelUpdate::Metrics(subject, period, history)
+                if self.is_displayed(Load::Metrics(subject.clone(), period)) =>
+            {
                 self.metrics = Some(Ok(history));
             }
             ModelUpdate::Deliveries(..) | ModelUpdate::Metrics(..) => {}
@@ -104,12 +106,12 @@ impl Model {
                 self.backups = Loadable::Refused(sanitize(&reason));
                 self.backup_listing = BackupListing::default();
             }
-            ModelUpdate::LoadFailed(load @ (Load::Deliveries(_) | Load::Metrics(_)), _)
+            ModelUpdate::LoadFailed(load @ (Load::Deliveries(_) | Load::Metrics(..)), _)
                 if !self.is_displayed(load.clone()) => {}
             ModelUpdate::LoadFailed(Load::Deliveries(_), reason) => {
                 self.deliveries = Loadable::Refused(sanitize(&reason))
             }
-            ModelUpdate::LoadFailed(Load::Metrics(_), reason) => self.metrics = Some(Err(sanitize(&reason))),
+            ModelUpdate::LoadFailed(Load::Metrics(..), reason) => self.metrics = Some(Err(sanitize(&reason))),
             ModelUpdate::LoadFailed(Load::Secrets, reason) => self.secrets = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::LoadFailed(Load::Certificates, reason) => {
                 self.certificates = Loadable::Refused(sanitize(&reason))

@@ -14,7 +14,7 @@ use orca_model::human::short_source;
 use orca_model::report::replica::{Engine, Phase};
 use orca_model::state::{Availability, Outcome};
 use orca_model::status::traffic::rate;
-use orca_model::status::{NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
+use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
@@ -168,12 +168,14 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     ];
 
     let Some(facts) = &node.facts else {
-        cells.extend([Line::default(), Line::default(), Line::default(), text(DIM, sanitize(&node.address))]);
+        cells.extend(std::iter::repeat_n(Line::default(), 4).chain([text(DIM, sanitize(&node.address))]));
         return cells;
     };
 
-    cells.push(text(PLAIN, facts.cpu.to_string()));
+    let load = facts.load.filter(|_| node.condition == NodeCondition::Alive);
+    cells.push(text(PLAIN, load.map_or("-".to_owned(), |load| format!("{}%", load.cpu.percent_of(facts.cpu)))));
     cells.push(text(PLAIN, format!("{} of {}", facts.memory_available, facts.memory)));
+    cells.push(text(PLAIN, load.map_or("-".to_owned(), |load| load.pressure_summary())));
     cells.push(text(PLAIN, facts.disk_available.to_string()));
     cells.push(match (&facts.error_message, facts.write_errors.first(), &facts.container_engine) {
         (Some(error), _, _) => text(YELLOW, sanitize(&format!("cannot write its local state file: {error}"))),
@@ -218,11 +220,7 @@ fn digits(number: u64) -> usize {
 }
 
 fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
-    let (style, symbol, label) = match service.state {
-        ServiceState::Running if service.job => (DIM, "○", "job"),
-        ServiceState::Running if service.is_completed() => (DIM, "○", "completed"),
-        state => labels::state(state),
-    };
+    let (style, symbol, label) = labels::service(service);
     let recent = &service.recent_traffic;
     let has_requests = recent.requests > 0;
     let cpu: u64 = service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum();

@@ -82,7 +82,8 @@ const NODES: &[Column] = &[
     right_column("REPLICAS", 8, 1),
     with_sort(right_column("CPU", 5, 4), Sort::Cpu),
     with_sort(right_column("MEMORY FREE", 17, 3), Sort::Memory),
-    right_column("DISK FREE", 9, 5),
+    right_column("PRESSURE", 11, 5),
+    right_column("DISK FREE", 9, 7),
     left_column("ADDRESS, VERSION, LABELS", 0, 6),
 ];
 

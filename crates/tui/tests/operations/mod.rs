@@ -7,7 +7,7 @@ use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, Health};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{OperationId, ReplicaId};
 use orca_model::state::{Availability, Role};
-use orca_model::status::metrics::MetricSubject;
+use orca_model::status::metrics::{HostSample, MetricLimits, MetricPeriod, MetricSubject};
 use orca_model::webhook::settings::WebhookSettings;
 use orca_tui::{
     BackupAction, BackupListing, Change, ContextRow, Intent, Load, LogSelector, Model, ModelUpdate, NodeChange,
@@ -368,13 +368,16 @@ fn a_drain_warns_about_services_that_volumes_keep_on_the_node() {
 fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     let mut model = model(Role::Viewer);
     let subject = MetricSubject::Service(name("shop/api"));
-    let load = Intent::Load(Load::Metrics(subject.clone()));
+    let load = Intent::Load(Load::Metrics(subject.clone(), MetricPeriod::Hour));
     assert_eq!(press(&mut model, "jc"), std::slice::from_ref(&load));
 
-    model.apply_update(ModelUpdate::Metrics(subject, history(180)));
+    model.apply_update(ModelUpdate::Metrics(subject, MetricPeriod::Hour, history(180)));
     // Responses for a view that was closed are ignored.
-    model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, history(1)));
-    model.apply_update(ModelUpdate::LoadFailed(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, MetricPeriod::Hour, history(1)));
+    model.apply_update(ModelUpdate::LoadFailed(
+        Load::Metrics(MetricSubject::Cluster, MetricPeriod::Hour),
+        "denied".to_owned(),
+    ));
 
     // Half an hour of samples fills half of the 118 columns.
     let full = "█".repeat(59);
@@ -392,12 +395,47 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     };
     assert_eq!([9, 10, 11].map(refresh_after), [None, Some(load), None]);
 
-    let node = Intent::Load(Load::Metrics(MetricSubject::Node("n1".to_owned())));
+    let node = Intent::Load(Load::Metrics(MetricSubject::Node("n1".to_owned()), MetricPeriod::Hour));
     assert_eq!(press(&mut model, ":nodes<enter>c"), [node]);
-    assert_eq!(press(&mut model, ":charts<enter>"), [Intent::Load(Load::Metrics(MetricSubject::Cluster))]);
+    assert_eq!(
+        press(&mut model, ":charts<enter>"),
+        [Intent::Load(Load::Metrics(MetricSubject::Cluster, MetricPeriod::Hour))]
+    );
 
-    model.apply_update(ModelUpdate::LoadFailed(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::LoadFailed(
+        Load::Metrics(MetricSubject::Cluster, MetricPeriod::Hour),
+        "denied".to_owned(),
+    ));
     assert_shows(&mut model, &["Last hour of the cluster", "denied"]);
+}
+
+#[test]
+fn the_charts_of_a_node_show_its_load_for_the_selected_period() {
+    let mut model = model(Role::Viewer);
+    let node = MetricSubject::Node("n1".to_owned());
+    let loads = MetricPeriod::ALL.map(|period| Intent::Load(Load::Metrics(node.clone(), period)));
+    press(&mut model, ":nodes<enter>");
+    assert_eq!(press(&mut model, "ctt"), loads);
+
+    let mut week = history(360);
+    week.step_secs = 1_680;
+    week.limits = MetricLimits { cpu_millis: Some(8_000), memory_bytes: None };
+    let host = HostSample { cpu_millis: 7_500, cpu_pressure: Some(62), ..HostSample::default() };
+    week.samples.iter_mut().flatten().for_each(|sample| sample.host = Some(host));
+    model.apply_update(ModelUpdate::Metrics(node.clone(), MetricPeriod::Week, week));
+    // The response for the previous period arrives late.
+    model.apply_update(ModelUpdate::Metrics(node, MetricPeriod::Day, history(1)));
+
+    for row in [
+        "Last week of n1, peaks of 28m",
+        "CPU 7.50 max 7.50 limit 8.00",
+        "CPU pressure 62% max 62%",
+        "I/O pressure - max -",
+        "-7d -3.5d now",
+    ] {
+        assert_shows(&mut model, &[row]);
+    }
+    assert_eq!(press(&mut model, "t"), loads[..1]);
 }
 
 fn context_row(name: &str) -> ContextRow {
@@ -439,7 +477,7 @@ fn no_terminal_is_too_small_for_these_views() {
     }));
     for keys in ["", "j<enter>", ":charts<enter>", ":webhooks<enter>a日本語<tab><tab> <tab><tab><tab><tab>"] {
         press(&mut model, keys);
-        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, history(400)));
+        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, MetricPeriod::Hour, history(400)));
         for (width, height) in [1, 2, 13, 14, 61].into_iter().flat_map(|w| [1, 2, 3, 4, 8, 16, 24].map(|h| (w, h))) {
             assert_eq!(render(&mut model, width, height).lines().count(), usize::from(height));
         }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision};
+use orca_model::report::load::NodeLoad;
 use orca_model::report::replica::{Engine, Exit, ExitReason, HostFacts, Phase, ReplicaUsage};
 use orca_model::report::traffic::{InFlight, TrafficBaseline};
 use orca_model::resource::{Cpu, Memory};
@@ -85,7 +86,9 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         backups: Vec::new(),
         unprotected_volumes: Vec::new(),
         diagnosis: None,
+        severity: None,
         recent_traffic: Window::default(),
+        requests: None,
         last_receipt: None,
     }
 }
@@ -119,6 +122,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
             memory: Memory(16 << 30),
             memory_available: Memory(9 << 30),
             disk_available: Memory(120 << 30),
+            load: Some(NodeLoad { cpu: Cpu(3_000), ..NodeLoad::default() }),
             container_engine: Engine::Ready { version: "29.1".to_owned() },
             version: "0.1.0".to_owned(),
             labels: BTreeMap::from([("zone".to_owned(), format!("eu-{id}"))]),

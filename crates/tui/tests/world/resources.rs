@@ -137,6 +137,7 @@ pub fn finding(code: &str, cause: &str) -> HealthFinding {
         cause: cause.to_owned(),
         evidence: vec!["no space left on device".to_owned()],
         fix: Some("orca backup create".to_owned()),
+        caused_by: None,
     }
 }
 
@@ -151,7 +152,7 @@ pub fn history(samples: u16) -> Box<MetricHistory> {
         outcome: None,
     };
     let samples = (1..=samples).map(|number| Some(sample(number))).collect();
-    Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy] })
+    Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy], ..MetricHistory::default() })
 }
 
 fn sample(request_rate: u16) -> MetricSample {
@@ -163,5 +164,6 @@ fn sample(request_rate: u16) -> MetricSample {
         cpu_millis: 360,
         memory_bytes: 144 << 20,
         ready: 3,
+        host: None,
     }
 }

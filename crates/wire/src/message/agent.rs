@@ -19,6 +19,8 @@ use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupRpc;
+pub use super::logs::LogStream;
+use super::logs::{LogRecord, NodeLogSearch, RecordRole};
 use super::volume::TransferRpc;
 use crate::identity::IssuedCertificate;
 
@@ -43,6 +45,9 @@ pub struct Attach {
     /// The machine was refused as a clone before, and connects only to be reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
+    /// Whether the agent serves [`AgentRpc::SearchLogs`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub searches_logs: bool,
 }
 
 /// A message from a server on the session stream.
@@ -137,6 +142,8 @@ pub enum AgentRpc {
     Logs(LogsRpc),
     /// Lists the removed replicas of a service whose logs the node retains. The response is a [`PastLogs`].
     PastLogs(ServiceName),
+    /// The response is a stream of [`NodeLogItem`](super::logs::NodeLogItem)s. See [`Attach::searches_logs`].
+    SearchLogs(Box<NodeLogSearch>),
     /// Resolves these image names on the node. The response is an [`Images`].
     Images(BTreeSet<String>),
     /// The response is a stream of [`ExecOutput`]s that ends with the exit code. The caller sends [`ExecInput`]s.
@@ -218,6 +225,9 @@ pub struct ExecRpc {
     pub terminal: Option<Size>,
     /// Whether the client sends standard input.
     pub stdin: bool,
+    /// Replaces the container's user. An agent of cluster version 2 would ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// The size of a terminal, in characters.
@@ -243,6 +253,19 @@ impl LogLine {
     pub fn is_gap_notice(&self) -> bool {
         self.stream == LogStream::Stderr && self.text.starts_with("orca: ") && self.text.contains(" lost ")
     }
+
+    /// Returns `None` for a record that belongs to no replica.
+    pub fn from_record(record: LogRecord) -> Option<LogLine> {
+        let LogRecord { at, replica, node, stream, text, .. } = record;
+        Some(LogLine { at, replica: replica?, node, stream, text })
+    }
+
+    pub fn into_record(self, service: ServiceName) -> LogRecord {
+        let role = if self.is_gap_notice() { RecordRole::Notice } else { RecordRole::Match };
+        let LogLine { at, replica, node, stream, text } = self;
+        let (service, replica) = (Some(service), Some(replica));
+        LogRecord { at, service, replica, node, stream, text, role, starts_group: false, request: None }
+    }
 }
 
 /// An item of a log stream. It is untagged, because older agents send bare lines.
@@ -255,14 +278,6 @@ pub enum LogRead {
         #[serde(rename = "failed")]
         reason: String,
     },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum LogStream {
-    Stdout,
-    Stderr,
 }
 
 /// The standard input of a command, and changes to the size of its terminal.

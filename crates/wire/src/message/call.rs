@@ -27,9 +27,10 @@ use orca_model::secret::{OpaqueBytes, SecretName, TokenId};
 use orca_model::spec::{self, Project, Settings};
 use orca_model::state::{Availability, NodeRole, Role};
 use orca_model::status::attempt::ServiceAttempts;
-use orca_model::status::metrics::{MetricHistory, MetricSubject};
+use orca_model::status::metrics::{MetricHistory, MetricPeriod, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
+use orca_model::status::rollback::RollbackPreview;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{self, NodeStatus};
 use orca_model::time::Timestamp;
@@ -47,6 +48,7 @@ use super::client::{
     Progress, Request, Resume, SetSecret, Staleness, WebhookInfo,
 };
 use super::image::{ImageMessage, NodeCleanup};
+use super::logs::{LogRecord, LogSearch, LogSource};
 use super::output::{
     self, Change, CreatedToken, CreatedWebhook, DataPlane, Deployed, Explanation, FromResponse, Planned, Previewed,
     RequestedAttempt, Secrets, SnapshotHeader, WebhookTested,
@@ -58,6 +60,7 @@ use super::update::{UpdateRequest, UpdateResponse};
 use super::volume::{FoundVolumes, MoveStep, RestoreTarget, Seed, VolumeRequest};
 
 const OPERATION_COMMANDS: Requirement = Requirement::new(ClusterVersion::V3, "`orca operation`");
+const ROLLBACK_DRY_RUN: Requirement = Requirement::new(ClusterVersion::V3, "`orca rollback --dry-run`");
 
 /// A request that has one response.
 pub trait Call: Into<Request> {
@@ -208,7 +211,14 @@ requests! {
         routing: Routing::LeaderOrStale,
         version: Requirement::NONE,
     }
-    Metrics { subject: MetricSubject } => {
+    RevisionSpec { service: ServiceName, revision: Revision } => {
+        response: output::Spec,
+        permissions: [Action::EXPORT_SERVICES.on(service)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::new(ClusterVersion::V3, "the configuration of an earlier revision"),
+    }
+    Metrics { subject: MetricSubject, period: MetricPeriod } => {
         response: MetricHistory,
         permissions: match subject {
             MetricSubject::Service(service) => [Verb::See.on(service)],
@@ -216,7 +226,8 @@ requests! {
         },
         effect: Effect::Reads,
         routing: Routing::Leader,
-        version: Requirement::new(ClusterVersion::V2, "the metric history"),
+        version: Requirement::new(ClusterVersion::V2, "the metric history")
+            .max(Requirement::when(!period.is_hour(), ClusterVersion::V3, "a chart of more than one hour")),
     }
     Events(query: EventsQuery) => {
         items: Event,
@@ -234,6 +245,13 @@ requests! {
         effect: Effect::Streams,
         routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
         version: Requirement::NONE,
+    }
+    SearchLogs(search: Box<LogSearch>) => {
+        items: LogRecord,
+        permissions: log_permissions(&search.source),
+        effect: Effect::Streams,
+        routing: if search.selection.follow { Routing::Leader } else { Routing::LeaderOrStale },
+        version: Requirement::new(ClusterVersion::V3, "this log search"),
     }
     Doctor => {
         response: Vec<Finding>,
@@ -272,7 +290,7 @@ requests! {
         permissions: [Verb::Exec.on(&exec.service)],
         effect: Effect::Runs,
         routing: Routing::Leader,
-        version: Requirement::NONE,
+        version: exec.requirement(),
     }
     Connect(connect: client::Connect) => {
         items: ExecOutput,
@@ -336,6 +354,20 @@ requests! {
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: requirement::DEPLOY_RECORDS,
+    }
+    PlanRollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
+        response: RollbackPreview,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: ROLLBACK_DRY_RUN,
+    }
+    PlanProjectRollback { project: Label, allow_empty_volumes: bool } => {
+        response: RollbackPreview,
+        permissions: [Verb::Operate.on(project)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: ROLLBACK_DRY_RUN,
     }
     SetMaintenance { service: ServiceName, enabled: bool } => {
         response: Change,
@@ -853,6 +885,13 @@ impl client::Deploy {
     }
 }
 
+impl client::Exec {
+    /// An older server or agent would drop `user`, and run the command as the container's user.
+    pub fn requirement(&self) -> Requirement {
+        Requirement::when(self.user.is_some(), ClusterVersion::V3, "`orca exec --user`")
+    }
+}
+
 /// Even a dry run sends the repository's credential to a host of the caller's choice.
 fn build_permission(build: &BuildRequest) -> Permission<'_> {
     let has_credential = build.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
@@ -864,6 +903,16 @@ fn watch_permissions(services: &[ServiceName]) -> Vec<Permission<'_>> {
     match services.is_empty() {
         true => vec![Verb::See.on(Target::CallerScope)],
         false => services.iter().map(|service| Verb::See.on(service)).collect(),
+    }
+}
+
+fn log_permissions(source: &LogSource) -> Vec<Permission<'_>> {
+    match source {
+        LogSource::Output(targets) | LogSource::Requests(targets) => match targets.is_empty() {
+            true => vec![Verb::Logs.on(Target::CallerScope)],
+            false => targets.iter().map(|target| Verb::Logs.on(target.project())).collect(),
+        },
+        LogSource::Node(_) => vec![Action::READ_NODE_LOGS.on(Target::Cluster)],
     }
 }
 
@@ -896,6 +945,17 @@ mod tests {
     fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
         assert!(is_sent_to_v1(None) && is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
         assert!(!is_sent_to_v1(Some(InputMode::Pipe)));
+    }
+
+    #[test]
+    fn an_exec_as_another_user_is_not_sent_to_an_older_server() {
+        let service = "shop/db".parse().unwrap();
+        let command = vec!["id".to_owned()];
+        let plain = client::Exec { service, replica: None, command, terminal: None, stdin: false, user: None };
+        let as_user = client::Exec { user: Some("postgres".to_owned()), ..plain.clone() };
+
+        assert!(Request::Exec(plain).requirement().check(ClusterVersion::V1).is_ok());
+        assert!(Request::Exec(as_user).requirement().check(ClusterVersion::V2).is_err());
     }
 
     fn events(follow: bool) -> Request {

@@ -23,10 +23,11 @@ use orca_model::state::preview::PreviewParams;
 use orca_model::state::{Availability, NodeRole, Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
-use orca_model::status::metrics::{MetricHistory, MetricSubject};
+use orca_model::status::metrics::{MetricHistory, MetricPeriod, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
+use orca_model::status::rollback::RollbackPreview;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
@@ -96,13 +97,16 @@ pub enum Request {
     History {
         service: ServiceName,
     },
-    /// The last hour of traffic and resource use. It has no HTTP route.
+    /// The history of traffic and resource use. It has no HTTP route.
     Metrics {
         subject: MetricSubject,
+        #[serde(default, skip_serializing_if = "MetricPeriod::is_hour")]
+        period: MetricPeriod,
     },
     Nodes,
     Events(EventsQuery),
     Logs(LogsQuery),
+    SearchLogs(Box<super::logs::LogSearch>),
     Exec(Exec),
     /// A TCP connection to a replica. The stream has the format of [`Request::Exec`], and ends when the replica closes
     /// the connection.
@@ -175,6 +179,17 @@ pub enum Request {
     },
     /// Undoes the project's last deploy.
     RollbackProject {
+        project: Label,
+        allow_empty_volumes: bool,
+    },
+    /// Returns the changes or the refusal of [`Request::Rollback`], and changes nothing.
+    PlanRollback {
+        service: ServiceName,
+        to: Option<Revision>,
+        allow_empty_volumes: bool,
+    },
+    /// Returns the changes or the refusal of [`Request::RollbackProject`], and changes nothing.
+    PlanProjectRollback {
         project: Label,
         allow_empty_volumes: bool,
     },
@@ -295,6 +310,11 @@ pub enum Request {
     /// The specification of a service's current revision.
     Spec {
         service: ServiceName,
+    },
+    /// The specification of any stored revision.
+    RevisionSpec {
+        service: ServiceName,
+        revision: Revision,
     },
     /// The services and the record of a project, which need not exist.
     DeployedProject {
@@ -455,6 +475,9 @@ pub struct Exec {
     pub command: Vec<String>,
     pub terminal: Option<Size>,
     pub stdin: bool,
+    /// `USER[:GROUP]`, by name or ID, instead of the container's user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// Where the output of an attempt continues after a lost connection.
@@ -621,6 +644,8 @@ pub enum Response {
     },
     #[cfg_attr(feature = "openapi", schemars(skip))]
     RebalancePlan(Box<Rebalance>),
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    RollbackPreview(Box<RollbackPreview>),
     Volumes {
         volumes: Vec<ListedVolume>,
     },
@@ -892,6 +917,13 @@ pub struct RevisionInfo {
     /// The commit from which it was deployed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<SourceCommit>,
+    /// The revision that it replaced. Absent for the first revision, and if that revision is no longer stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Revision"))]
+    pub compared_with: Option<Revision>,
+    /// The differences from the revision that it replaced, without the values of variables and secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -1046,7 +1078,9 @@ pub(super) mod tests {
             autoscale: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,
+            severity: None,
             recent_traffic: Window::default(),
+            requests: None,
             last_receipt: None,
         }
     }

@@ -39,8 +39,9 @@ impl Downgrade for Response {
     fn downgrade_to_v2(&mut self) {
         if let Response::Status(status) = self {
             status.services.iter_mut().for_each(Downgrade::downgrade_to_v2);
-        } else if let Response::Why { service, .. } = self {
+        } else if let Response::Why { service, diagnosis, .. } = self {
             service.downgrade_to_v2();
+            diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
         } else if let Response::Spec { spec, .. } = self {
             for volume in &mut spec.volumes {
                 // The address is not a valid host path, so the client cannot deploy the substitute by mistake.
@@ -132,6 +133,7 @@ impl Downgrade for Event {
 impl Downgrade for ServiceStatus {
     fn downgrade_to_v2(&mut self) {
         self.waiting.retain(|waiting| !matches!(waiting, WaitReason::ForMinHealthy { .. }));
+        self.diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
     }
 
     fn downgrade_to_v1(&mut self) {
@@ -173,6 +175,12 @@ impl Downgrade for ReplicaError {
 }
 
 impl Downgrade for Diagnosis {
+    fn downgrade_to_v2(&mut self) {
+        if matches!(self.code, Code::Slow | Code::ErrorsLogged) {
+            self.code = Code::Errors;
+        }
+    }
+
     fn downgrade_to_v1(&mut self) {
         self.code = match self.code {
             Code::VolumeMissing => Code::VolumeElsewhere,

@@ -17,6 +17,7 @@ use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
+use orca_model::status::rollback::RollbackPreview;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
@@ -111,6 +112,7 @@ from_response! {
     Option<Update> { Response::UpdateSource { update } => update }
     Rebalance { Response::RebalancePlan(plan) => *plan }
     RecoveryFile { Response::RecoveryFile(file) => *file }
+    RollbackPreview { Response::RollbackPreview(preview) => *preview }
     Staleness { Response::Stale(staleness) => staleness }
     Status { Response::Status(status) => *status }
     UpdateResponse { Response::Update(response) => response }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use orca_model::secret::TokenId;
+use orca_model::status::metrics::MetricCursor;
 use orca_model::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,18 @@ pub enum PeerRequest {
     KeepModule { digest: String },
     /// The response is the [`ProcessId`](orca_model::state::work::ProcessId) of the receiver. From cluster version 3.
     ProcessId,
+    /// Fetches the receiver's metric history, or only the part after a cursor from an earlier response. The response is
+    /// a sequence of [`MetricsMessage`]. From cluster version 3.
+    Metrics { after: Option<MetricCursor> },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MetricsMessage {
+    /// Followed by `length` raw bytes of records.
+    Records { length: usize },
+    /// The last message, with the cursor for the next request.
+    End(MetricCursor),
 }
 
 /// A client request that a follower forwards to the leader.

@@ -133,6 +133,7 @@ impl Action {
     pub const MOVE_VOLUMES: Action = Action::new(Verb::Operate, "move volumes of");
     pub const PUSH_IMAGES: Action = Action::new(Verb::ChangeNodes, "push images to");
     pub const READ_BACKUPS: Action = Action::new(Verb::Exec, "read the files in backups of");
+    pub const READ_NODE_LOGS: Action = Action::new(Verb::ChangeNodes, "read node logs of");
     pub const READ_REMOVED_BACKUPS: Action = Action::new(Verb::ChangeNodes, "use backups of removed projects of");
     pub const READ_SNAPSHOTS: Action = Action::new(Verb::ChangeNodes, "read snapshots of");
     pub const REMOVE_PREVIEWS: Action = Action::new(Verb::Remove, "remove previews of");

@@ -33,6 +33,7 @@ use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::upstream::h2::H2Pool;
 use crate::proxy::upstream::pool::Pool;
 use crate::proxy::upstream::target::Target;
+use crate::request_log::LoggedService;
 
 /// How long a client may take to acknowledge a WebSocket close request.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -76,6 +77,7 @@ struct Api {
 #[derive(Debug)]
 pub struct Service {
     pub name: ServiceName,
+    pub logged_as: Rc<LoggedService>,
     pub backends: Vec<Backend>,
     pub no_backend_reason: NoBackendReason,
     pub response_timeout: Duration,
@@ -206,6 +208,7 @@ impl Table {
 
                 Service {
                     name: name.clone(),
+                    logged_as: Rc::new(LoggedService::new(name.clone())),
                     backends,
                     no_backend_reason: upstream.no_backend_reason,
                     response_timeout: upstream.response_timeout,
@@ -348,6 +351,8 @@ fn api_service(replica: Option<&Rc<Replica>>) -> Service {
     });
     Service {
         name: ServiceName::new(static_label("orca"), static_label("api")),
+        // A project of that name must not see these requests.
+        logged_as: Rc::default(),
         backends: Vec::from_iter(backend),
         no_backend_reason: NoBackendReason::Failing,
         response_timeout: API_TIME_MAX,

@@ -151,6 +151,7 @@ pub async fn run(
     }
 
     worker.disconnect();
+    worker.flush_request_log();
     drop(ring);
     // Done first, so that the counters are final when the caller is notified of the exit.
     commands.close();
@@ -162,6 +163,7 @@ fn tick(worker: &Worker, ring: Option<&Ring>) {
     if let Some(ring) = ring {
         ring.flush();
     }
+    worker.flush_request_log();
     if worker.tick() {
         serve::h2::end_idle_tasks();
     }

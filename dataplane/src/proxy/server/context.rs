@@ -177,6 +177,16 @@ impl RequestContext {
         self.channel.activity.is_half_closed()
     }
 
+    /// How long the client has waited for a response, in whole ticks of the worker.
+    pub fn response_wait(&self) -> Duration {
+        self.channel.activity.response_wait()
+    }
+
+    /// The same until the client stopped sending. `None` if it has not.
+    pub fn wait_before_half_close(&self) -> Option<Duration> {
+        self.channel.activity.wait_before_half_close()
+    }
+
     /// Awaits a replica's response. Returns `None` if `time_max` passes after the last progress of the request body.
     /// The worker's tick ensures that this is polled then.
     pub async fn await_response<F: Future>(&self, time_max: Duration, response: F) -> Option<F::Output> {

@@ -8,12 +8,13 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 use orca_model::id::ReplicaId;
+use orca_model::report::requests::RequestRecord;
 use orca_model::report::symptoms::Rejection;
 use orca_model::report::traffic::ResponseDefect;
 use tokio::time::Sleep;
@@ -31,15 +32,22 @@ use crate::proxy::routing::table::{Backend, Replica, Service};
 use crate::proxy::telemetry::access_log::LogEntry;
 use crate::proxy::telemetry::metrics;
 use crate::proxy::telemetry::metrics::{FinishedRequest, InFlightGuard, TrafficKind};
+use crate::proxy::telemetry::trace::{RequestEnd, RequestTrace};
 use crate::proxy::transport::side_channel::OutputMark;
 use crate::proxy::upstream::h1::{Incoming, PendingUpload};
 use crate::proxy::upstream::h2;
+use crate::request_log::{PendingRequest, ResponseSummary};
+
+/// The worker's clock is behind by up to one tick.
+const CLOCK_RESOLUTION: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Exchange {
     pub request_context: RequestContext,
     activity_guard: ActivityGuard,
     started: Instant,
+    /// The record for the request log.
+    pending: Option<Box<PendingRequest>>,
     status: Option<StatusCode>,
     /// The status to count if the actual status does not show the failure.
     counts_as: Option<StatusCode>,
@@ -49,11 +57,21 @@ pub struct Exchange {
     /// The replica of the last attempt.
     replica: Option<ReplicaId>,
     outcome: Outcome,
-    latency: Option<std::time::Duration>,
+    latency: Option<Duration>,
     bytes: u64,
     /// The reason why the proxy itself responds.
     refusal_reason: Option<&'static str>,
     target: Option<Vec<u8>>,
+    trace: RequestTrace,
+    /// How long the client had waited when the response started, by the worker's clock.
+    response_wait: Option<Duration>,
+    /// The same for a client that closed its connection before the response started.
+    wait_before_close: Option<Duration>,
+    /// The replica ended its response early.
+    is_truncated: bool,
+    rejection: Option<Rejection>,
+    /// The last attempt was the subrequest to an authorization service.
+    is_authorizing: bool,
     log_entry: Option<Box<LogEntry>>,
 }
 
@@ -96,7 +114,15 @@ impl Exchange {
             })
         });
 
+        let pending = client.worker.request_log.as_ref().map(|request_log| {
+            let address = if client.is_trusted { forwarded_client(client, request.headers()) } else { None };
+            let raw_target = target.as_deref().map(String::from_utf8_lossy);
+            let target = raw_target.as_deref().unwrap_or_else(|| request.uri().path());
+            request_log.begin(address.unwrap_or(client.peer), request.method().as_str(), target)
+        });
+
         Exchange {
+            pending,
             activity_guard: client.worker.metrics.activity.begin(Stage::Request),
             request_context,
             started: Instant::now(),
@@ -110,6 +136,12 @@ impl Exchange {
             bytes: 0,
             refusal_reason: None,
             target,
+            trace: RequestTrace::new(request),
+            response_wait: None,
+            wait_before_close: None,
+            is_truncated: false,
+            rejection: None,
+            is_authorizing: false,
             log_entry,
         }
     }
@@ -124,9 +156,21 @@ impl Exchange {
     }
 
     pub fn record_id_and_host(&mut self, id: &str, host: Option<&str>) {
+        self.trace.record_host(host.unwrap_or_default());
         if let Some(log_entry) = &mut self.log_entry {
             id.clone_into(&mut log_entry.id);
             log_entry.host = host.map(str::to_owned);
+        }
+        if let Some(pending) = &mut self.pending {
+            pending.set_id_and_host(id, host);
+        }
+    }
+
+    /// Records the service whose request log gets the request. The first one counts, and not an authorization service,
+    /// which can belong to another project.
+    pub fn record_service(&mut self, service: &Service) {
+        if let Some(pending) = &mut self.pending {
+            pending.service.get_or_insert_with(|| Rc::clone(&service.logged_as));
         }
     }
 
@@ -134,6 +178,7 @@ impl Exchange {
     pub fn record_route(&mut self, service: &Service) {
         self.counter_set = Some(Arc::clone(&service.unserved));
         self.in_flight = None;
+        self.record_service(service);
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.service = Some(service.name.clone());
             log_entry.revision = None;
@@ -161,12 +206,26 @@ impl Exchange {
         }
     }
 
+    /// Sets whether attempts go to an authorization service. Its approvals are not counted, so the diagnosis must not
+    /// see its denials either.
+    pub fn set_authorizing(&mut self, is_authorizing: bool) {
+        self.is_authorizing = is_authorizing;
+    }
+
+    /// Records the destination of a replica's response if it is a redirect.
+    pub fn record_redirect(&mut self, status: StatusCode, headers: &HeaderMap) {
+        self.trace.record_redirect(status, headers);
+    }
+
     /// Records the response. The request is not sent to another replica.
     pub fn record_response(&mut self, status: StatusCode) {
         self.request_context.discard_interim();
         self.activity_guard.record_response_start();
         if self.status.replace(status).is_none() {
             self.request_context.record_response();
+            self.response_wait = Some(self.request_context.response_wait());
+            // An HTTP/1 request continues after its client has closed the connection, which may be a half-close.
+            self.wait_before_close = self.request_context.wait_before_half_close();
         }
     }
 
@@ -178,6 +237,7 @@ impl Exchange {
     /// Records that the proxy rejected the request.
     pub fn record_refusal(&mut self, reason: &'static str, rejection: Rejection) {
         self.refusal_reason = Some(reason);
+        self.rejection = Some(rejection);
         if let Some(counter_set) = &self.counter_set {
             counter_set.reject(rejection);
         }
@@ -188,6 +248,9 @@ impl Exchange {
 
     /// Records that the proxy itself responded to a valid request.
     pub fn record_local_response(&mut self, reason: &'static str) {
+        if let Some(pending) = &mut self.pending {
+            pending.reason = Some(reason);
+        }
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.reason = Some(reason);
         }
@@ -242,6 +305,7 @@ impl Exchange {
     /// Records that the replica aborted the response while the received part is still being sent.
     fn record_interruption(&mut self, error: &BodyError) {
         self.outcome = Outcome::Aborted;
+        self.is_truncated = true;
         let defect = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
             BodyError::Replica(_)
@@ -252,9 +316,36 @@ impl Exchange {
         };
 
         self.record_defect(defect);
+        if let Some(pending) = &mut self.pending {
+            pending.reason = Some("response_broke_off");
+        }
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.reason = Some("response_broke_off");
         }
+    }
+
+    /// The request's record for the diagnosis. `None` if its result says nothing about the service's replicas.
+    fn diagnosis_record(&self, status: Option<StatusCode>, ended: Instant, latency: Duration) -> Option<RequestRecord> {
+        let is_overdue = self.rejection == Some(Rejection::ClientDeadline);
+        let has_disconnected = self.status.is_none() && self.outcome == Outcome::ClientLeft;
+        let wait = self.response_wait.unwrap_or_else(|| self.request_context.response_wait());
+        let left_after = self.wait_before_close.or((has_disconnected || is_overdue).then_some(wait));
+        let record = self.trace.finish(RequestEnd {
+            at: ended,
+            status: status.filter(|_| !is_overdue),
+            // The latency is exact, but includes the transfer of both bodies.
+            wait: latency.min(wait + CLOCK_RESOLUTION),
+            client_left_after: left_after.map(|wait| wait + CLOCK_RESOLUTION),
+            is_truncated: self.is_truncated,
+        });
+
+        let is_relevant = match (self.in_flight.is_some(), self.rejection) {
+            (true, Some(Rejection::BadRequest | Rejection::BodyTooLarge | Rejection::Stopped)) => false,
+            (true, _) | (false, Some(Rejection::NoReplica | Rejection::ConnectFailed)) => true,
+            (false, None) => record.is_abandoned,
+            (false, Some(_)) => false,
+        };
+        (is_relevant && !self.is_authorizing).then_some(record)
     }
 }
 
@@ -264,7 +355,8 @@ impl Drop for Exchange {
             self.outcome = Outcome::Aborted;
         }
 
-        let latency = self.latency.unwrap_or_else(|| self.started.elapsed());
+        let ended = Instant::now();
+        let latency = self.latency.unwrap_or_else(|| ended.duration_since(self.started));
         if self.counter_set.is_none()
             && let Some(reason) = self.refusal_reason
         {
@@ -275,7 +367,10 @@ impl Drop for Exchange {
             let is_interrupted = self.outcome == Outcome::Aborted;
             let is_drained_websocket = self.outcome == Outcome::AskedToReconnect;
             let status = self.status.and(self.counts_as).or(self.status);
-            counter_set.count(FinishedRequest { status, is_interrupted, is_drained_websocket, latency });
+            let record = self.diagnosis_record(status, ended, latency);
+            let replica = self.replica.filter(|_| self.in_flight.is_some());
+            let finished = FinishedRequest { status, is_interrupted, is_drained_websocket, latency };
+            counter_set.count_and_sample(finished, record.as_ref().map(|record| (replica, record)));
         }
 
         if self.status.is_none() {
@@ -283,6 +378,15 @@ impl Drop for Exchange {
         }
 
         self.request_context.end(self.status == Some(StatusCode::SWITCHING_PROTOCOLS));
+        if let Some(mut pending) = self.pending.take()
+            && let Some(request_log) = &self.request_context.worker().request_log
+        {
+            pending.replica = self.replica.filter(|_| self.in_flight.is_some());
+            pending.reason = pending.reason.or(self.refusal_reason);
+            let status = self.status.map(|status| status.as_u16());
+            request_log.finish(pending, ended, ResponseSummary { status, bytes: self.bytes, latency });
+        }
+
         if let Some(mut log_entry) = self.log_entry.take()
             && let Some(log) = &self.request_context.worker().log
         {

@@ -114,6 +114,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 
             proxy_request.add_auth_cookies(response.headers_mut());
             exchange.record_response(response.status());
+            exchange.record_redirect(response.status(), response.headers());
             if page_format.call.is_none() {
                 return response.map(|content| CountedBody::new(content, exchange));
             }

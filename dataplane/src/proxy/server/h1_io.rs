@@ -144,7 +144,7 @@ impl H1Io {
         }
 
         // From here on, only the worker's tick wakes this task.
-        self.activity.half_closed.store(true, Ordering::Relaxed);
+        self.activity.record_half_close();
         match self.stream.take_error() {
             Ok(Some(error)) | Err(error) => Poll::Ready(Err(error)),
             Ok(None) => Poll::Pending,

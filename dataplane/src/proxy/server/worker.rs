@@ -37,6 +37,7 @@ use crate::proxy::transport::splice::{Pipes, Splicer};
 use crate::proxy::transport::window::{ReceiveWindow, WindowBudget};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
+use crate::request_log::{RequestLog, RequestSink};
 
 /// How often pooled replica connections are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +65,7 @@ pub struct WorkerConfig {
     /// The budget for the HTTP/2 receive windows of all workers.
     pub window_budget: Arc<WindowBudget>,
     pub log: Option<Log>,
+    pub request_sink: Option<Arc<dyn RequestSink>>,
     /// The port to which clients without TLS are redirected.
     pub https_port: Option<u16>,
     /// The address of the cluster's HTTP API.
@@ -77,6 +79,7 @@ pub struct Worker {
     pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
     pub log: Option<Log>,
+    pub request_log: Option<RequestLog>,
     pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
     window_budget: Arc<WindowBudget>,
@@ -170,6 +173,7 @@ impl Worker {
             mesh: config.mesh,
             routed: config.routed,
             log: config.log,
+            request_log: config.request_sink.map(RequestLog::new),
             metrics: config.metrics,
             admission: config.admission,
             window_budget: config.window_budget,
@@ -383,6 +387,12 @@ impl Worker {
         self.resumed.notified().await;
     }
 
+    pub fn flush_request_log(&self) {
+        if let Some(request_log) = &self.request_log {
+            request_log.flush();
+        }
+    }
+
     /// Returns whether this tick has swept the pooled connections.
     pub fn tick(&self) -> bool {
         let now = millis(self.started.elapsed());
@@ -539,6 +549,7 @@ mod tests {
             admission: Arc::new(Admission::new(&Limits::default())),
             window_budget: Arc::default(),
             log: None,
+            request_sink: None,
             https_port: None,
             api: None,
         })

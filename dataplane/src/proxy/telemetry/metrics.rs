@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::report::requests::{RequestRecord, RequestSample, SampleSource, SampledRequests};
 use orca_model::report::symptoms::{Observation, Observations, Rejection};
 use orca_model::report::traffic::{
     Counters, HISTOGRAM_BUCKETS, HOLD_LIMIT, Histogram, InFlight, ResponseDefect, ResponseDefects, ServiceTraffic,
@@ -44,6 +45,8 @@ struct CounterValues {
     defects: BTreeMap<ResponseDefect, u64>,
     /// Rejections since they were last collected.
     rejections: BTreeMap<Rejection, u64>,
+    /// The requests to each replica since they were last collected. The key is `None` in a service's unserved set.
+    samples: BTreeMap<Option<ReplicaId>, RequestSample>,
     /// The counters have changed since they were last read.
     is_changed: bool,
     /// The service and its registry's list. `None` for counters that are not reported.
@@ -74,6 +77,7 @@ impl Default for CounterValues {
             latency_total_us: 0,
             defects: BTreeMap::new(),
             rejections: BTreeMap::new(),
+            samples: BTreeMap::new(),
             is_changed: false,
             owner: None,
         }
@@ -102,7 +106,16 @@ impl CounterSet {
     }
 
     pub fn count(&self, request: FinishedRequest) {
+        self.count_and_sample(request, None);
+    }
+
+    /// Counts a request and, under the same lock, adds its record to the sample of its replica.
+    pub fn count_and_sample(&self, request: FinishedRequest, sampled: Option<(Option<ReplicaId>, &RequestRecord)>) {
         let mut values = self.0.lock();
+        if let Some((replica, record)) = sampled {
+            values.samples.entry(replica).or_default().record(record);
+        }
+
         values.mark_changed();
         values.requests += 1;
         values.interrupted += u64::from(request.is_interrupted);
@@ -436,6 +449,28 @@ impl MetricsRegistry {
                     observations.add(Observation::Rejected(name.clone(), rejection), count);
                 }
             }
+        }
+    }
+
+    /// Moves a service's sampled requests into `taken`, and frees the samples that have none. `sample_now` is the
+    /// current time on the clock of the samples.
+    pub fn take_samples(
+        &self,
+        service: &ServiceName,
+        sample_now: Timestamp,
+        now: Timestamp,
+        taken: &mut Vec<(SampleSource, SampledRequests)>,
+    ) {
+        let state = self.state.lock();
+        let Some(counters) = state.services.get(service) else { return };
+
+        let served = counters.revisions.iter().map(|(revision, counter_set)| (Some(*revision), counter_set));
+        for (revision, counter_set) in served.chain([(None, &counters.unserved)]) {
+            counter_set.0.lock().samples.retain(|replica, sample| {
+                let Some(requests) = sample.take(sample_now, now) else { return false };
+                taken.push((SampleSource { service: service.clone(), replica: replica.zip(revision) }, requests));
+                true
+            });
         }
     }
 

@@ -31,7 +31,8 @@ pub struct ActivityTracker {
     /// The exchange may last indefinitely, so an idle client does not time out.
     is_idle_allowed: AtomicBool,
     /// The client has closed its sending side, but may still be reading.
-    pub half_closed: AtomicBool,
+    half_closed: AtomicBool,
+    half_closed_at: AtomicU64,
     /// hyper has consumed all received bytes, and they formed complete requests.
     pub is_input_consumed: AtomicBool,
     /// hyper is actively serving the connection, not just waiting for its release.
@@ -78,6 +79,7 @@ impl ActivityTracker {
             awaits_continue: AtomicBool::new(false),
             is_idle_allowed: AtomicBool::new(false),
             half_closed: AtomicBool::new(false),
+            half_closed_at: AtomicU64::new(0),
             is_input_consumed: AtomicBool::new(false),
             has_hyper_instance: AtomicBool::new(false),
             response_wait_since: AtomicU64::new(0),
@@ -113,6 +115,14 @@ impl ActivityTracker {
         }
         let since = self.response_wait_since.load(Ordering::Relaxed).max(self.last_io_at.load(Ordering::Relaxed));
         self.now().saturating_sub(since) >= time_max
+    }
+
+    /// The time since the client sent the end of its request, by the worker's clock. Zero while it is still sending.
+    pub fn response_wait(&self) -> Duration {
+        if self.is_uploading() {
+            return Duration::ZERO;
+        }
+        Duration::from_millis(self.now().saturating_sub(self.last_io_at.load(Ordering::Relaxed)))
     }
 
     /// Whether the proxy is waiting for the client to send the rest of a request.
@@ -160,6 +170,18 @@ impl ActivityTracker {
     /// Whether the client has stopped sending.
     pub fn is_half_closed(&self) -> bool {
         self.half_closed.load(Ordering::Relaxed)
+    }
+
+    pub fn record_half_close(&self) {
+        if !self.half_closed.swap(true, Ordering::Relaxed) {
+            self.half_closed_at.store(self.now(), Ordering::Relaxed);
+        }
+    }
+
+    /// How long the client had waited for a response when it closed its sending side. `None` if it has not.
+    pub fn wait_before_half_close(&self) -> Option<Duration> {
+        let closed_at = self.is_half_closed().then(|| self.half_closed_at.load(Ordering::Relaxed))?;
+        Some(Duration::from_millis(closed_at.saturating_sub(self.last_io_at.load(Ordering::Relaxed))))
     }
 
     /// Whether the client is not reading pending output.

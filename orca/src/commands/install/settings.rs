@@ -115,6 +115,8 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
         module_memory,
         take_over: _,
         access_log,
+        request_log,
+        log_budget,
         log_format,
     } = server;
 
@@ -133,6 +135,8 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
     trusted_proxies.iter().for_each(|network| add(TRUSTED_PROXY, Some(network.to_string())));
     add("--module-memory", module_memory.map(|memory| memory.to_string()));
     add("--access-log", access_log.as_deref().map(absolute_path));
+    add("--request-log", request_log.map(|is_enabled| is_enabled.to_string()));
+    add("--log-budget", log_budget.map(|budget| budget.to_string()));
     add(
         LOG_FORMAT,
         match log_format {
@@ -149,7 +153,8 @@ mod tests {
 
     const ALL: &str = "--data-dir /srv/orca --unseal-key /k --name n1 --label zone=a --label disk=ssd \
                        --listen 10.0.0.5:6880 --advertise 10.0.0.5:6880 --http 0.0.0.0:80 --https 0.0.0.0:443 \
-                       --trusted-proxy 10.0.0.0/8 --module-memory 1Gi --access-log /var/log/a.log --log-format json";
+                       --trusted-proxy 10.0.0.0/8 --module-memory 1Gi --access-log /var/log/a.log \
+                       --request-log false --log-budget 2Gi --log-format json";
 
     fn merged(earlier: &str, given: &str) -> String {
         let earlier = parse(&earlier.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();

@@ -13,19 +13,27 @@ use crate::time;
 pub fn render_list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
     let header = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::styled(TextStyle::Dim, word));
     let rows = jobs.iter().map(|job| {
-        let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }));
-        let next = job.retry.or(job.next);
         vec![
             Text::plain(job.service.to_string()),
             Text::plain(job.schedule.clone().unwrap_or_else(|| "on demand".to_owned())),
-            Text::plain(next.map_or_else(String::new, |at| match at <= screen.now {
-                true => "now".to_owned(),
-                false => format!("in {}", age(at.since(screen.now))),
-            })),
-            last.map_or_else(|| Text::styled(TextStyle::Dim, "never"), |last| describe_result(screen, last)),
+            describe_next_run(screen, job),
+            describe_last_run(screen, job),
         ]
     });
     table(0, &[Align::Left; 4], std::iter::once(header.to_vec()).chain(rows).collect())
+}
+
+pub fn describe_next_run(screen: &Screen, job: &ServiceAttempts) -> Text {
+    match job.retry.or(job.next) {
+        None => Text::new(),
+        Some(at) if at <= screen.now => Text::plain("now"),
+        Some(at) => Text::plain(format!("in {}", age(at.since(screen.now)))),
+    }
+}
+
+pub fn describe_last_run(screen: &Screen, job: &ServiceAttempts) -> Text {
+    let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }));
+    last.map_or_else(|| Text::styled(TextStyle::Dim, "never"), |last| describe_result(screen, last))
 }
 
 pub fn render_history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
@@ -56,7 +64,7 @@ fn quote_lines(lines: &[String]) -> Vec<Text> {
     lines.iter().map(|line| Text::styled(TextStyle::Dim, format!("      {line}"))).collect()
 }
 
-fn describe_purpose(attempt: &AttemptStatus) -> String {
+pub fn describe_purpose(attempt: &AttemptStatus) -> String {
     let AttemptStatus { revision, tries, .. } = attempt;
     let purpose = match &attempt.purpose {
         AttemptPurpose::Release => format!("release command of {revision}"),
@@ -67,7 +75,7 @@ fn describe_purpose(attempt: &AttemptStatus) -> String {
     if *tries > 1 { format!("{purpose}, attempt {tries}") } else { purpose }
 }
 
-fn describe_result(screen: &Screen, attempt: &AttemptStatus) -> Text {
+pub fn describe_result(screen: &Screen, attempt: &AttemptStatus) -> Text {
     match (&attempt.result, attempt.ended) {
         (Some(result), Some(ended)) => {
             let style = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };

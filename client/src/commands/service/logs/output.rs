@@ -1,17 +1,29 @@
 //! Renders events and log records, one line each.
 
 use std::net::SocketAddr;
+use std::process::ExitCode;
 
 use orca_model::event::{Actor, Event, EventKind};
-use orca_model::id::{Label, ReplicaId};
-use orca_wire::message::agent::{LogLine, LogStream};
+use orca_model::id::ReplicaId;
+use orca_wire::message::logs::{LogRecord, LogStream, RecordRole};
+use serde::Serialize;
 
-use crate::output::Screen;
+use crate::exit::Exit;
 use crate::output::text::{Text, TextStyle};
+use crate::output::{Output, Screen};
 use crate::time;
 
 pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
-    let style = match event.kind {
+    let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
+    Text::styled(TextStyle::Dim, time::format_date_time(event.at, &screen.zone))
+        .append(event_style(event.kind), format!("  {:<17} ", event.kind.to_string()))
+        .append(TextStyle::Bold, service)
+        .append(TextStyle::Plain, event.text.clone())
+        .append(TextStyle::Dim, format!("  ({})", describe_author(event)))
+}
+
+pub fn event_style(kind: EventKind) -> TextStyle {
+    match kind {
         EventKind::NodeDead
         | EventKind::RolloutFailed
         | EventKind::ServiceDown
@@ -84,18 +96,11 @@ pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
         | EventKind::BackupWarning
         | EventKind::HostRepaired
         | EventKind::LogsLost => TextStyle::Yellow,
-    };
-
-    let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
-    Text::styled(TextStyle::Dim, time::format_date_time(event.at, &screen.zone))
-        .append(style, format!("  {:<17} ", event.kind.to_string()))
-        .append(TextStyle::Bold, service)
-        .append(TextStyle::Plain, event.text.clone())
-        .append(TextStyle::Dim, format!("  ({})", describe_author(event)))
+    }
 }
 
 /// `by alice from 10.0.0.7`. An event with an address but no token comes from an unauthenticated client.
-fn describe_author(event: &Event) -> String {
+pub fn describe_author(event: &Event) -> String {
     // Omit the port, which differs for each connection.
     match (&event.actor, event.source.as_deref().map(without_port)) {
         (actor @ Actor::Token { .. }, Some(from)) => format!("by {actor} from {from}"),
@@ -108,30 +113,57 @@ fn without_port(source: &str) -> String {
     source.parse().map_or_else(|_| source.to_owned(), |address: SocketAddr| address.ip().to_string())
 }
 
-/// Renders a replica's log line. The text is unchanged, including the application's colours. If several services are
-/// shown, each line starts with its service.
-pub fn render_log_line(
-    screen: &Screen,
-    line: &LogLine,
-    service: Option<&Label>,
-    shows_replica: bool,
-    timestamps: bool,
-) -> String {
+/// The parts of a line's prefix.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Prefix {
+    pub timestamp: bool,
+    pub project: bool,
+    pub service: bool,
+    pub replica: bool,
+}
+
+/// Renders a log line. The text is unchanged, including the application's colours. As in the output of grep, a dash
+/// after the prefix marks a context line.
+pub fn render_log_line(screen: &Screen, record: &LogRecord, prefix: Prefix) -> String {
     let mut line_prefix = Text::new();
-    if timestamps {
-        line_prefix = line_prefix.append(TextStyle::Dim, format!("{} ", time::format_rfc3339(line.at)));
-    }
-    if shows_replica {
-        let service = service.map(|service| format!("{service}/")).unwrap_or_default();
-        line_prefix = line_prefix.append(replica_style(line.replica), format!("{service}{} ", line.replica));
-        let (style, bar) = match line.stream {
-            LogStream::Stdout => (TextStyle::Dim, "| "),
-            LogStream::Stderr => (TextStyle::Red, "| "),
-        };
-        line_prefix = line_prefix.append(style, bar);
+    if prefix.timestamp {
+        line_prefix = line_prefix.append(TextStyle::Dim, format!("{} ", time::format_rfc3339(record.at)));
     }
 
-    format!("{}{}\n", line_prefix.render(screen.colour), super::escape::sanitize_line(&line.text, screen.colour))
+    let service = record.service.as_ref();
+    let names = [
+        service.filter(|_| prefix.project).map(|name| name.project.to_string()),
+        service.filter(|_| prefix.service).map(|name| name.service.to_string()),
+        record.replica.filter(|_| prefix.replica).map(|replica| replica.to_string()),
+    ];
+    let names: Vec<String> = names.into_iter().flatten().collect();
+    if !names.is_empty() {
+        let name_style = record.replica.map_or(TextStyle::Dim, replica_style);
+        let bar_style = match record.stream {
+            LogStream::Stdout => TextStyle::Dim,
+            LogStream::Stderr => TextStyle::Red,
+        };
+        let bar = if record.role == RecordRole::Context { "- " } else { "| " };
+        line_prefix = line_prefix.append(name_style, format!("{} ", names.join("/"))).append(bar_style, bar);
+    }
+
+    format!("{}{}\n", line_prefix.render(screen.colour), super::escape::sanitize_line(&record.text, screen.colour))
+}
+
+/// Prints the last line of a JSON stream, which includes the exit code of the process.
+pub fn report_stream_end(output: &Output, count: u64) -> ExitCode {
+    if output.json {
+        let exit = if output.staleness().is_some() { Exit::NoQuorum } else { Exit::Success };
+        output.print_json("result", &StreamResult { outcome: "done", exit_code: exit.code(), count });
+    }
+    Exit::Success.into()
+}
+
+#[derive(Serialize)]
+struct StreamResult {
+    outcome: &'static str,
+    exit_code: u8,
+    count: u64,
 }
 
 /// The style of a replica, which is stable for its lifetime.
@@ -164,6 +196,32 @@ mod tests {
             render_event(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
             render_event(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
         ]));
+    }
+
+    #[test]
+    fn a_log_line_names_its_source_and_marks_context() {
+        let record = LogRecord {
+            service: Some(service_name("shop/api")),
+            replica: Some(ReplicaId(12)),
+            text: "ready".to_owned(),
+            role: RecordRole::Match,
+            ..LogRecord::notice(seconds_ago(9), orca_model::id::NodeId(1), "")
+        };
+        let context = LogRecord { role: RecordRole::Context, ..record.clone() };
+        let unrouted = LogRecord { service: None, replica: None, ..record.clone() };
+        let replica = Prefix { replica: true, ..Prefix::default() };
+        let full = Prefix { timestamp: true, project: true, service: true, replica: true };
+
+        let lines =
+            [(&record, Prefix::default()), (&record, replica), (&context, replica), (&record, full), (&unrouted, full)];
+        expect![[r#"
+            ready
+            r12 | ready
+            r12 - ready
+            2026-01-31T14:02:02.000Z shop/api/r12 | ready
+            2026-01-31T14:02:02.000Z ready
+        "#]]
+        .assert_eq(&lines.map(|(record, prefix)| render_log_line(&screen(), record, prefix)).concat());
     }
 
     fn render_event(actor: Actor, source: Option<&str>, kind: EventKind, text: &str) -> Text {

@@ -2,20 +2,21 @@
 
 use orca_model::status::operation::OperationSummary;
 
-use super::{Block, Row, Section};
+use super::{Block, Row, Section, actions};
 use crate::commands::storage::operation::output::render_cells;
+use crate::commands::web::rights::Rights;
 use crate::output::Screen;
 use crate::output::text::Text;
 
 const ACTIVE_COLUMNS: &[&str] = &["ID", "Operation", "Status", "Age", "Caller", "Progress"];
 const FINISHED_COLUMNS: &[&str] = &["ID", "Operation", "Status", "Age", "Caller", "Result"];
 
-pub fn page(screen: &Screen, operations: &[OperationSummary]) -> Vec<Section> {
+pub fn page(screen: &Screen, rights: Rights, operations: &[OperationSummary]) -> Vec<Section> {
     let mut active = Vec::new();
     let mut finished = Vec::new();
     for operation in operations {
         let rows = if operation.status.is_finished() { &mut finished } else { &mut active };
-        rows.push(operation_row(screen, operation));
+        rows.push(operation_row(screen, rights, operation));
     }
 
     vec![
@@ -27,12 +28,12 @@ pub fn page(screen: &Screen, operations: &[OperationSummary]) -> Vec<Section> {
     ]
 }
 
-fn operation_row(screen: &Screen, operation: &OperationSummary) -> Row {
+fn operation_row(screen: &Screen, rights: Rights, operation: &OperationSummary) -> Row {
     let hint = operation.error.as_ref().and_then(|error| error.hint.as_ref());
     Row {
         cells: render_cells(screen, operation),
         notes: hint.map(|hint| Text::plain(format!("Fix: {hint}"))).into_iter().collect(),
-        cancel: operation.is_cancellable.then(|| operation.description.clone()),
+        action: actions::cancel_operation(rights, operation),
         ..Row::default()
     }
 }
@@ -41,17 +42,19 @@ fn operation_row(screen: &Screen, operation: &OperationSummary) -> Row {
 mod tests {
     use super::*;
     use crate::commands::storage::operation::output::tests::{failed_restore, running_move};
+    use crate::commands::web::pages::tests::admin;
     use crate::output::sample::screen;
 
     #[test]
     fn only_a_cancellable_operation_has_a_button() {
-        let sections = serde_json::to_value(page(&screen(), &[failed_restore(), running_move()])).unwrap();
+        let sections = serde_json::to_value(page(&screen(), admin(), &[failed_restore(), running_move()])).unwrap();
         let active = &sections[0]["blocks"][0]["table"]["rows"][0];
         assert_eq!(active["cells"][0][0][1], "op7");
-        assert_eq!(active["cancel"], "the move of shop/data");
+        assert_eq!(active["action"]["title"], "Cancel the move of shop/data?");
+        assert_eq!(active["action"]["path"], "operations/op7/cancel");
 
         let finished = &sections[1]["blocks"][0]["table"]["rows"][0];
         assert_eq!(finished["notes"][0][0][1], "Fix: free some space");
-        assert!(finished.get("cancel").is_none(), "{finished}");
+        assert!(finished.get("action").is_none(), "{finished}");
     }
 }

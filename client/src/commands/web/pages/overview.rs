@@ -1,110 +1,71 @@
-//! The overview: health findings, nodes with their network links to other nodes, and services.
-
-use std::collections::BTreeMap;
+//! The overview: health findings, services, nodes and checks.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::{Health, HealthFinding, HealthSeverity};
-use orca_model::human::{format_thousands, latency, short_source};
-use orca_model::report::network::PeerPathKind;
+use orca_model::diagnosis::health::{Health, HealthSeverity};
+use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::status::traffic::rate;
-use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus, Status};
+use orca_model::status::{ServiceStatus, Status};
 use serde::Serialize;
 
-use super::{Block, Finding, Row, Section, Table, dim, state_label};
+use super::{Block, Finding, Row, Section, Table, dim, nodes, service_link, severity, state_label};
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, status};
 
-const NODE_COLUMNS: &[&str] = &["Node", "Status", "Role", "Address", "Replicas", "Free memory", "Free disk", "Links"];
 const SERVICE_COLUMNS: &[&str] = &["Service", "Status", "Ready", "Source", "Requests", "5xx (1 min)", "p99"];
 
 #[derive(Debug, Serialize)]
 pub struct Overview {
-    sections: [Section; 2],
+    summary: Text,
+    findings: Section,
     /// This is not a section, because the page filters its rows.
     services: Table,
+    /// Shown below the services.
+    sections: Vec<Section>,
 }
 
 pub fn page(screen: &Screen, cluster: &Status) -> Overview {
-    let nodes =
-        Table { columns: NODE_COLUMNS, rows: cluster.nodes.iter().map(|node| node_row(screen, node)).collect() };
-
     let mut services: Vec<&ServiceStatus> = cluster.services.iter().collect();
-    // Unhealthy services come first, because the page initially shows only the first rows.
-    services.sort_by_key(|service| {
-        !matches!(service.state, ServiceState::Degraded | ServiceState::Failing | ServiceState::CrashLooping)
-    });
+    // The most severe come first, because the page initially shows only the first rows.
+    services.sort_by_key(|service| (!service.is_unhealthy(), severity(service)));
+
+    let mut sections = vec![nodes::table_section(screen, &cluster.nodes)];
+    if let Some(health) = &cluster.health {
+        sections.push(Section { title: "Checks", blocks: vec![Block::Lines(status::render_checks(&health.checks))] });
+    }
 
     Overview {
-        sections: [
-            Section { title: "Findings", blocks: finding_blocks(cluster.health.as_ref()) },
-            Section { title: "Nodes", blocks: vec![Block::Table(nodes)] },
-        ],
+        summary: summary(cluster),
+        findings: Section { title: "Findings", blocks: vec![findings_block(cluster.health.as_ref())] },
         services: Table { columns: SERVICE_COLUMNS, rows: services.into_iter().map(service_row).collect() },
+        sections,
     }
 }
 
-fn finding_blocks(health: Option<&Health>) -> Vec<Block> {
-    let Some(health) = health else {
-        let text = "Unknown: the server is too old to report findings. Upgrade it with `orca update`.";
-        return vec![Block::Lines(vec![Text::styled(TextStyle::Yellow, text)])];
-    };
-
-    let problems = match health.findings.is_empty() {
-        true => Block::Lines(vec![Text::styled(TextStyle::Green, "No problems were found.")]),
-        false => Block::Findings(health.findings.iter().map(page_finding).collect()),
-    };
-    vec![problems, Block::Lines(status::render_checks(&health.checks))]
-}
-
-fn page_finding(finding: &HealthFinding) -> Finding {
-    Finding {
-        critical: finding.severity == HealthSeverity::Critical,
-        cause: finding.cause.clone(),
-        evidence: finding.evidence.clone(),
-        fix: finding.fix.clone(),
-        services: finding.services.clone(),
-    }
-}
-
-fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
-    // The last report of an unreachable node no longer describes it.
-    let is_current = node.condition == NodeCondition::Alive;
-    let facts = node.facts.as_ref().filter(|_| is_current);
-    let (links, notes) = if is_current { render_links(node) } else { (dim("unknown"), Vec::new()) };
-    let cells = vec![
-        Text::plain(&node.name),
-        status::condition_text(screen, node),
-        status::role_text(node),
-        dim(&node.address),
-        Text::plain(format_thousands(u64::from(node.replicas))),
-        facts.map_or_else(Text::new, |facts| Text::plain(format!("{} of {}", facts.memory_available, facts.memory))),
-        facts.map_or_else(Text::new, |facts| Text::plain(facts.disk_available.to_string())),
-        links,
-    ];
-    Row { cells, notes, ..Row::default() }
-}
-
-/// The peers of a node by kind of path, and one line for each reason why a path is not the fastest.
-fn render_links(node: &NodeStatus) -> (Text, Vec<Text>) {
-    let mut by_kind: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (peer, path) in &node.paths.peers {
-        let kind = match path.kind {
-            PeerPathKind::Wireguard => "WireGuard",
-            PeerPathKind::Vxlan => "VXLAN",
-            PeerPathKind::Mesh => "mesh",
-        };
-        by_kind.entry(kind).or_default().push(peer);
-        if let Some(reason) = &path.reason {
-            by_reason.entry(reason).or_default().push(peer);
+/// `12 services, 2 critical, 1 with a warning · 3 nodes`.
+fn summary(cluster: &Status) -> Text {
+    let mut text = Text::plain(count(cluster.services.len() as u64, "service"));
+    for (level, style, label) in [
+        (HealthSeverity::Critical, TextStyle::Red, "critical"),
+        (HealthSeverity::Warning, TextStyle::Yellow, "with a warning"),
+    ] {
+        let number = cluster.services.iter().filter(|service| severity(service) == Some(level)).count();
+        if number > 0 {
+            text = text.append(TextStyle::Plain, ", ").append(style, format!("{number} {label}"));
         }
     }
+    text.append(TextStyle::Plain, format!(" · {}", count(cluster.nodes.len() as u64, "node")))
+}
 
-    let kinds: Vec<String> = by_kind.iter().map(|(kind, peers)| format!("{kind}: {}", peers.join(", "))).collect();
-    let reasons = by_reason
-        .iter()
-        .map(|(reason, peers)| Text::styled(TextStyle::Yellow, format!("to {}: {reason}", peers.join(", "))));
-    (Text::plain(kinds.join("; ")), reasons.collect())
+fn findings_block(health: Option<&Health>) -> Block {
+    let Some(health) = health else {
+        let text = "Unknown: the server is too old to report findings. Upgrade it with `orca update`.";
+        return Block::Lines(vec![Text::styled(TextStyle::Yellow, text)]);
+    };
+
+    match health.findings.as_slice() {
+        [] => Block::Lines(vec![Text::styled(TextStyle::Green, "No problems were found.")]),
+        findings => Block::Findings(findings.iter().map(Finding::from).collect()),
+    }
 }
 
 fn service_row(service: &ServiceStatus) -> Row {
@@ -133,13 +94,12 @@ fn service_row(service: &ServiceStatus) -> Row {
         .filter(|diagnosis| diagnosis.code != Code::Starting)
         .map(|diagnosis| dim(&diagnosis.cause))
         .collect();
-    Row { cells, notes, service: Some(service.name.clone()), ..Row::default() }
+    Row { cells, notes, links: [(0, service_link(&service.name))].into(), ..Row::default() }
 }
 
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use orca_model::report::network::PeerPath;
 
     use super::*;
     use crate::output::sample::{self, screen};
@@ -158,22 +118,20 @@ mod tests {
     #[test]
     fn missing_findings_are_unknown_and_not_healthy() {
         let mut cluster = sample::status();
-        assert!(page(&screen(), &cluster).sections[0].outline().starts_with("Unknown"));
+        assert!(page(&screen(), &cluster).findings.outline().starts_with("Unknown"));
         cluster.health = Some(Health::default());
-        assert_eq!(page(&screen(), &cluster).sections[0].outline(), "No problems were found.\n");
+        assert_eq!(page(&screen(), &cluster).findings.outline(), "No problems were found.\n");
     }
 
     #[test]
-    fn links_are_grouped_and_those_of_a_dead_node_are_unknown() {
+    fn the_finding_of_a_running_service_decides_its_colour_its_position_and_the_counts() {
         let mut cluster = sample::status();
-        let tunnel = PeerPath { kind: PeerPathKind::Wireguard, reason: None };
-        let mesh = PeerPath { kind: PeerPathKind::Mesh, reason: Some("allow UDP port 6885".to_owned()) };
-        let peers = [("n2", tunnel), ("n3", mesh.clone()), ("n4", mesh)];
-        cluster.nodes[0].paths.peers = peers.into_iter().map(|(peer, path)| (peer.to_owned(), path)).collect();
-        let alive = page(&screen(), &cluster).sections[1].outline();
-        assert!(alive.ends_with("| WireGuard: n2; mesh: n3, n4\n  to n3, n4: allow UDP port 6885\n"), "{alive}");
-        cluster.nodes[0].condition = NodeCondition::Dead;
-        let dead = page(&screen(), &cluster).sections[1].outline();
-        assert!(dead.ends_with("| - | - | unknown\n"), "{dead}");
+        cluster.services[0].severity = Some(HealthSeverity::Warning);
+        cluster.services[1].severity = Some(HealthSeverity::Critical);
+        let overview = page(&screen(), &cluster);
+
+        assert_eq!(overview.summary.render(false), "3 services, 2 critical, 1 with a warning · 1 node");
+        let styles = overview.services.rows.iter().map(|row| row.cells[1].spans().next().unwrap().0);
+        assert_eq!(styles.collect::<Vec<_>>(), [TextStyle::Red, TextStyle::Red, TextStyle::Yellow]);
     }
 }

@@ -1,4 +1,5 @@
-//! The page of a service: its diagnosis, the rollout in progress, its replicas and the receipt of its last rollout.
+//! The page of a service: its diagnosis, the rollout in progress, its replicas, its runs and the receipt of its last
+//! rollout.
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
 //! counts the connections that closed before their response ended.
@@ -7,14 +8,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::diagnosis::Code;
+use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::id::Revision;
 use orca_model::report::replica::Phase;
 use orca_model::state::{Receipt, Window};
-use orca_model::status::{NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
-use serde::Serialize;
+use orca_model::status::attempt::ServiceAttempts;
+use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
 
-use super::{Block, Finding, Row, Section, Table, dim, state_label};
+use super::history::failure_lines;
+use super::{
+    Block, Details, Finding, RollbackCheck, Row, Section, Table, actions, dim, jobs, node_link, service_link, severity,
+    state_label,
+};
+use crate::commands::web::rights::Rights;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, backup, history, status};
 use crate::time;
@@ -22,51 +29,61 @@ use crate::time;
 const REPLICA_COLUMNS: &[&str] = &["Replica", "Status", "Node", "Revision", "Usage", "Restarts", "Since"];
 const RECEIPT_COLUMNS: &[&str] = &["Period", "Duration", "Requests", "5xx", "Cut", "p99"];
 
-#[derive(Debug, Serialize)]
-pub struct ServiceDetails {
-    summary: Text,
-    urls: Vec<String>,
-    /// The desired number of replicas. A job has none.
-    replicas: Option<u32>,
-    /// The diagnosis and the rollout in progress, which are shown on every tab.
-    #[serde(rename = "current")]
-    current_sections: Vec<Section>,
-    /// Shown below the plots.
-    sections: Vec<Section>,
-}
-
-pub fn page(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> ServiceDetails {
-    let ready = if service.job { String::new() } else { format!(" · {} ready", status::ready_count(service)) };
-    let source = format!(" · {} {}", short_source(&service.source), service.revision);
-
-    let rows = service.replicas.iter().map(|replica| replica_row(screen, replica)).collect();
-    let replicas = Block::table_or(REPLICA_COLUMNS, rows, "The service has no replicas.");
-    let mut sections = vec![Section { title: "Replicas", blocks: vec![replicas] }];
-    sections.extend(service.last_receipt.as_ref().map(|last| receipt_section(screen, last)));
+pub fn page(
+    screen: &Screen,
+    rights: Rights,
+    nodes: &[NodeStatus],
+    service: &ServiceStatus,
+    attempts: &ServiceAttempts,
+) -> Details {
+    let mut sections = Vec::new();
+    if !service.job {
+        let rows = service.replicas.iter().map(|replica| replica_row(screen, service, replica)).collect();
+        let replicas = Block::table_or(REPLICA_COLUMNS, rows, "The service has no replicas.");
+        sections.push(Section { title: "Replicas", blocks: vec![replicas] });
+    }
+    sections.extend(jobs::runs_section(screen, rights, attempts));
+    sections.extend(service.last_receipt.as_ref().filter(|_| !service.job).map(|last| receipt_section(screen, last)));
     sections.push(details_section(screen, service));
 
-    ServiceDetails {
-        summary: state_label(service).append(TextStyle::Plain, ready).append(TextStyle::Dim, source),
+    let key = format!("{} {}", service.revision, service.rollout.is_some());
+    Details {
+        summary: summary(service),
         urls: status::service_urls(service, nodes),
-        replicas: (!service.job).then_some(service.desired_replicas),
-        current_sections: diagnosis_section(service)
-            .into_iter()
-            .chain(rollout_section(screen, nodes, service))
-            .collect(),
+        actions: actions::for_service(rights, service, attempts),
+        rollback: actions::rollback_dry_run(rights, service).map(|path| RollbackCheck { path, key }),
+        current: diagnosis_section(service).into_iter().chain(rollout_section(screen, nodes, service)).collect(),
         sections,
+        has_charts: !service.job,
     }
+}
+
+fn summary(service: &ServiceStatus) -> Text {
+    let ready = if service.job { String::new() } else { format!(" · {} ready", status::ready_count(service)) };
+    let source = format!(" · {} {}", short_source(&service.source), service.revision);
+    let requests = service.requests.as_ref().filter(|_| !service.routes.is_empty());
+    let requests = requests.map(|requests| format!(" · {requests}")).unwrap_or_default();
+
+    state_label(service).append(TextStyle::Plain, ready).append(TextStyle::Dim, source + &requests)
 }
 
 fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
     let diagnosis = service.diagnosis.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
-    let finding = Finding {
-        critical: matches!(service.state, ServiceState::Failing | ServiceState::CrashLooping),
-        cause: diagnosis.cause.clone(),
-        evidence: diagnosis.evidence.iter().map(ToString::to_string).collect(),
-        fix: diagnosis.fix.clone(),
-        services: Vec::new(),
+    let block = match severity(service) {
+        Some(level) => Block::Finding(Finding {
+            key: HealthFinding::service_key(&service.name),
+            critical: level == HealthSeverity::Critical,
+            cause: diagnosis.cause.clone(),
+            evidence: diagnosis.evidence.iter().map(|evidence| dim(evidence.to_string())).collect(),
+            fix: diagnosis.fix.clone(),
+            services: Vec::new(),
+        }),
+        // A service that was stopped or has recovered has an explanation, but no problem.
+        None => {
+            Block::Lines([Text::plain(&diagnosis.cause)].into_iter().chain(diagnosis.fix.iter().map(dim)).collect())
+        }
     };
-    Some(Section { title: "Diagnosis", blocks: vec![Block::Findings(vec![finding])] })
+    Some(Section { title: "Diagnosis", blocks: vec![block] })
 }
 
 fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
@@ -92,7 +109,7 @@ fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatu
     Some(Section { title: "Rollout", blocks })
 }
 
-fn replica_row(screen: &Screen, replica: &ReplicaStatus) -> Row {
+fn replica_row(screen: &Screen, service: &ServiceStatus, replica: &ReplicaStatus) -> Row {
     let (style, phase) = status::phase_appearance(replica);
     let cells = vec![
         Text::plain(replica.id.to_string()),
@@ -103,13 +120,15 @@ fn replica_row(screen: &Screen, replica: &ReplicaStatus) -> Row {
         status::restarts_text(replica),
         dim(screen.age_of(replica.since)),
     ];
-    Row { cells, ..Row::default() }
+
+    let logs = format!("{}/logs?replica={}&follow=on", service_link(&service.name), replica.id);
+    Row { cells, links: [(0, logs), (2, node_link(&replica.node_name))].into(), ..Row::default() }
 }
 
 fn receipt_section(screen: &Screen, receipt: &Receipt) -> Section {
     let revision = Text::styled(TextStyle::Bold, format!("{} ", receipt.revision));
     let mut lines = vec![revision.concat(history::outcome_text(screen, receipt))];
-    lines.extend(receipt.failure.iter().flat_map(history::failure_details));
+    lines.extend(receipt.failure.iter().map(|failure| Text::plain(&failure.cause)));
     if let Some(downtime_ms) = receipt.downtime_ms {
         lines.push(Text::plain(format!(
             "Requests waited for {}.",
@@ -122,7 +141,9 @@ fn receipt_section(screen: &Screen, receipt: &Receipt) -> Section {
         window_row("During", Some(&receipt.during)),
         window_row("After", receipt.after.as_ref()),
     ];
-    let blocks = vec![Block::Lines(lines), Block::Table(Table { columns: RECEIPT_COLUMNS, rows })];
+    let mut blocks = vec![Block::Lines(lines)];
+    blocks.extend(receipt.failure.as_ref().map(|failure| Block::Verbatim(failure_lines(failure))));
+    blocks.push(Block::Table(Table { columns: RECEIPT_COLUMNS, rows }));
     Section { title: "Last rollout", blocks }
 }
 
@@ -154,7 +175,9 @@ fn failure_count(number: u64) -> Text {
 fn details_section(screen: &Screen, service: &ServiceStatus) -> Section {
     let mut fields = vec![("Source", Text::plain(&service.source))];
     fields.extend(service.digest.as_ref().map(|digest| ("Digest", Text::plain(digest))));
-    fields.push(("Strategy", Text::plain(status::describe_strategy(service.strategy))));
+    if !service.job {
+        fields.push(("Strategy", Text::plain(status::describe_strategy(service.strategy))));
+    }
     if let Some(autoscale) = &service.autoscale {
         let text = format!("{} to {} replicas; {}", autoscale.min, autoscale.max, autoscale.reason);
         fields.push(("Autoscaling", Text::plain(text)));
@@ -179,21 +202,26 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
+    use crate::commands::web::pages::tests::{admin, attempt, attempts};
     use crate::output::sample::{self, screen};
+
+    fn details(service: &ServiceStatus) -> Details {
+        page(&screen(), admin(), &[], service, &attempts(Vec::new()))
+    }
 
     #[test]
     fn a_rollout_counts_only_the_new_replicas_as_progress_and_ends_with_its_receipt() {
-        let mut steps = sample::update_reports().into_iter().map(|step| page(&screen(), &[], &step.services[0]));
+        let mut steps = sample::update_reports().into_iter().map(|step| details(&step.services[0]));
         expect![[r#"
             Rolling out v5 for 4s
             v4: 1 ready replica
             v5: 1 ready replica
             progress 1/2
         "#]]
-        .assert_eq(&steps.nth(1).unwrap().current_sections[0].outline());
+        .assert_eq(&steps.nth(1).unwrap().current[0].outline());
 
         let done = steps.next_back().unwrap();
-        assert!(done.current_sections.is_empty());
+        assert!(done.current.is_empty());
         expect![[r#"
             v5 done in 11.6s, 3 replicas replaced, 2h ago
             Before | 1m | 700 | 0 | 0 | 40 ms
@@ -205,8 +233,29 @@ mod tests {
 
     #[test]
     fn a_failing_service_shows_its_cause_and_its_restarts() {
-        let worker = page(&screen(), &[], &sample::worker());
-        assert!(worker.current_sections[0].outline().starts_with("it exits with code 1"));
+        let worker = details(&sample::worker());
+        assert!(worker.current[0].outline().starts_with("critical: it exits with code 1"));
         assert!(worker.sections[0].outline().contains("| 4 restarts, last exit 1 |"));
+    }
+
+    #[test]
+    fn the_severity_comes_from_the_finding_and_not_from_the_state() {
+        let mut api = ServiceStatus { diagnosis: sample::worker().diagnosis, ..sample::api() };
+        assert!(details(&api).current[0].outline().starts_with("it exits"));
+
+        api.severity = Some(HealthSeverity::Warning);
+        assert!(details(&api).current[0].outline().starts_with("warning: "));
+        api.severity = Some(HealthSeverity::Critical);
+        assert!(details(&api).current[0].outline().starts_with("critical: "));
+    }
+
+    #[test]
+    fn a_job_has_runs_instead_of_charts_and_replicas() {
+        let job = ServiceStatus { job: true, ..sample::service("shop/report", "report:1", 1) };
+        let shown = page(&screen(), admin(), &[], &job, &attempts(vec![attempt(1, Some(0))]));
+
+        assert!(!shown.has_charts);
+        assert_eq!(shown.sections.iter().map(|section| section.title).collect::<Vec<_>>(), ["Runs", "Details"]);
+        assert_eq!(shown.summary.render(false), "○ job · report:1 v1");
     }
 }

@@ -43,6 +43,14 @@ const CASES: &[(&str, &str)] = &[
     ("thread 'main' panicked at src/a.rs:4:9:\nrate is zero\nnote: run with RUST_BACKTRACE=1", "4:9: rate is zero\""),
     ("WARN SENTRY_DSN is not set\npanic: empty cart", "recognize: \"panic: empty cart\""),
     ("connect ECONNREFUSED db:5432\nconnected to db\nRangeError: bad index", "recognize: \"RangeError"),
+    ("TypeError: a is null\n    at f (a.js:1)\nstatsd: connect ECONNREFUSED 127.0.0.1:8125", "recognize: \"TypeError"),
+    (
+        "ZeroDivisionError: division by zero\ngeo lookup: dial tcp geo:80: connection refused",
+        "recognize: \"ZeroDivision",
+    ),
+    ("KeyError: 'MAIL_HOST'\nerror: flags server flags:4242: connection refused", "variable MAIL_HOST"),
+    ("could not translate host name \"pg\" to address\nRuntimeError: the database is unavailable", "host `pg`"),
+    ("dial tcp db:5433: connection refused\nConnectionRefusedError: [Errno 111] Connection refused", "use db:5432"),
 ];
 
 fn lines(output: &str) -> Vec<String> {
@@ -81,9 +89,22 @@ fn ordinary_output_is_not_a_cause() {
         "worker must not share pid 12",
         "started pid 1",
         "10.0.0.9 \"GET /error?EACCES HTTP/1.1\" 404",
+        "[error] 9#9: open() \"/srv/ads.txt\" failed (2: No such file or directory)",
+        "sh: locale: not found",
+        "failed to send metrics to statsd: dial udp 127.0.0.1:8125: connection refused",
+        "cannot open /etc/extra.conf: No such file or directory, using defaults",
     ] {
         assert!(find_decisive_line(&lines(output)).is_none(), "{output}");
     }
+}
+
+#[test]
+fn frequent_messages_do_not_displace_a_traceback() {
+    let mut output = lines("Traceback (most recent call last):\nKeyError: 'MAIL_HOST'\nstarted worker");
+    output.extend((0..300).map(|number| format!("{number} error: slow query")));
+    let texts: Vec<&str> = output.iter().map(String::as_str).collect();
+
+    assert_eq!(relevant_lines(&texts), BTreeSet::from([1, 2, 302, 303]));
 }
 
 #[test]
@@ -94,11 +115,12 @@ fn credentials_are_masked() {
 
 #[test]
 fn the_log_explains_server_errors() {
-    let symptom = Diagnosis::new(Code::Errors, "requests fail", "read its log");
-    assert!(needs_logs(&symptom));
+    let mut diagnosis = Diagnosis::new(Code::Errors, "requests fail", "read its log");
+    assert!(needs_logs(&diagnosis));
     let world = World::new("[service.env]\nDB_HOST = \"localhost\"\n");
     let output = lines("SQLSTATE[HY000] [2002] Connection refused");
-    let diagnosis = world.with_view(|view| with_logs(view, &api(), symptom, &output));
+    let line = decisive_line_of(&diagnosis, &output).unwrap();
+    world.with_view(|view| line.annotate(view, &api(), &mut diagnosis));
     assert_eq!(diagnosis.code, Code::Errors);
     assert!(
         diagnosis.cause.ends_with("DB_HOST points to localhost, which is its own container"),
@@ -106,4 +128,20 @@ fn the_log_explains_server_errors() {
         diagnosis.cause
     );
     assert_eq!(diagnosis.evidence, [Evidence::LogLine(output[0].clone())]);
+}
+
+#[test]
+fn a_credential_after_a_colon_is_masked_and_an_explanation_is_not() {
+    for (text, expected) in [
+        ("login failed, password: hunter22 for app", "login failed, password: *** for app"),
+        ("X-Api-Key: abcdef", "X-Api-Key: ***"),
+        ("Authorization: Basic dXNlcjpwYXNz", "Authorization: Basic ***"),
+        ("Cookie: session=abc", "Cookie: ***"),
+    ] {
+        assert_eq!(line::sanitize(text), expected);
+    }
+
+    for text in ["denied (using password: NO)", "DB_PASSWORD: unbound variable", "missing secret: STRIPE_KEY"] {
+        assert_eq!(line::sanitize(text), text);
+    }
 }

@@ -32,9 +32,13 @@ pub struct ReportDelta {
     /// Absent if the facts are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<HostFacts>,
-    /// Absent if the symptoms are unchanged. A node that has reported symptoms always reports them.
+    /// Absent if the symptoms are unchanged. A node that has reported symptoms always reports them. `requests` has
+    /// only the services that are new or have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub symptoms: Option<Arc<Symptoms>>,
+    /// The services that are no longer in the `requests` of the symptoms.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub expired_requests: BTreeSet<ServiceName>,
     /// Absent if the volumes are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeReport>,
@@ -47,12 +51,21 @@ impl ReportDelta {
         let (replicas, removed_replicas) = difference(&before.replicas, replicas);
         let (services, removed_services) = difference(&before.traffic.services, services);
 
+        let mut symptoms = symptoms.clone().filter(|_| *symptoms != before.symptoms);
+        let mut expired_requests = BTreeSet::new();
+        if let (Some(symptoms), Some(earlier)) = (&mut symptoms, &before.symptoms) {
+            let (requests, expired) = difference(&earlier.requests, &symptoms.requests);
+            Arc::make_mut(symptoms).requests = requests.into();
+            expired_requests = expired;
+        }
+
         ReportDelta {
             at: *at,
             replicas,
             removed_replicas,
             acknowledged: *acknowledged,
-            symptoms: symptoms.clone().filter(|_| *symptoms != before.symptoms),
+            symptoms,
+            expired_requests,
             traffic: Traffic {
                 at: *counted_at,
                 started: *started,
@@ -73,7 +86,8 @@ impl ReportDelta {
     pub fn apply_to(self, report: &mut NodeReport) {
         let ReportDelta {
             at,
-            symptoms,
+            mut symptoms,
+            expired_requests,
             replicas,
             removed_replicas,
             acknowledged,
@@ -84,6 +98,11 @@ impl ReportDelta {
         } = self;
         report.at = at;
         report.acknowledged = acknowledged;
+        if let (Some(symptoms), Some(earlier)) = (&mut symptoms, &report.symptoms) {
+            let mut requests = earlier.requests.clone();
+            update(&mut requests, &symptoms.requests, &expired_requests);
+            Arc::make_mut(symptoms).requests = requests;
+        }
         report.symptoms = symptoms.or(report.symptoms.take());
         update(&mut report.replicas, &replicas, &removed_replicas);
 
@@ -142,6 +161,7 @@ mod tests {
     use super::*;
     use crate::id::Revision;
     use crate::report::replica::Phase;
+    use crate::report::requests::{RequestCounts, ServiceRequests};
     use crate::report::traffic::{Counters, InFlight, ServiceTraffic};
     use crate::resource::Memory;
 
@@ -159,6 +179,14 @@ mod tests {
         }
     }
 
+    fn symptoms(observed_secs: u64, services: &BTreeMap<u8, u64>) -> Symptoms {
+        let requests = services.iter().map(|(service, revision)| {
+            let totals = BTreeMap::from([(Revision(*revision), RequestCounts::default())]);
+            (format!("app/s{service}").parse().unwrap(), Arc::new(ServiceRequests { totals, ..Default::default() }))
+        });
+        Symptoms { observed_secs, requests: requests.collect(), ..Symptoms::default() }
+    }
+
     fn any_report() -> impl Strategy<Value = NodeReport> {
         let services = btree_map(0..4u8, 0..3u64, 0..4);
         let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
@@ -166,6 +194,7 @@ mod tests {
         (any::<u64>(), btree_map(0..5u64, 0..3u32, 0..5), services, in_flight, 0..3u64).prop_map(
             |(at, replicas, services, in_flight, facts)| NodeReport {
                 at: Timestamp(at),
+                symptoms: Some(Arc::new(symptoms(facts, &services))),
                 volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
                 replicas: replicas
                     .into_iter()
@@ -188,7 +217,6 @@ mod tests {
                         .collect(),
                     ..Traffic::default()
                 },
-                symptoms: Some(Arc::new(Symptoms { observed_secs: facts, ..Symptoms::default() })),
                 facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
             },
         )

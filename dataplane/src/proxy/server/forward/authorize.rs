@@ -64,6 +64,7 @@ impl ProxyRequest<'_> {
 
         // The usual response timeout is suspended while the client's body is outstanding, so this needs its own.
         let time_max = service.response_timeout;
+        self.exchange.set_authorizing(true);
         let delivered = tokio::time::timeout(time_max, self.deliver(service, &mut request, None)).await;
         // An error page is that of the protected service. The failure still counts for the authorization service.
         self.service = Some(Rc::clone(protected));
@@ -85,6 +86,7 @@ impl ProxyRequest<'_> {
         auth.copy_identity(response.headers(), headers);
         self.auth_cookies = response.headers().get_all(header::SET_COOKIE).iter().cloned().collect();
         discard(response.into_body(), self.request_context.worker().now());
+        self.exchange.set_authorizing(false);
         self.exchange.record_route(protected);
         Ok(None)
     }

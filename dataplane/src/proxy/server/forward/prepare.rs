@@ -86,6 +86,7 @@ impl ProxyRequest<'_> {
             }
             find_service(&table, host.as_deref(), &path)?
         };
+        self.exchange.record_service(&service);
 
         let forwarded = ForwardedInfo::new(client, &parts.headers);
         if let Some(response) =

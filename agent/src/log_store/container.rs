@@ -1,0 +1,315 @@
+//! Copies the log of one container, from Docker's files if this process can open them, and otherwise through the API.
+
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use orca_logs::{Batch, Logs, Source, Writer};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_wire::cause::error_chain;
+use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::resume::Resume;
+use crate::docker::{self, Docker, LogAccess, LogEntry, LogRequest, LogTailer};
+
+/// The pause after a busy container's log has been read, so that the next read is a batch.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// The delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The interval at which a successor checks whether its predecessor has stopped collecting.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The logs that are copied at the same time, so that a backlog leaves CPU time to the proxy.
+const COPIES_MAX: usize = 2;
+/// The reads of 64 KiB after which another container is copied.
+const READS_PER_STEP: usize = 16;
+/// The entries from the API that are written together. Each can have 1 MiB.
+const API_BATCH_ENTRIES: usize = 16;
+const ROTATION_CAUSE: &str = "to keep more output, raise `log.max_size` or `log.max_files`";
+
+/// What the copies of all containers share.
+#[derive(Debug)]
+pub struct Inputs {
+    docker: Docker,
+    logs: Logs,
+    /// The store's collector lock, which is released when no copy has it. It holds `None` if the lock cannot be created.
+    lock: Mutex<Weak<Option<File>>>,
+    copies: Semaphore,
+}
+
+#[derive(Debug)]
+pub struct ContainerLog {
+    inputs: Arc<Inputs>,
+    service: ServiceName,
+    replica: ReplicaId,
+    state: State,
+    /// It stays open between reads, so that they append to one block.
+    writer: Option<Writer>,
+    lock: Option<Arc<Option<File>>>,
+}
+
+#[derive(Debug)]
+enum State {
+    /// There is no container.
+    Absent,
+    NotStarted,
+    Failed,
+    Files(Box<LogTailer>, Sink),
+    Api,
+}
+
+/// Appends the entries that are not stored yet.
+#[derive(Debug)]
+struct Sink {
+    writer: Writer,
+    resume: Resume,
+    /// A write on the blocking pool can outlast its task, and must finish before another process starts.
+    _lock: Arc<Option<File>>,
+}
+
+impl Inputs {
+    pub fn new(docker: Docker, logs: Logs) -> Inputs {
+        Inputs { docker, logs, lock: Mutex::default(), copies: Semaphore::new(COPIES_MAX) }
+    }
+
+    async fn lock(&self) -> Arc<Option<File>> {
+        let mut shared = self.lock.lock().await;
+        if let Some(lock) = shared.upgrade() {
+            return lock;
+        }
+
+        let lock = loop {
+            match self.logs.try_lock_collector() {
+                Ok(None) => sleep(LOCK_POLL_INTERVAL).await,
+                // The writers report a directory that cannot be used.
+                locked => break Arc::new(locked.ok().flatten()),
+            }
+        };
+        *shared = Arc::downgrade(&lock);
+        lock
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, docker::Error> {
+        let _permit = self.copies.acquire().await;
+        let result = spawn_blocking(work).await.map_err(io::Error::other).and_then(|result| result);
+        result.map_err(|error| docker::Error::LogUnreadable(error.to_string()))
+    }
+}
+
+impl ContainerLog {
+    pub fn new(inputs: Arc<Inputs>, service: ServiceName, replica: ReplicaId) -> ContainerLog {
+        ContainerLog { inputs, service, replica, state: State::Absent, writer: None, lock: None }
+    }
+
+    pub fn is_absent(&self) -> bool {
+        matches!(self.state, State::Absent)
+    }
+
+    /// Stores everything that the container has written so far.
+    pub async fn catch_up(&mut self) -> Result<(), docker::Error> {
+        match self.try_catch_up().await {
+            Ok(()) => Ok(()),
+            Err(docker::Error::NoReplica(_)) => {
+                self.state = State::Absent;
+                self.writer = None;
+                Ok(())
+            }
+            Err(error) => {
+                self.fail(&error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Stores new lines until there is a request, or until it is time to retry after a failure.
+    pub async fn follow(&mut self, requests: &mut watch::Receiver<u64>) {
+        loop {
+            let result = match &self.state {
+                State::Absent | State::NotStarted => return wait_for_request(requests).await,
+                State::Failed => {
+                    return tokio::select! {
+                        () = wait_for_request(requests) => {}
+                        () = sleep(RETRY_DELAY) => {}
+                    };
+                }
+                State::Files(tailer, _) => {
+                    let changed = tailer.changed();
+                    tokio::select! {
+                        () = wait_for_request(requests) => return,
+                        () = async { changed.await; sleep(BATCH_DELAY).await } => {}
+                    }
+                    self.copy_files(false).await
+                }
+                State::Api => match self.copy_from_api(Some(&mut *requests)).await {
+                    Ok(()) => return,
+                    Err(error) => Err(error),
+                },
+            };
+            if let Err(error) = result {
+                self.fail(&error);
+            }
+        }
+    }
+
+    fn fail(&mut self, error: &docker::Error) {
+        debug!(replica = %self.replica, error = error_chain(error), "cannot store the replica's log");
+        self.state = State::Failed;
+    }
+
+    async fn try_catch_up(&mut self) -> Result<(), docker::Error> {
+        self.copy_files(true).await?;
+        match self.state {
+            State::Files(..) => return Ok(()),
+            State::Api => return self.copy_from_api(None).await,
+            State::Absent | State::NotStarted | State::Failed => {}
+        }
+
+        let sink = self.open_sink().await?;
+        match self.inputs.docker.open_log(self.replica, sink.resume.since()).await? {
+            LogAccess::NotStarted => {
+                self.state = State::NotStarted;
+                Ok(())
+            }
+            LogAccess::Files(tailer) => {
+                self.state = State::Files(tailer, sink);
+                self.copy_files(false).await
+            }
+            LogAccess::Api => {
+                self.state = State::Api;
+                self.copy_from_api(None).await
+            }
+        }
+    }
+
+    async fn open_sink(&mut self) -> Result<Sink, docker::Error> {
+        let lock = self.inputs.lock().await;
+        self.lock = Some(Arc::clone(&lock));
+
+        let logs = self.inputs.logs.clone();
+        let service = self.service.clone();
+        let replica = self.replica;
+        let opening = self.inputs.run_blocking(move || {
+            let writer = logs.writer(&service, replica);
+            Ok((writer, Resume::from_store(&logs, service, replica)?))
+        });
+        let (writer, resume) = opening.await?;
+
+        self.writer = Some(writer.clone());
+        Ok(Sink { writer, resume, _lock: lock })
+    }
+
+    /// Reads the open files to their end. With `should_rescan`, it closes them if the container was removed.
+    async fn copy_files(&mut self, mut should_rescan: bool) -> Result<(), docker::Error> {
+        let mut exists = true;
+        loop {
+            let (mut tailer, mut sink) = match std::mem::replace(&mut self.state, State::Absent) {
+                State::Files(tailer, sink) => (tailer, sink),
+                other => {
+                    self.state = other;
+                    return Ok(());
+                }
+            };
+
+            let rescans = std::mem::take(&mut should_rescan);
+            let step = self.inputs.run_blocking(move || {
+                let exists = if rescans { tailer.rescan()? } else { exists };
+                let is_at_end = sink.copy_step(&mut tailer)?;
+                if is_at_end && !exists {
+                    sink.store(tailer.finish());
+                }
+                Ok((tailer, sink, exists, is_at_end))
+            });
+            let (tailer, sink, still_exists, is_at_end) = step.await?;
+
+            exists = still_exists;
+            if exists || !is_at_end {
+                self.state = State::Files(tailer, sink);
+            }
+            if is_at_end {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads the log to its end. With `requests`, it follows the log and returns at the next request.
+    async fn copy_from_api(&mut self, mut requests: Option<&mut watch::Receiver<u64>>) -> Result<(), docker::Error> {
+        let mut sink = self.open_sink().await?;
+        let request = LogRequest { since: sink.resume.since(), tail: None, follow: requests.is_some() };
+        let entries = self.inputs.docker.log_entries(self.replica, request).await?;
+        let mut batches = Box::pin(entries.ready_chunks(API_BATCH_ENTRIES));
+
+        loop {
+            let batch = match requests.as_deref_mut() {
+                Some(requests) => tokio::select! {
+                    () = wait_for_request(requests) => return Ok(()),
+                    batch = batches.next() => batch,
+                },
+                None => batches.next().await,
+            };
+            let Some(batch) = batch else { break };
+
+            let entries = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let storing = self.inputs.run_blocking(move || {
+                sink.store(entries);
+                Ok(sink)
+            });
+            sink = storing.await?;
+        }
+
+        if let Some(requests) = requests {
+            // The container has exited, and its next start is a request.
+            wait_for_request(requests).await;
+        }
+        Ok(())
+    }
+}
+
+impl Sink {
+    /// Returns whether it has reached the end of the log.
+    fn copy_step(&mut self, tailer: &mut LogTailer) -> io::Result<bool> {
+        for _ in 0..READS_PER_STEP {
+            let Some(entries) = tailer.read()? else {
+                self.resume.finish();
+                return Ok(true);
+            };
+            self.store(entries);
+        }
+        Ok(false)
+    }
+
+    fn store(&mut self, entries: Vec<LogEntry>) {
+        let mut batch = Batch::default();
+        for entry in entries {
+            match entry {
+                LogEntry::Line(line) => {
+                    let source = match line.source {
+                        docker::Source::Stdout => Source::Stdout,
+                        docker::Source::Stderr => Source::Stderr,
+                    };
+                    if self.resume.is_new(line.at, source) {
+                        batch.push(line.at, source, &line.text);
+                    }
+                }
+                LogEntry::Lost(loss) => {
+                    if let Some(loss) = self.resume.unstored_part(loss) {
+                        batch.push_loss(loss, ROTATION_CAUSE);
+                    }
+                }
+            }
+        }
+        self.writer.write(&batch);
+    }
+}
+
+async fn wait_for_request(requests: &mut watch::Receiver<u64>) {
+    if requests.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}

@@ -1,0 +1,36 @@
+//! Collects the proxy's samples of requests. Only the services whose counters have changed are visited, so idle ones cost
+//! nothing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use orca_dataplane::DataPlane;
+use orca_model::id::ServiceName;
+use orca_model::report::requests::{RequestHistory, ServiceRequests};
+use orca_model::report::traffic::Traffic;
+use orca_model::shared::{CowMap, changed_keys};
+use orca_model::time::Timestamp;
+
+#[derive(Debug, Default)]
+pub(super) struct RequestMeter {
+    history: RequestHistory,
+    /// The services that had requests in the last sample. Their buffers are freed when they are visited without any.
+    active: BTreeSet<ServiceName>,
+}
+
+impl RequestMeter {
+    pub(super) fn sample(
+        &mut self,
+        dataplane: &DataPlane,
+        previous: &Traffic,
+        current: &Traffic,
+        now: Timestamp,
+    ) -> CowMap<ServiceName, Arc<ServiceRequests>> {
+        let mut services = std::mem::take(&mut self.active);
+        services.extend(changed_keys(&previous.services, &current.services).into_iter().cloned());
+
+        let samples = dataplane.take_request_samples(&services, now);
+        self.active = samples.iter().map(|(source, _)| source.service.clone()).collect();
+        self.history.advance(samples, now)
+    }
+}

@@ -1,0 +1,267 @@
+//! Determines which logs a search may read, and where they are. Every node can hold requests and the output of past
+//! replicas, so a search of services goes to all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::state::State;
+use orca_wire::message::agent::{AgentRpc, LogRead, LogsRpc, PastLogs};
+use orca_wire::message::client::Refused;
+use orca_wire::message::logs::{LogSelection, LogSource, LogTarget, NodeLogSource, ServiceScope};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::feed::{Location, Locations, has_log_store};
+use crate::auth::{Action, Caller, Object, Verb};
+use crate::core::{Core, find_node};
+use crate::refusal::{conflict, no_service, not_found, operation_failed};
+
+/// The timeout for nodes to list the replicas whose logs they still have.
+const PAST_LOGS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Scope {
+    pub source: NodeLogSource,
+    pub locations: Locations,
+    /// Whether the search concerns only a removed replica, which writes no more lines.
+    pub is_finished: bool,
+}
+
+pub fn authorize(core: &Core, caller: &Caller, source: &LogSource) -> Result<(), Refused> {
+    match source {
+        LogSource::Node(_) => core.authorize(caller, Action::READ_NODE_LOGS, Object::Cluster),
+        LogSource::Output(targets) | LogSource::Requests(targets) if targets.is_empty() => {
+            core.authorize(caller, Verb::Logs, caller.project.as_ref().map_or(Object::Cluster, Object::Project))
+        }
+        LogSource::Output(targets) | LogSource::Requests(targets) => {
+            targets.iter().try_for_each(|target| core.authorize(caller, Verb::Logs, Object::Project(target.project())))
+        }
+    }
+}
+
+pub async fn resolve(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    source: &LogSource,
+    selection: &LogSelection,
+) -> Result<Scope, Refused> {
+    let targets = match source {
+        LogSource::Node(name) => return resolve_node(core, state, name),
+        LogSource::Output(targets) | LogSource::Requests(targets) => targets,
+    };
+
+    // A client that only follows does not receive the output of removed replicas, unless it names them.
+    let includes_past = !selection.follow || selection.since.is_some();
+    let mut services = Vec::new();
+    let mut current = BTreeSet::new();
+    for (service, replicas) in select_replicas(caller, state, targets)? {
+        let existing = current_locations(core, state, &service, &replicas);
+        services.push(ServiceScope {
+            current: existing.iter().map(|location| location.replica).collect(),
+            includes_past: includes_past || !replicas.is_empty(),
+            history_start: caller.project.as_ref().and_then(|_| state.log_history_start(&service.project)),
+            service,
+            replicas,
+        });
+        current.extend(existing);
+    }
+
+    let nodes = state.nodes.keys().copied().filter(|node| !state.is_witness(*node)).collect();
+    let mut locations = Locations { nodes, current, ..Locations::default() };
+    if matches!(source, LogSource::Requests(_)) {
+        let includes_unrouted = targets.is_empty() && caller.project.is_none();
+        let source = NodeLogSource::Requests { services, includes_unrouted };
+        return Ok(Scope { source, locations, is_finished: false });
+    }
+
+    let is_single = matches!(targets.as_slice(), [LogTarget::Service(_) | LogTarget::Replica(..)]);
+    let lacks_replicas = is_single && locations.current.is_empty();
+    // Nodes with a log store find past replicas themselves, so they are queried only to detect that there is no log.
+    let mut listed_nodes = core.sessions.workers().await;
+    listed_nodes.retain(|node| lacks_replicas || !has_log_store(core, *node));
+    locations.past = past_locations(core, state, &listed_nodes, &services).await;
+
+    let mut is_finished = false;
+    if let Some(scope) = services.first().filter(|_| is_single) {
+        is_finished = lacks_replicas && !scope.replicas.is_empty();
+        if is_finished && locations.past.is_empty() && caller.project.is_none() {
+            locations.unlisted = find_unlisted(core, state, &listed_nodes, scope).await;
+        }
+        if is_finished || !selection.follow {
+            check_readable(core, state, scope, &locations)?;
+        }
+    }
+    if let Some(holders) = known_holders(&services, &locations) {
+        locations.nodes = holders;
+    }
+    Ok(Scope { source: NodeLogSource::Output(services), locations, is_finished })
+}
+
+/// The only nodes that must be searched, if the search names its replicas and all of them were found.
+fn known_holders(services: &[ServiceScope], locations: &Locations) -> Option<BTreeSet<NodeId>> {
+    let listed = locations.current.iter().chain(&locations.past);
+    let found: BTreeSet<ReplicaId> =
+        listed.clone().chain(&locations.unlisted).map(|location| location.replica).collect();
+    let is_complete = services.iter().all(|scope| !scope.replicas.is_empty() && scope.replicas.is_subset(&found));
+    is_complete.then(|| listed.map(|location| location.node).collect())
+}
+
+fn resolve_node(core: &Core, state: &State, name: &str) -> Result<Scope, Refused> {
+    let node = find_node(state, name)?;
+    if core.sessions.searches_logs(node) == Some(false) {
+        let message = format!("an older orca runs on {name}, which does not store its own log");
+        return Err(conflict(message, "run `journalctl -u orca` on that node, or upgrade it"));
+    }
+
+    let locations = Locations { nodes: BTreeSet::from([node]), ..Locations::default() };
+    Ok(Scope { source: NodeLogSource::Node, locations, is_finished: false })
+}
+
+/// The selected services, each with its selected replicas. An empty set selects all replicas.
+fn select_replicas(
+    caller: &Caller,
+    state: &State,
+    targets: &[LogTarget],
+) -> Result<BTreeMap<ServiceName, BTreeSet<ReplicaId>>, Refused> {
+    let mut whole_services = BTreeSet::new();
+    let mut selected = BTreeMap::<ServiceName, BTreeSet<ReplicaId>>::new();
+    if targets.is_empty() {
+        whole_services.extend(state.services.keys().filter(|name| caller.can_see(state.owner(&name.project))));
+    }
+
+    for target in targets {
+        match target {
+            LogTarget::Project(project) => {
+                let services: Vec<&ServiceName> =
+                    state.services.keys().filter(|name| name.project == *project).collect();
+                if services.is_empty() {
+                    let hint = Some("`orca ls` lists all projects");
+                    return Err(not_found(format!("no project `{project}` has services"), hint));
+                }
+                whole_services.extend(services);
+            }
+            LogTarget::Service(service) | LogTarget::Replica(service, _) if !state.services.contains_key(service) => {
+                return Err(no_service(service));
+            }
+            LogTarget::Service(service) => {
+                whole_services.insert(service);
+            }
+            LogTarget::Replica(service, replica) => {
+                selected.entry(service.clone()).or_default().insert(*replica);
+            }
+        }
+    }
+
+    selected.extend(whole_services.into_iter().map(|service| (service.clone(), BTreeSet::new())));
+    Ok(selected)
+}
+
+/// The replicas that are placed, and those that a node still reports.
+fn current_locations(
+    core: &Core,
+    state: &State,
+    service: &ServiceName,
+    selected: &BTreeSet<ReplicaId>,
+) -> Vec<Location> {
+    let placed = state.placements_of(service).map(|(replica, placement)| (replica, placement.node));
+    let mut replicas: Vec<(ReplicaId, NodeId)> = placed.collect();
+    let overview = core.overview.borrow();
+    for (node, observed) in overview.inventory.all() {
+        let reported = observed.replicas.iter().filter(|(_, report)| report.service == *service);
+        replicas.extend(reported.map(|(replica, _)| (*replica, node)));
+    }
+
+    replicas.retain(|(replica, _)| selected.is_empty() || selected.contains(replica));
+    replicas.into_iter().map(|(replica, node)| Location { node, service: service.clone(), replica }).collect()
+}
+
+/// The removed replicas whose logs these nodes still have.
+async fn past_locations(core: &Core, state: &State, nodes: &[NodeId], services: &[ServiceScope]) -> BTreeSet<Location> {
+    let mut requests = Vec::new();
+    for scope in services.iter().filter(|scope| scope.includes_past) {
+        for node in nodes {
+            requests.push(list_past(core, *node, scope));
+        }
+    }
+
+    let mut past: BTreeSet<Location> = join_all(requests).await.into_iter().flatten().collect();
+    past.retain(|location| !state.placements.contains_key(&location.replica));
+    past
+}
+
+async fn list_past(core: &Core, node: NodeId, scope: &ServiceScope) -> Vec<Location> {
+    let rpc = AgentRpc::PastLogs(scope.service.clone());
+    let response = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
+    let mut replicas = match timeout(PAST_LOGS_TIMEOUT, response).await {
+        Ok(Some(PastLogs::Found(replicas))) => replicas,
+        Ok(Some(PastLogs::Failed { reason })) => {
+            warn!(node = %core.raft.state().node_name(node), reason, "the logs of removed replicas cannot be read");
+            BTreeSet::new()
+        }
+        Ok(None) | Err(_) => BTreeSet::new(),
+    };
+
+    replicas.retain(|replica| scope.replicas.is_empty() || scope.replicas.contains(replica));
+    replicas.into_iter().map(|replica| Location { node, service: scope.service.clone(), replica }).collect()
+}
+
+/// Finds the log of a removed replica that no node lists under its service, by requesting its last line. The replica's
+/// project is unknown, so the caller must have cluster-wide access.
+async fn find_unlisted(core: &Core, state: &State, nodes: &[NodeId], scope: &ServiceScope) -> BTreeSet<Location> {
+    let module = state.services.get(&scope.service).is_some_and(|service| service.spec().is_module());
+    let mut requests = Vec::new();
+    for replica in scope.replicas.iter().filter(|replica| !state.placements.contains_key(replica)) {
+        for node in nodes {
+            let location = Location { node: *node, service: scope.service.clone(), replica: *replica };
+            requests.push(timeout(PAST_LOGS_TIMEOUT, probe(core, location, module)));
+        }
+    }
+    join_all(requests).await.into_iter().flatten().flatten().collect()
+}
+
+/// Returns the location if it has a log, also one that cannot be read.
+async fn probe(core: &Core, location: Location, module: bool) -> Option<Location> {
+    let Location { node, service, replica } = location.clone();
+    let rpc = AgentRpc::Logs(LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false });
+    let mut stream = core.call_agent(node, &rpc).await.ok()?;
+    stream.next::<LogRead>().await.ok()?.map(|_| location)
+}
+
+/// Refuses a search of one service or replica that has no log on a connected node.
+fn check_readable(core: &Core, state: &State, scope: &ServiceScope, locations: &Locations) -> Result<(), Refused> {
+    let connected = core.sessions.connected_nodes();
+    let all = locations.current.iter().chain(&locations.past).chain(&locations.unlisted);
+    let holders: BTreeSet<NodeId> = all.map(|location| location.node).collect();
+    let service = &scope.service;
+
+    if holders.is_empty() {
+        let unreachable = locations.nodes.iter().filter(|node| !connected.contains(node));
+        let names: Vec<String> = unreachable.map(|node| state.node_name(*node)).collect();
+        let note = match names.is_empty() {
+            true => String::new(),
+            false => format!("; nodes that are not connected were not searched: {}", names.join(", ")),
+        };
+        return Err(match scope.replicas.first() {
+            Some(replica) => {
+                let history = format!("`orca history {service}` shows the last log lines of failed replicas");
+                let hint = format!("`orca ps` lists its replicas; {history}");
+                not_found(format!("{service} has no replica {replica}, and no node has its log{note}"), Some(&hint))
+            }
+            None => {
+                let hint = Some("`orca why` shows the reason; `orca logs -f` waits for a replica");
+                not_found(format!("{service} currently has no replica{note}"), hint)
+            }
+        });
+    }
+
+    // Other nodes may hold the logs of past replicas.
+    let has_other_logs = scope.replicas.is_empty() && locations.nodes.iter().any(|node| connected.contains(node));
+    match holders.first() {
+        Some(node) if !has_other_logs && !holders.iter().any(|node| connected.contains(node)) => {
+            Err(operation_failed(format!("the logs are on {}, which is not connected", state.node_name(*node))))
+        }
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,104 @@
+//! Writes the Prometheus text format, and omits the samples that the caller may not see.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+
+use orca_model::id::ServiceName;
+use orca_model::time::Timestamp;
+
+pub(super) type Labels = Vec<(&'static str, String)>;
+
+#[derive(Default)]
+pub(super) struct MetricsWriter {
+    pub text: String,
+    /// If false, metrics have a header but no samples.
+    pub has_samples: bool,
+    /// If set, only samples whose `project` label is one of these are written.
+    pub visible_projects: Option<BTreeSet<String>>,
+}
+
+impl MetricsWriter {
+    pub fn gauge(&mut self, name: &str, help: &str, value: u64) {
+        self.header(name, "gauge", help);
+        self.sample(name, &[], value);
+    }
+
+    pub fn counter(&mut self, name: &str, help: &str, value: u64) {
+        self.header(name, "counter", help);
+        self.sample(name, &[], value);
+    }
+
+    /// Writes a gauge with a sample for each subject that has a value.
+    pub fn gauges<T, V: fmt::Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        subjects: &[(Labels, T)],
+        value: impl Fn(&T) -> Option<V>,
+    ) {
+        self.header(name, "gauge", help);
+        for (labels, subject) in subjects {
+            if let Some(value) = value(subject) {
+                self.sample(name, labels, value);
+            }
+        }
+    }
+
+    pub fn header(&mut self, name: &str, kind: &str, help: &str) {
+        self.line(format_args!("# HELP {name} {help}"));
+        self.line(format_args!("# TYPE {name} {kind}"));
+    }
+
+    pub fn sample(&mut self, name: &str, labels: &[(&'static str, String)], value: impl fmt::Display) {
+        let project = labels.iter().find(|(label, _)| *label == "project").map(|(_, project)| project);
+        if self.visible_projects.as_ref().is_none_or(|visible| project.is_some_and(|name| visible.contains(name))) {
+            self.authorized_sample(name, labels, value);
+        }
+    }
+
+    /// Writes a sample that the caller may see although it has no `project` label.
+    pub fn authorized_sample(&mut self, name: &str, labels: &[(&'static str, String)], value: impl fmt::Display) {
+        if !self.has_samples {
+            return;
+        }
+        if labels.is_empty() {
+            return self.line(format_args!("{name} {value}"));
+        }
+        let labels: Vec<String> =
+            labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escape(value))).collect();
+        self.line(format_args!("{name}{{{}}} {value}", labels.join(",")));
+    }
+
+    fn line(&mut self, line: fmt::Arguments<'_>) {
+        // Writing to a String cannot fail.
+        let _ = writeln!(self.text, "{line}");
+    }
+}
+
+pub(super) fn service_labels(name: &ServiceName) -> Labels {
+    vec![("project", name.project.to_string()), ("service", name.service.to_string())]
+}
+
+pub(super) fn with_label(labels: &[(&'static str, String)], label: &'static str, value: &str) -> Labels {
+    labels.iter().cloned().chain([(label, value.to_owned())]).collect()
+}
+
+pub(super) fn epoch_seconds(time: Timestamp) -> u64 {
+    time.0 / 1_000
+}
+
+fn escape(value: &str) -> String {
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_value_cannot_end_its_sample() {
+        let mut page = MetricsWriter { has_samples: true, ..MetricsWriter::default() };
+        page.sample("metric", &[("node", "a\"} 1\n\\".to_owned())], 2);
+        assert_eq!(page.text, "metric{node=\"a\\\"} 1\\n\\\\\"} 2\n");
+    }
+}

@@ -1,0 +1,85 @@
+//! Selects the log lines that count as evidence: those that a current replica wrote while it had the symptom. A line of
+//! an earlier revision, or one from a start that succeeded, explains nothing.
+
+use std::time::Duration;
+
+use orca_cluster::view::View;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::{Cause, Phase, ReplicaReport};
+use orca_model::state::{Placement, PlacementState};
+use orca_model::time::Timestamp;
+
+use super::check::{Inputs, TimedLine};
+use crate::why::{self, Candidate};
+
+/// Replicas of one service usually fail in the same way.
+const REPLICAS_MAX: usize = 3;
+/// The lines of a failure precede its measurement, and the clocks of nodes differ.
+const TOLERANCE: Duration = Duration::from_secs(15);
+/// How far back lines count if the start of the symptom is unknown.
+const DEFAULT_PERIOD: Duration = Duration::from_secs(2 * 60);
+
+/// A replica whose log may explain a symptom.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSource {
+    pub service: ServiceName,
+    pub replica: ReplicaId,
+    pub node: NodeId,
+    /// Whether the replica is still within its start timeout, so that the symptom is no problem yet.
+    pub is_starting: bool,
+}
+
+/// The replicas whose logs may explain the candidate. Those on unreachable nodes are omitted.
+pub(super) fn sources(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<(ReplicaId, NodeId)> {
+    let diagnosis = &candidate.diagnosis;
+    if !why::needs_logs(diagnosis) {
+        return Vec::new();
+    }
+
+    let placements = inputs.view.state.placements_of(name).filter(|(id, placement)| {
+        placement.state == PlacementState::Serve
+            && diagnosis.replica.is_none_or(|replica| replica == *id)
+            && inputs.is_reporting(placement.node)
+    });
+    placements.map(|(id, placement)| (id, placement.node)).take(REPLICAS_MAX).collect()
+}
+
+/// The fetched lines that coincide with the candidate, oldest first for each replica.
+pub(super) fn coinciding_lines(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<String> {
+    let view = inputs.view;
+    let mut lines = Vec::new();
+
+    for (id, node) in sources(inputs, name, candidate) {
+        let Some(fetched) = inputs.logs.get(&id) else { continue };
+        let Some(placement) = view.state.placements.get(&id) else { continue };
+        let Some(report) = view.inventory.replica(node, id) else { continue };
+
+        let since = view.inventory.clock().at(symptom_start(view, candidate, placement, report));
+        lines.extend(fetched.iter().filter(|line| line.at >= since).map(|line| line.text.clone()));
+    }
+
+    lines
+}
+
+fn symptom_start(view: View<'_>, candidate: &Candidate, placement: &Placement, report: &ReplicaReport) -> Timestamp {
+    if report.phase == Phase::Ready {
+        let start = candidate.symptom.as_ref().map_or(view.now - DEFAULT_PERIOD, |symptom| symptom.since - TOLERANCE);
+        return start.max(report.since);
+    }
+
+    let process_start = report.last_exit.as_ref().map_or(placement.since - TOLERANCE, |exit| exit.at);
+    match report.current_error.as_ref().map(|error| (error.at, &error.cause)) {
+        Some((at, Cause::ProbeFailing { for_ms, .. })) if report.phase == Phase::Unready => {
+            process_start.max(at - Duration::from_millis(*for_ms) - TOLERANCE)
+        }
+        Some(_) | None => process_start,
+    }
+}
+
+/// Keeps only the lines that can become evidence, so that later evaluations are cheap.
+pub fn condense(lines: Vec<TimedLine>) -> Vec<TimedLine> {
+    let texts: Vec<&str> = lines.iter().map(|line| line.text.as_str()).collect();
+    let relevant = why::relevant_lines(&texts);
+
+    lines.into_iter().enumerate().filter(|(index, _)| relevant.contains(index)).map(|(_, line)| line).collect()
+}

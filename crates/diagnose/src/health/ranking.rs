@@ -1,0 +1,367 @@
+//! Selects the one finding of a service. Its own problem competes with the findings of the other checks that affect it.
+//! If the result is an effect, such as failing requests, its cause is sought in this order: a fault of the network or a
+//! limit, a dependency, the log, the last deploy, and an overloaded node.
+//!
+//! The text names only services of the same project and `internal` ones, because it is also stored in the project's
+//! events.
+
+use orca_model::diagnosis::cause::{CauseSentence, ServiceCause};
+use orca_model::diagnosis::health::{
+    HealthFinding, HealthSeverity, NODE_CUT_OFF, NODE_OVERLOADED, NODE_UNREACHABLE, VOLUME_DIVERGED,
+};
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::ServiceName;
+use orca_model::report::waiting::WaitReason;
+use orca_model::state::{Evidence, PlacementState};
+
+use super::check::Inputs;
+use super::logs::{self, LogSource};
+use super::revision::Regression;
+use super::services::{Impact, OwnProblem, minor_problem, own_problem};
+use super::{credentials, dependency};
+use crate::line::{LineError, is_harmless};
+use crate::overload::node_overload;
+use crate::why::symptom::SymptomKind;
+use crate::why::{self, Candidate, DecisiveLine};
+
+/// The longest chain of dependencies that is followed.
+const DEPTH_MAX: usize = 3;
+
+/// The finding of one service, which every command shows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceFinding {
+    pub diagnosis: Diagnosis,
+    /// `None` if the diagnosis describes normal operation, such as a start or a requested stop.
+    pub severity: Option<HealthSeverity>,
+    pub origin: Origin,
+}
+
+/// Where the cause of a service's finding is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    Service,
+    /// The last service in a chain of unavailable dependencies.
+    Dependency(ServiceName),
+    /// A sustained overload. The value is the key of the node's finding.
+    Overload(String),
+    /// The finding with this key, which replaces that of the service.
+    Finding(String),
+}
+
+/// Ranks services, and collects the logs that would improve the result.
+#[derive(Debug)]
+pub(super) struct Ranking<'a> {
+    inputs: &'a Inputs<'a>,
+    pub log_sources: Vec<LogSource>,
+    /// The services that are being ranked, each a dependency of the previous one.
+    path: Vec<ServiceName>,
+}
+
+impl<'a> Ranking<'a> {
+    pub fn new(inputs: &'a Inputs<'a>) -> Ranking<'a> {
+        Ranking { inputs, log_sources: Vec::new(), path: Vec::new() }
+    }
+
+    /// `others` are the findings of the other checks that list the service, most severe first.
+    pub fn rank(
+        &mut self,
+        name: &ServiceName,
+        own: Option<&OwnProblem>,
+        others: &[&HealthFinding],
+    ) -> Option<ServiceFinding> {
+        let line = own.and_then(|own| self.decisive_line(name, own));
+        if own.is_some_and(|own| line.is_none() && self.logs_only_harmless_errors(name, &own.candidate)) {
+            return self.rank(name, minor_problem(self.inputs, name).as_ref(), others);
+        }
+
+        let first = others.iter().copied().find(|other| outranks(other, name, own, line.as_ref()));
+
+        let mut finding = match (first, own) {
+            (Some(first), _) => from_other_check(first, name, own)?,
+            (None, Some(own)) => self.explain(name, own, line.as_ref(), others),
+            (None, None) => return None,
+        };
+
+        for other in others.iter().filter(|other| first.is_none_or(|first| first.key != other.key)) {
+            if other.diagnosis_code().is_some() {
+                add_secondary(&mut finding.diagnosis, cause_without_service(other, name));
+            }
+            if is_mergeable(other, name) && finding.severity.is_some() {
+                finding.severity = most_severe(finding.severity, Some(other.severity));
+            }
+        }
+        Some(finding)
+    }
+
+    fn decisive_line(&mut self, name: &ServiceName, own: &OwnProblem) -> Option<DecisiveLine> {
+        let is_starting = own.impact == Impact::InProgress;
+        for (replica, node) in logs::sources(self.inputs, name, &own.candidate) {
+            if self.log_sources.iter().all(|source| source.replica != replica) {
+                self.log_sources.push(LogSource { service: name.clone(), replica, node, is_starting });
+            }
+        }
+
+        let lines = logs::coinciding_lines(self.inputs, name, &own.candidate);
+        why::decisive_line_of(&own.candidate.diagnosis, &lines)
+    }
+
+    /// Nodes count error lines without interpreting them. The caller has found no other error in the log.
+    fn logs_only_harmless_errors(&self, name: &ServiceName, candidate: &Candidate) -> bool {
+        candidate.kind() == Some(SymptomKind::ErrorLines)
+            && logs::coinciding_lines(self.inputs, name, candidate).iter().any(|text| is_harmless(text))
+    }
+
+    /// Adds the cause to the service's own problem.
+    fn explain(
+        &mut self,
+        name: &ServiceName,
+        own: &OwnProblem,
+        line: Option<&DecisiveLine>,
+        others: &[&HealthFinding],
+    ) -> ServiceFinding {
+        let view = self.inputs.view;
+        let candidate = &own.candidate;
+        let code = candidate.diagnosis.code;
+        let mut finding = ServiceFinding {
+            diagnosis: candidate.diagnosis.clone(),
+            severity: own.impact.severity(),
+            origin: Origin::Service,
+        };
+
+        if let Some(cause) = others.iter().find(|other| describes_same_fault(other, code)) {
+            return ServiceFinding { origin: Origin::Finding(cause.key.clone()), ..finding };
+        }
+        if code == Code::Dependency {
+            return ServiceFinding { origin: self.awaited_dependency(name), ..finding };
+        }
+        if matches!(own.impact, Impact::Intended | Impact::Recovered) {
+            return finding;
+        }
+
+        let peer = line.and_then(DecisiveLine::peer);
+        if why::is_effect(code)
+            && let Some(other) = dependency::find_unavailable(self.inputs, name, peer, &self.path)
+        {
+            // An error that has nothing to do with another server would remain after the dependency has returned.
+            if line.is_none_or(DecisiveLine::is_about_server) && candidate.kind() != Some(SymptomKind::ClientErrors) {
+                finding.origin = self.blame_dependency(name, &other, &mut finding.diagnosis);
+                if let Some(line) = line {
+                    line.add_as_evidence(view, name, &mut finding.diagnosis);
+                }
+                return finding;
+            }
+            add_secondary(&mut finding.diagnosis, &format!("its dependency {other} is unavailable"));
+        }
+
+        if let Some(unrelated) = line.filter(|line| !can_cause(line, candidate)) {
+            unrelated.add_as_evidence(view, name, &mut finding.diagnosis);
+        }
+        let line = line.filter(|line| can_cause(line, candidate));
+        if let Some(line) = line
+            && self.explain_by_log(name, line, &mut finding.diagnosis)
+        {
+            return finding;
+        }
+
+        let can_regress = why::is_effect(code) || candidate.diagnosis.replica.is_some() && is_own_exit(code);
+        let regression = can_regress.then(|| Regression::find(view, name, candidate)).flatten();
+        if let Some(regression) = &regression {
+            regression.annotate(name, &mut finding.diagnosis);
+        }
+
+        if candidate.is_slowness() {
+            let is_explained = regression.is_some() || line.is_some_and(DecisiveLine::is_recognized);
+            self.add_overload(name, candidate, is_explained, &mut finding);
+        }
+        finding
+    }
+
+    /// Adds the cause in a log line. Returns whether that cause is outside the service's configuration.
+    fn explain_by_log(&self, name: &ServiceName, line: &DecisiveLine, diagnosis: &mut Diagnosis) -> bool {
+        let view = self.inputs.view;
+        line.annotate(view, name, diagnosis);
+
+        if line.error() == Some(&LineError::TooManyClients)
+            && let Some(database) = dependency::database(view, name)
+        {
+            diagnosis.cause += &format!("; its database is {database}");
+        }
+        line.error() == Some(&LineError::LoginRefused) && credentials::annotate(view, name, diagnosis)
+    }
+
+    /// The dependency for which the service waits. Its diagnosis already names it.
+    fn awaited_dependency(&self, name: &ServiceName) -> Origin {
+        let waiting = self.inputs.waiting.get(name).into_iter().flatten();
+        let mut awaited = waiting.filter_map(|reason| {
+            let WaitReason::ForDependency { service } = reason else { return None };
+            Some(ServiceName::new(name.project.clone(), service.clone()))
+        });
+
+        awaited.next().map_or(Origin::Service, Origin::Dependency)
+    }
+
+    /// Names the dependency and its own cause, and adopts its fix.
+    fn blame_dependency(&mut self, name: &ServiceName, other: &ServiceName, diagnosis: &mut Diagnosis) -> Origin {
+        let may_describe = other.project == name.project && self.path.len() < DEPTH_MAX;
+        let problem = own_problem(self.inputs, other).filter(|_| may_describe);
+
+        self.path.push(name.clone());
+        // The other checks cover only the services in scope, and the text must be the same in every scope.
+        let finding = self.rank(other, problem.as_ref(), &[]);
+        self.path.pop();
+
+        let Some(ServiceFinding { diagnosis: cause, origin, .. }) = finding else {
+            diagnosis.cause += &format!("; its dependency {other} is unavailable");
+            diagnosis.fix = Some(format!("orca why {other}"));
+            return Origin::Dependency(other.clone());
+        };
+
+        diagnosis.cause += &format!("; its dependency {}", CauseSentence::decode(&cause.cause).with_service(other));
+        diagnosis.fix = cause.fix.or_else(|| Some(format!("orca why {other}")));
+        if matches!(origin, Origin::Dependency(_)) { origin } else { Origin::Dependency(other.clone()) }
+    }
+
+    /// An overloaded node of a slow replica is the cause, unless a more specific one is known.
+    fn add_overload(
+        &self,
+        name: &ServiceName,
+        candidate: &Candidate,
+        is_explained: bool,
+        finding: &mut ServiceFinding,
+    ) {
+        let view = self.inputs.view;
+        let slow = view.state.placements_of(name).filter(|(id, placement)| {
+            placement.state == PlacementState::Serve && candidate.diagnosis.replica.is_none_or(|replica| replica == *id)
+        });
+        let mut overloads = slow.filter_map(|(_, placement)| {
+            Some((placement.node, node_overload(view, placement.node, |other| other.project == name.project)?))
+        });
+        let Some((node, overload)) = overloads.next() else { return };
+
+        let diagnosis = &mut finding.diagnosis;
+        if is_explained {
+            return add_secondary(diagnosis, &overload.cause);
+        }
+
+        diagnosis.cause += &format!("; {}", overload.cause);
+        diagnosis.evidence.extend(overload.evidence.into_iter().map(Evidence::Observation));
+        let otherwise = diagnosis.fix.take().map(|fix| format!("; if it stays slow, {fix}")).unwrap_or_default();
+        diagnosis.fix = Some(format!("{}{otherwise}", overload.fix));
+        if overload.is_sustained {
+            finding.origin = Origin::Overload(format!("{NODE_OVERLOADED}:{}", view.state.node_name(node)));
+        }
+    }
+}
+
+/// Whether the finding of another check comes before the service's own problem.
+fn outranks(other: &HealthFinding, name: &ServiceName, own: Option<&OwnProblem>, line: Option<&DecisiveLine>) -> bool {
+    let Some(code) = other.diagnosis_code() else { return false };
+    let Some(OwnProblem { candidate, impact, .. }) = own else { return true };
+
+    let own_code = candidate.diagnosis.code;
+    match impact {
+        Impact::Intended => return false,
+        Impact::Recovered => return true,
+        Impact::InProgress if is_mergeable(other, name) => return true,
+        Impact::Problem(_) if is_past_or_latent(own_code) => {
+            return is_mergeable(other, name) || other.severity == HealthSeverity::Critical;
+        }
+        Impact::InProgress | Impact::Problem(_) => {}
+    }
+
+    let is_serving = candidate.affects_requests() || candidate.symptom.is_some();
+    let has_network_error = line.is_some_and(|line| line.peer().is_some());
+    let is_unexplained = has_network_error || !line.is_some_and(DecisiveLine::is_recognized);
+    match code {
+        Code::LinkBlocked => candidate.affects_requests() || why::is_effect(own_code) && has_network_error,
+        // These findings list every service that may be affected.
+        Code::DnsFailing | Code::CallDenied => {
+            why::is_effect(own_code) && (has_network_error || is_serving && is_unexplained)
+        }
+        Code::BadResponse => candidate.affects_requests(),
+        Code::OutOfMemory => is_serving && is_unexplained,
+        Code::CpuThrottled => candidate.is_slowness(),
+        Code::RequestsRejected if is_mergeable(other, name) => {
+            matches!(candidate.kind(), Some(SymptomKind::ClientErrors | SymptomKind::RedirectLoop))
+        }
+        Code::RequestsRejected => candidate.kind() == Some(SymptomKind::Unreachable),
+        _ => false,
+    }
+}
+
+/// Whether the line reports an error that produces this kind of symptom. Any error can fail a request, but few delay
+/// one or change its status.
+fn can_cause(line: &DecisiveLine, candidate: &Candidate) -> bool {
+    match (candidate.kind(), line.error()) {
+        (Some(SymptomKind::Timeouts | SymptomKind::Slow | SymptomKind::Abandoned), error) => {
+            line.is_about_server() || error.is_some_and(|error| !error.is_vague() && *error != LineError::LoginRefused)
+        }
+        (Some(SymptomKind::ClientErrors | SymptomKind::RedirectLoop), error) => {
+            error.is_some() && line.peer().is_none()
+        }
+        (Some(_) | None, _) => true,
+    }
+}
+
+/// Whether a problem does not affect requests now.
+fn is_past_or_latent(code: Code) -> bool {
+    matches!(code, Code::RolledBack | Code::ScheduleFailed | Code::CertificateNotRenewed | Code::LocalOnlyDns)
+}
+
+/// Whether the code is that of an exit with a cause in the application or its settings.
+fn is_own_exit(code: Code) -> bool {
+    matches!(code, Code::OutOfMemory | Code::ReadOnly | Code::PermissionDenied | Code::MissingLibrary)
+}
+
+/// Whether a finding about a node or a volume reports the fault that the service's own diagnosis describes.
+fn describes_same_fault(other: &HealthFinding, code: Code) -> bool {
+    match code {
+        Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&other.code.as_str()),
+        Code::VolumeElsewhere => other.code == VOLUME_DIVERGED,
+        _ => false,
+    }
+}
+
+/// Whether a finding concerns the operation of this service alone, and so becomes part of its finding. An expiring
+/// certificate or a failed backup is a separate fault.
+pub(super) fn is_mergeable(finding: &HealthFinding, name: &ServiceName) -> bool {
+    let code = finding.diagnosis_code();
+    matches!(code, Some(Code::OutOfMemory | Code::CpuThrottled | Code::RequestsRejected | Code::BadResponse))
+        && ServiceCause::decode(&finding.cause, name).is_some()
+}
+
+fn from_other_check(other: &HealthFinding, name: &ServiceName, own: Option<&OwnProblem>) -> Option<ServiceFinding> {
+    let mut diagnosis = to_diagnosis(other, name)?;
+    if let Some(own) = own {
+        add_secondary(&mut diagnosis, &own.candidate.diagnosis.cause);
+    }
+
+    Some(ServiceFinding {
+        diagnosis,
+        severity: most_severe(Some(other.severity), own.and_then(|own| own.impact.severity())),
+        origin: if is_mergeable(other, name) { Origin::Service } else { Origin::Finding(other.key.clone()) },
+    })
+}
+
+/// The finding as it is shown below the name of a service. `None` if `orca why` has no code for it.
+pub(super) fn to_diagnosis(finding: &HealthFinding, name: &ServiceName) -> Option<Diagnosis> {
+    Some(Diagnosis {
+        code: finding.diagnosis_code()?,
+        cause: cause_without_service(finding, name).to_owned(),
+        evidence: finding.evidence.iter().cloned().map(Evidence::Observation).collect(),
+        fix: finding.fix.clone(),
+        replica: None,
+    })
+}
+
+fn cause_without_service<'a>(finding: &'a HealthFinding, service: &'a ServiceName) -> &'a str {
+    ServiceCause::decode(&finding.cause, service).map_or(finding.cause.as_str(), |decoded| decoded.cause)
+}
+
+pub(super) fn add_secondary(diagnosis: &mut Diagnosis, cause: &str) {
+    diagnosis.evidence.push(Evidence::Observation(format!("also: {cause}")));
+}
+
+fn most_severe(first: Option<HealthSeverity>, second: Option<HealthSeverity>) -> Option<HealthSeverity> {
+    first.into_iter().chain(second).min()
+}

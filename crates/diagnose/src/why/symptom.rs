@@ -1,0 +1,114 @@
+//! The symptoms of a service that stays up: what its clients experience, and the rate of its error lines. A symptom is
+//! judged on the current replicas only, and ends when later requests contradict it. Causes are not determined here.
+
+mod counters;
+mod error_lines;
+mod failures;
+mod finding;
+mod latency;
+mod measurements;
+mod paths;
+mod statuses;
+mod summary;
+mod tally;
+#[cfg(test)]
+mod tests;
+
+use orca_cluster::view::View;
+use orca_model::diagnosis::health::HealthSeverity;
+use orca_model::human::count;
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::requests::RequestRecord;
+
+pub use self::finding::{Symptom, SymptomKind};
+use self::measurements::{Measurements, RequestWindow, Subject};
+pub use self::summary::summary;
+
+/// Other replicas need this many successes to show that a symptom is limited to one.
+const COMPARISON_SUCCESSES_MIN: usize = 3;
+
+const RULES: [Rule; 4] = [
+    Rule { judge: failures::judge, is_affected: RequestRecord::is_failure },
+    Rule { judge: statuses::judge_redirects, is_affected: statuses::is_local_redirect },
+    Rule { judge: statuses::judge_client_errors, is_affected: RequestRecord::is_client_error },
+    Rule { judge: latency::judge, is_affected: latency::is_delayed },
+];
+
+/// A rule that applies to a whole service and to each of its replicas.
+struct Rule {
+    judge: fn(&Subject<'_>) -> Option<Symptom>,
+    is_affected: fn(&RequestRecord) -> bool,
+}
+
+/// The current symptoms of a service, worst first.
+pub fn symptoms(view: View<'_>, name: &ServiceName) -> Vec<Symptom> {
+    let Some(service) = Measurements::collect(view, name) else { return Vec::new() };
+
+    let mut symptoms = Vec::new();
+    if !service.replicas.is_empty() {
+        symptoms.extend(RULES.iter().filter_map(|rule| rule.apply(&service)));
+    }
+    symptoms.extend(failures::judge_unserved(&service));
+
+    for symptom in paths::judge(&service).into_iter().chain(counters::judge(&service)) {
+        if symptoms.iter().all(|known: &Symptom| !known.kind.includes(symptom.kind)) {
+            symptoms.push(symptom);
+        }
+    }
+    if let Some(symptom) = symptoms.iter_mut().find(|symptom| symptom.kind <= SymptomKind::Unreachable) {
+        symptom.evidence.extend(counters::proxy_errors(&service));
+    }
+    symptoms.extend(error_lines::judge(&service));
+
+    symptoms.sort_by_key(|symptom| (symptom.severity, symptom.kind));
+    symptoms
+}
+
+impl Rule {
+    fn apply(&self, service: &Measurements<'_>) -> Option<Symptom> {
+        let overall = (self.judge)(&service.subject());
+        let Some(mut symptom) = self.limited_to_replicas(service) else { return overall };
+
+        symptom.severity = overall.map_or(HealthSeverity::Warning, |overall| overall.severity);
+        Some(symptom)
+    }
+
+    /// The symptom of the first affected replica, if other replicas are clearly not affected.
+    fn limited_to_replicas(&self, service: &Measurements<'_>) -> Option<Symptom> {
+        if service.replicas.len() < 2 {
+            return None;
+        }
+
+        let mut affected: Vec<(ReplicaId, Symptom)> = Vec::new();
+        let mut others = RequestWindow::default();
+        for (id, window) in &service.replicas {
+            let symptom = (self.judge)(&service.replica_subject(*id, window));
+            match symptom.filter(|_| self.affected_percent(window) >= 25) {
+                Some(symptom) => affected.push((*id, symptom)),
+                None => others.add(window),
+            }
+        }
+
+        let successes = others.records().filter(|request| request.is_success()).count();
+        if successes < COMPARISON_SUCCESSES_MIN || self.affected_percent(&others) > 5 {
+            return None;
+        }
+
+        let ids: Vec<String> = affected.iter().map(|(id, _)| id.to_string()).collect();
+        let (id, mut symptom) = affected.into_iter().next()?;
+        symptom.replica = Some(id);
+        symptom.cause = match ids.len() {
+            1 => format!("only replica {id} is affected: {}", symptom.cause),
+            _ => format!("only replicas {} are affected; for {id}, {}", ids.join(", "), symptom.cause),
+        };
+
+        let other_replicas = count((service.replicas.len() - ids.len()) as u64, "other replica");
+        symptom.evidence.push(format!("{other_replicas}: {}", summary::of_window(&others, service.view.now)));
+        Some(symptom)
+    }
+
+    fn affected_percent(&self, window: &RequestWindow) -> usize {
+        let affected = window.records().filter(|request| (self.is_affected)(request)).count();
+        affected * 100 / window.latest.len().max(1)
+    }
+}

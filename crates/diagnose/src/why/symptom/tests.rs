@@ -1,0 +1,203 @@
+//! Tables of simulated traffic. [`simulation`] describes the scripts.
+
+mod simulation;
+
+use std::time::Duration;
+
+use orca_model::diagnosis::health::HealthSeverity::{self, Critical, Warning};
+use orca_model::id::{ReplicaId, Revision};
+
+use self::simulation::{START, Simulation};
+use super::SymptomKind::{
+    self, Abandoned, ClientErrors, ErrorLines, FailingPath, RedirectLoop, ServerErrors, Slow, Timeouts, Unreachable,
+};
+
+const SITE: &str = "port = 80\ndomain = \"shop.test\"";
+const DATABASE: &str = "port = 5432";
+const WORKER: &str = "";
+
+/// A script, and the kind, severity and part of the cause of its worst symptom.
+const BROKEN_SITES: &[(&str, SymptomKind, HealthSeverity, &str)] = &[
+    ("5 every 20000: / 500", ServerErrors, Critical, "5 of its last 5 requests failed with status 500"),
+    ("3 every 3600000: / 502; wait 1800", ServerErrors, Critical, "3 of its last 3 requests failed"),
+    ("40 every 30000: / 200; 3 every 30000: / 500", ServerErrors, Warning, "its last 3 requests failed"),
+    ("60 every 10000: /healthz 200 4x, / 500", ServerErrors, Critical, "failed with status 500"),
+    ("40 every 10000: /# 404 3x, / 500", ServerErrors, Critical, "failed with status 500"),
+    ("700 every 100: /a 200 9x, /# 500", ServerErrors, Warning, "requests in the last minute failed"),
+    ("700 every 100: / 200; deploy; 700 every 100: / 200 33x, /# 500", ServerErrors, Warning, "in the last minute"),
+    ("6 every 20000: / 504 60000ms left", Timeouts, Critical, "failed with status 504"),
+    ("4 every 20000: / 502 unserved", Unreachable, Critical, "4 of its last 4 requests reached no replica"),
+    ("700 every 100: / 200 24x, /checkout 500", FailingPath, Warning, "requests for /checkout failed with status 500"),
+    (
+        "200 every 20000: / 200 24x, /orders/17/pay 500 POST",
+        FailingPath,
+        Warning,
+        "8 of the last 8 requests for /orders/*/pay",
+    ),
+    ("60 every 1000: /status 400", ClientErrors, Critical, "20 of its last 20 requests got status 400"),
+    ("5 every 20000: / 403", ClientErrors, Critical, "5 of its last 5 requests got status 403"),
+    ("60 every 1000: /# 404", ClientErrors, Warning, "got status 404, and none succeeded"),
+    ("30 every 20000: / 200; 5 every 20000: / 404", ClientErrors, Critical, "got status 404"),
+    ("30 every 10: / 200; 60 every 1000: /status 400", ClientErrors, Warning, "got status 400"),
+    ("40 every 5000: /health 200, / 403", ClientErrors, Critical, "got status 403"),
+    ("100 every 1000: /api 200; 90 every 1000: /api 401", ClientErrors, Warning, "got status 401"),
+    ("20 every 9000: /api 200; deploy; 10 every 9000: /api 401", ClientErrors, Warning, "got status 401"),
+    ("40 every 5000: /health 200, / 404", ClientErrors, Warning, "got status 404"),
+    ("60 every 500: / 200, /app.js 200; deploy; 60 every 500: / 200, /app.js 404", ClientErrors, Warning, "/app.js"),
+    ("60 every 1000: / 301 >/", RedirectLoop, Critical, "were redirected in a loop (status 301)"),
+    ("20 every 50: / 302 >/login, /login 302 >/", RedirectLoop, Critical, "in a loop"),
+    ("6 every 20000: / 301 >nowhere", RedirectLoop, Critical, "to localhost or without a location"),
+    ("3 every 30000: / 200 20000ms", Slow, Warning, "3 of its last 3 requests waited about 20.0 s"),
+    ("30 every 10: / 200; wait 20; 30 every 1000: /slow 200 20000ms", Slow, Warning, "waited about 20.0 s"),
+    ("100 every 1000: /# 200; 20 every 1000: /# 200 1500ms", Slow, Warning, "waited about 1.5 s"),
+    ("30 every 1000: / 200; deploy; 200 every 1000: / 200 1500ms", Slow, Warning, "waited about 1.5 s"),
+    ("200 every 500: / 200, /find 200; 200 every 500: / 200, /find 200 4000ms", Slow, Warning, "/find waited"),
+    ("398 every 100: / 200 35000ms left", Abandoned, Critical, "clients gave up on 20 of its last 20 requests"),
+    ("30 every 1000: / - 1000ms left", Abandoned, Critical, "clients gave up"),
+];
+
+const NOISY_SITES: &[&str] = &[
+    // Crawlers and scanners.
+    "3 every 1000: / 200; wait 120; 200 every 200: /# 404",
+    "100 every 500: /wp-login.php 404, /.env 403, /robots.txt 404, /cgi-bin/test 500",
+    "20 every 1000: /items/1 200; wait 120; 50 every 500: /items/99999 404",
+    "10 every 1000: /api 200; wait 120; 10 every 30000: / 404",
+    "10 every 1000: / 200; deploy; 50 every 500: /# 404",
+    // Callers without credentials.
+    "100 every 500: /api 401",
+    "1500 every 200: /api 401 30x, /api 200, / 404",
+    "100 every 1000: /api 200; wait 120; 100 every 200: /api 401",
+    // Redirects by design.
+    "100 every 500: /# 301, /old 404",
+    "50 every 30000: / 302 >/login",
+    "90 every 500: / 302 >/login, /login 200",
+    // Long polls, reports, streams and downloads.
+    "50 every 1000: /updates 200 poll",
+    "2 every 100: /next 200 25000ms, / 200; 200 every 1000: /next 200 25000ms 9x, / 200",
+    "20 every 5000: /generate 200 12000ms POST",
+    "60 every 1000: /socket 101, /feed 200, /image.iso 200 100ms",
+    "300 every 500: /# 200 3x, /# 200 1500ms 2x",
+    // Closed tabs.
+    "200 every 300: / 200, / - 100ms",
+    "200 every 300: / 200 9x, / 200 1200ms left",
+    // Rare failures.
+    "1500 every 50: / 200 99x, / 500",
+    "100 every 20000: / 200 30x, / 500 2x",
+    "1000 every 100: / 200 300x, /export 500",
+    // Optional dependencies and clients' mistakes.
+    "5 every 100: / 200; log 60 every 1000: connect ECONNREFUSED 127.0.0.1:11211",
+    "5 every 100: / 200; wait 100; log 60 every 1000: ERROR invalid coupon code",
+];
+
+/// Scripts that have a symptom at some time, and none at the end.
+const RECOVERED_SITES: &[&str] = &[
+    "5 every 20000: / 500; 3 every 20000: / 200",
+    "600 every 100: / 500; 30 every 100: / 200",
+    "10 every 100: /status 500; wait 10; 1 every 100: / 200; wait 65",
+    "600 every 100: / 500; deploy",
+    "600 every 100: / 500; crash",
+    "5 every 1000: / 500; wait 4000",
+    "300 every 100: / 200 24x, /checkout 500; wait 5; 4 every 1000: /checkout 200",
+    "300 every 100: / 200 24x, /checkout 500; deploy; 20 every 100: / 200",
+    "60 every 1000: / 403; 1 every 1000: / 200",
+    "60 every 1000: / 301 >/; 1 every 1000: / 200",
+    "20 every 1000: / 200 20000ms; 4 every 1000: / 200",
+    "20 every 1000: / 502 unserved; wait 70",
+    "log 30 every 2000: connection refused; wait 35",
+    "log 30 every 2000: connection refused; deploy",
+];
+
+#[test]
+fn a_site_that_is_useless_to_its_visitors_has_a_symptom() {
+    let mut misses = Vec::new();
+    for (script, kind, severity, cause) in BROKEN_SITES {
+        let symptoms = Simulation::run(SITE, script).symptoms();
+        let is_expected = symptoms.first().is_some_and(|worst| {
+            (worst.kind, worst.severity, worst.replica) == (*kind, *severity, None) && worst.cause.contains(cause)
+        });
+        if !is_expected {
+            misses.push(format!("{script}: {symptoms:?}"));
+        }
+    }
+    assert!(misses.is_empty(), "{misses:#?}");
+}
+
+#[test]
+fn a_noisy_site_never_has_a_symptom() {
+    let alarms =
+        NOISY_SITES.iter().filter_map(|script| Some((script, Simulation::run(SITE, script).first_alarm?.cause)));
+    assert_eq!(alarms.collect::<Vec<_>>(), []);
+}
+
+#[test]
+fn a_symptom_ends_with_its_fault() {
+    let mut misses = Vec::new();
+    for script in RECOVERED_SITES {
+        let simulation = Simulation::run(SITE, script);
+        if simulation.first_alarm.is_none() || !simulation.symptoms().is_empty() {
+            misses.push(format!("{script}: {:?}", simulation.symptoms()));
+        }
+    }
+    assert!(misses.is_empty(), "{misses:#?}");
+}
+
+#[test]
+fn one_bad_replica_of_three_is_named() {
+    for (bad, kind) in [("/ 500", ServerErrors), ("/ 403", ClientErrors), ("/ 200 9000ms", Slow)] {
+        for pace in ["300 every 100", "18 every 20000"] {
+            let symptoms = Simulation::run(SITE, &format!("{pace}: / 200, {bad}, / 200")).symptoms();
+            let worst = symptoms.first().map(|worst| (worst.kind, worst.replica));
+            assert_eq!(worst, Some((kind, Some(ReplicaId(11)))), "{pace}: {bad}");
+        }
+    }
+}
+
+#[test]
+fn a_revision_is_blamed_only_if_it_has_had_the_symptom_from_its_start() {
+    for bad in ["/ 500", "/ 404", "/ 302 >/", "/ 200 8000ms"] {
+        for (before, after, expected) in [("/ 200", 0, Some(Revision(2))), ("/ 200", 100, None), (bad, 0, None)] {
+            let script = format!("30 every 1000: {before}; deploy; {after} every 1000: / 200; 40 every 1000: {bad}");
+            assert_eq!(Simulation::run(SITE, &script).symptoms()[0].introduced_by, expected, "{script}");
+        }
+    }
+}
+
+#[test]
+fn a_symptom_dates_from_its_first_request_on_the_clock_of_the_leader() {
+    for bad in ["/ 500", "/ 403", "/ 200 8000ms"] {
+        let script = format!("100 every 1000: / 200; 300 every 1000: {bad}");
+        let elapsed = Simulation::run(SITE, &script).symptoms()[0].since.since(START);
+        assert!((Duration::from_secs(105)..Duration::from_secs(120)).contains(&elapsed), "{bad}: {elapsed:?}");
+    }
+}
+
+#[test]
+fn continuous_error_lines_are_a_symptom_unless_they_are_part_of_normal_work() {
+    for (keys, script, is_symptom) in [
+        (WORKER, "log 20 every 2000: write failed: OOM command not allowed when used memory > 'maxmemory'", true),
+        (WORKER, "log 60 every 700: taking a job | dial tcp 10.0.0.7:6380: connection refused | retrying", true),
+        (WORKER, "log 8 every 60000: ERROR the invoice was rejected", true),
+        (DATABASE, "log 20 every 2000: could not write to file: No space left on device", true),
+        (SITE, "5 every 100: / 200; wait 100; log 20 every 2000: smtp: connection refused", true),
+        (WORKER, "log 60 every 1000: checked 40 links, 0 errors | INFO error rate is 0.1", false),
+        (WORKER, "log 10 every 1000: waiting for the database: connection refused; wait 60", false),
+        (WORKER, "log 100 every 500: done | done | done | done | done | done | ERROR invalid address", false),
+        (DATABASE, "log 60 every 1000: ERROR:  duplicate key value violates unique constraint", false),
+    ] {
+        let alarm = Simulation::run(keys, script).first_alarm.map(|alarm| (alarm.kind, alarm.replica));
+        assert_eq!(alarm, is_symptom.then_some((ErrorLines, Some(ReplicaId(10)))), "{script}");
+    }
+}
+
+#[test]
+fn the_summary_has_the_last_minute_or_the_latest_requests_of_the_current_replicas() {
+    for (script, expected) in [
+        ("wait 60", "no recent HTTP requests"),
+        ("212 every 100: / 200", "212 requests in the last minute, all 2xx, p99 41 ms"),
+        ("4 every 60000: / 200 3x, /a 404", "4 requests in the last 4m, 3 with 2xx, 1 with 4xx, p99 41 ms"),
+        ("2 every 100: / - 1000ms left", "2 requests in the last minute, 2 abandoned, p99 1.0 s"),
+        ("50 every 100: / 500; deploy; 1 every 100: / 200", "1 request in the last minute, 2xx, p99 41 ms"),
+    ] {
+        assert_eq!(Simulation::run(SITE, script).summary(), expected);
+    }
+}

@@ -1,0 +1,261 @@
+//! Runs a script of traffic through the samples and histories of two nodes whose clocks differ from the leader's.
+//!
+//! A script has steps, separated by `;`:
+//!
+//! - `COUNT every MILLIS: REQUEST, REQUEST` sends the listed requests in turn, to the three replicas in turn. A request is
+//!   `PATH STATUS`, with the status `-` if there is none, and any of `24x` (repeated), `POST`, `2000ms`, `poll`, `left`,
+//!   `unserved`, `>/target` and `>nowhere`. A `#` in the path is replaced with a different word each time.
+//! - `log COUNT every MILLIS: LINE | LINE` makes the first replica log the lines in turn.
+//! - `wait SECONDS`, `deploy` (replaces the replicas with those of a new revision) and `crash` (restarts them in place).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::apply::Apply as _;
+use orca_cluster::inventory::Inventory;
+use orca_cluster::view::View;
+use orca_config::toml::{self, SourceFile};
+use orca_model::command::put::PutServices;
+use orca_model::command::{Command, Entry, NewNode};
+use orca_model::event::Actor;
+use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::error_lines::{ErrorLineHistory, LineCounts};
+use orca_model::report::replica::{Exit, NodeReport, Phase, ReplicaReport};
+use orca_model::report::requests::{
+    RedirectTarget, RequestHistory, RequestPath, RequestRecord, RequestSample, SampleSource,
+};
+use orca_model::report::symptoms::Symptoms;
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
+use orca_model::state::{Placement, PlacementState, State, Window};
+use orca_model::time::Timestamp;
+
+use crate::why::symptom::{Symptom, summary, symptoms};
+
+pub const START: Timestamp = Timestamp(1_000_000_000);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const REPLICAS: u64 = 3;
+
+pub struct Simulation {
+    name: ServiceName,
+    state: State,
+    nodes: [Node; 2],
+    revision: Revision,
+    replica_report: ReplicaReport,
+    now: Timestamp,
+    sample_due: Timestamp,
+    sent: u64,
+    /// The first symptom that any sample has shown.
+    pub first_alarm: Option<Symptom>,
+}
+
+#[derive(Default)]
+struct Node {
+    id: NodeId,
+    clock_ahead: Duration,
+    samples: BTreeMap<Option<(ReplicaId, Revision)>, RequestSample>,
+    history: RequestHistory,
+    lines: LineCounts,
+    error_lines: ErrorLineHistory,
+    symptoms: Symptoms,
+}
+
+impl Simulation {
+    /// Runs a script against a service with these keys, until the sample after its last step.
+    pub fn run(keys: &str, script: &str) -> Simulation {
+        let mut simulation = Simulation::new(keys);
+        for step in script.split(';') {
+            simulation.step(step.trim());
+        }
+        simulation.advance(SAMPLE_INTERVAL);
+        simulation
+    }
+
+    pub fn symptoms(&self) -> Vec<Symptom> {
+        self.with_view(symptoms)
+    }
+
+    pub fn summary(&self) -> String {
+        self.with_view(summary).unwrap().to_string()
+    }
+
+    fn new(keys: &str) -> Simulation {
+        let name: ServiceName = "shop/web".parse().unwrap();
+        let text = format!("[[service]]\nname = \"web\"\nimage = \"app:1\"\n{keys}");
+        let project = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
+        let admissions = ["n1", "n2"].map(|node| NewNode::server(node, "", SealingPublicKey(OpaqueBytes(vec![]))));
+        let deploy = Command::PutServices(PutServices::replacing_project(project));
+
+        let mut state = State::default();
+        for command in admissions.map(Command::Admit).into_iter().chain([deploy]) {
+            let index = state.generation.0 + 1;
+            state.apply(index, Entry { at: START, actor: Actor::Orca, source: None, command });
+        }
+
+        let nodes = [(1, 7), (2, 90_000)].map(|(id, ahead_secs)| Node {
+            id: NodeId(id),
+            clock_ahead: Duration::from_secs(ahead_secs),
+            ..Node::default()
+        });
+        let mut simulation = Simulation {
+            replica_report: ReplicaReport::minimal(name.clone(), Revision(1), Phase::Ready, START),
+            name,
+            state,
+            nodes,
+            revision: Revision(0),
+            now: START,
+            sample_due: START + SAMPLE_INTERVAL,
+            sent: 0,
+            first_alarm: None,
+        };
+        simulation.deploy();
+        simulation
+    }
+
+    fn step(&mut self, step: &str) {
+        let (head, items) = step.split_once(": ").unwrap_or((step, ""));
+        match head.split(' ').collect::<Vec<_>>()[..] {
+            ["deploy"] => self.deploy(),
+            ["crash"] => self.crash(),
+            ["wait", seconds] => self.advance(Duration::from_secs(seconds.parse().unwrap())),
+            ["log", count, "every", millis] => {
+                for line in items.split(" | ").cycle().take(count.parse().unwrap()) {
+                    self.advance(Duration::from_millis(millis.parse().unwrap()));
+                    self.nodes[0].lines.count(line.as_bytes());
+                }
+            }
+            [count, "every", millis] => {
+                let requests = items.split(", ").flat_map(|request| std::iter::repeat_n(request, repetitions(request)));
+                for request in requests.cycle().take(count.parse().unwrap()) {
+                    self.advance(Duration::from_millis(millis.parse().unwrap()));
+                    self.send(request);
+                }
+            }
+            _ => panic!("unknown step: {step}"),
+        }
+    }
+
+    fn replica(&self, index: u64) -> ReplicaId {
+        ReplicaId(self.revision.0 * 10 + index)
+    }
+
+    fn deploy(&mut self) {
+        self.advance(SAMPLE_INTERVAL);
+        for index in 0..REPLICAS {
+            let id = self.replica(index);
+            self.state.placements.remove(&id);
+        }
+
+        self.revision = Revision(self.revision.0 + 1);
+        self.replica_report = ReplicaReport::minimal(self.name.clone(), self.revision, Phase::Ready, self.now);
+        for index in 0..REPLICAS {
+            let placement = Placement {
+                service: self.name.clone(),
+                revision: self.revision,
+                node: NodeId(1),
+                since: self.now,
+                state: PlacementState::Serve,
+                gpus: Vec::new(),
+            };
+            let id = self.replica(index);
+            self.state.placements.insert(id, placement);
+        }
+    }
+
+    fn crash(&mut self) {
+        self.advance(2 * SAMPLE_INTERVAL);
+        let exit = serde_json::json!({
+            "at": self.now, "code": 1, "out_of_memory": false, "after_ms": 1000, "last_lines": [],
+        });
+        self.replica_report.last_exit = Some(serde_json::from_value::<Exit>(exit).unwrap());
+        self.replica_report.since = self.now;
+    }
+
+    fn send(&mut self, request: &str) {
+        let replica = (self.replica(self.sent % REPLICAS), self.revision);
+        let replica = (!request.contains("unserved")).then_some(replica);
+        let node = &mut self.nodes[usize::from(self.sent % 7 < 3)];
+
+        let word: String = self.sent.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect();
+        let record = parse_request(&request.replace('#', &word), self.now + node.clock_ahead);
+        node.samples.entry(replica).or_default().record(&record);
+        self.sent += 1;
+    }
+
+    fn advance(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.sample_due <= end {
+            self.now = self.sample_due;
+            // Nothing happens during a long wait, so most of its samples are skipped.
+            self.sample_due = self.now + SAMPLE_INTERVAL.max(end.since(self.now) / 4);
+
+            let first_replica = self.replica(0);
+            for node in &mut self.nodes {
+                node.sample(&self.name, first_replica, self.now);
+            }
+            if self.first_alarm.is_none() {
+                self.first_alarm = self.symptoms().into_iter().next();
+            }
+        }
+        self.now = end;
+    }
+
+    fn with_view<T>(&self, read: fn(View<'_>, &ServiceName) -> T) -> T {
+        let mut inventory = Inventory::new(START);
+        for node in &self.nodes {
+            let symptoms = Some(Arc::new(node.symptoms.clone()));
+            let mut report = NodeReport { at: self.now + node.clock_ahead, symptoms, ..NodeReport::default() };
+            for index in (0..REPLICAS).filter(|_| node.id == NodeId(1)) {
+                report.replicas.insert(self.replica(index), Arc::new(self.replica_report.clone()));
+            }
+            inventory.record(node.id, report, self.now);
+        }
+
+        let windows: BTreeMap<ServiceName, Window> = BTreeMap::new();
+        let view = View {
+            state: &self.state,
+            inventory: &inventory,
+            sent_versions: &BTreeMap::new(),
+            recent_traffic: &windows,
+            now: self.now,
+        };
+        read(view, &self.name)
+    }
+}
+
+impl Node {
+    fn sample(&mut self, service: &ServiceName, logging_replica: ReplicaId, leader_time: Timestamp) {
+        let now = leader_time + self.clock_ahead;
+        let samples = self.samples.iter_mut().filter_map(|(replica, sample)| {
+            Some((SampleSource { service: service.clone(), replica: *replica }, sample.take(now, now)?))
+        });
+        self.symptoms.requests = self.history.advance(samples.collect(), now);
+
+        let lines = BTreeMap::from([(logging_replica, std::mem::take(&mut self.lines))]);
+        self.symptoms.error_lines = self.error_lines.advance(&lines, now);
+    }
+}
+
+fn repetitions(request: &str) -> usize {
+    request.split(' ').find_map(|word| word.strip_suffix('x')?.parse().ok()).unwrap_or(1)
+}
+
+fn parse_request(text: &str, at: Timestamp) -> RequestRecord {
+    let words: Vec<&str> = text.split(' ').collect();
+    let millis = words.iter().find_map(|word| word.strip_suffix("ms")?.parse::<u64>().ok()).unwrap_or(40);
+    let redirect = words.iter().find_map(|word| word.strip_prefix('>')).map(|target| match target {
+        "nowhere" => RedirectTarget::Unusable,
+        path => RedirectTarget::SameHost(RequestPath::new(path.as_bytes()).fingerprint()),
+    });
+
+    RequestRecord {
+        at,
+        path: RequestPath::new(words[0].as_bytes()),
+        status: words[1].parse().ok(),
+        wait_us: (!words.contains(&"poll")).then_some(millis * 1000),
+        is_write: words.contains(&"POST"),
+        is_abandoned: words.contains(&"left"),
+        redirect,
+        ..RequestRecord::default()
+    }
+}

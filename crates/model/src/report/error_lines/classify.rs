@@ -1,0 +1,231 @@
+//! Decides whether a log line reports an error. The word "error" alone proves nothing: it also appears in `0 errors`, in
+//! `"error":null` and in requested URLs. The first log level in the line decides, and without one, the name of an
+//! exception or a phrase such as "connection refused".
+
+/// Bounds the work for each line.
+const SCANNED_BYTES_MAX: usize = 400;
+/// No keyword is longer.
+const KEYWORD_LENGTH_MAX: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LineKind {
+    /// An empty or indented line.
+    Continuation,
+    Normal,
+    Error,
+    /// A failure of a dependency or of the system.
+    SystemError,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keyword {
+    /// A level below warning.
+    InfoLevel,
+    WarningLevel,
+    ErrorLevel,
+    /// A word that marks an error in a line without a level.
+    Error,
+    SystemError,
+    /// The line is about telemetry or a missing static file, on which the program's work does not depend.
+    Harmless,
+}
+
+/// A run of letters and digits, with the text around it.
+#[derive(Debug, Clone, Copy)]
+struct Word<'a> {
+    before: &'a [u8],
+    text: &'a [u8],
+    after: &'a [u8],
+}
+
+pub(super) fn classify(line: &[u8]) -> LineKind {
+    if line.first().is_none_or(u8::is_ascii_whitespace) {
+        return LineKind::Continuation;
+    }
+
+    let line = &line[..line.len().min(SCANNED_BYTES_MAX)];
+    let mut level = None;
+    let mut has_error = false;
+    let mut has_system_error = false;
+    let mut position = 0;
+    while let Some(word) = next_word(line, &mut position) {
+        match keyword(word) {
+            Some(Keyword::InfoLevel) if level.is_none() => return LineKind::Normal,
+            Some(Keyword::Harmless) => return LineKind::Normal,
+            Some(found @ (Keyword::WarningLevel | Keyword::ErrorLevel)) => level = level.or(Some(found)),
+            Some(Keyword::Error) => has_error = true,
+            Some(Keyword::SystemError) => has_system_error = true,
+            Some(Keyword::InfoLevel) | None => {}
+        }
+    }
+
+    if has_system_error {
+        LineKind::SystemError
+    } else if level.map_or(has_error, |level| level == Keyword::ErrorLevel) {
+        LineKind::Error
+    } else {
+        LineKind::Normal
+    }
+}
+
+fn next_word<'a>(line: &'a [u8], position: &mut usize) -> Option<Word<'a>> {
+    let mut start = *position;
+    while !line.get(start)?.is_ascii_alphabetic() {
+        start += 1;
+    }
+
+    // The `m` that ends a colour sequence is not part of the word.
+    if line[start] == b'm' && line[start.saturating_sub(12)..start].contains(&0x1b) {
+        let parameters = line[..start].iter().rev().take_while(|byte| byte.is_ascii_digit() || **byte == b';').count();
+        start += usize::from(line[..start - parameters].ends_with(b"\x1b["));
+    }
+
+    let length = line[start..].iter().take_while(|byte| byte.is_ascii_alphanumeric()).count();
+    *position = start + length;
+    Some(Word { before: &line[..start], text: &line[start..*position], after: &line[*position..] })
+}
+
+fn keyword(word: Word<'_>) -> Option<Keyword> {
+    // A client chooses the words in a URL.
+    if word.text.len() < 3 || matches!(word.before.last(), Some(b'/' | b'?' | b'&')) {
+        return None;
+    }
+    if word.is_exception() {
+        return Some(Keyword::Error);
+    }
+
+    let mut buffer = [0; KEYWORD_LENGTH_MAX];
+    let lowercase = buffer.get_mut(..word.text.len())?;
+    lowercase.copy_from_slice(word.text);
+    lowercase.make_ascii_lowercase();
+
+    let (keyword, applies) = match &*lowercase {
+        b"info" | b"inf" | b"debug" | b"dbg" | b"trace" | b"notice" => (Keyword::InfoLevel, word.is_level()),
+        b"warn" | b"wrn" | b"warning" => (Keyword::WarningLevel, word.is_level()),
+        b"error" | b"err" | b"fatal" | b"crit" | b"critical" | b"severe" | b"emerg" | b"panic" if word.is_level() => {
+            (Keyword::ErrorLevel, true)
+        }
+        b"error" | b"failed" => (Keyword::Error, word.introduces_message()),
+        b"traceback" | b"panicked" | b"unhandled" | b"uncaught" => (Keyword::Error, true),
+        b"cannot" | b"unable" => (Keyword::Error, true),
+        b"level" => (Keyword::ErrorLevel, word.precedes(&["\":50", "\":60"])),
+        b"econnrefused" | b"enotfound" | b"etimedout" | b"ehostunreach" | b"enetunreach" | b"enospc" | b"emfile"
+        | b"erofs" | b"eacces" | b"misconf" | b"noauth" | b"wrongpass" => (Keyword::SystemError, true),
+        b"readonly" | b"oom" => (Keyword::SystemError, word.precedes(&[" you can", " command not", " database"])),
+        b"refused" => (Keyword::SystemError, word.follows(&["connection ", "connect "])),
+        b"connect" => (Keyword::SystemError, word.follows(&["not ", "n't ", "unable to ", "failed to "])),
+        b"resolve" | b"translate" => (Keyword::SystemError, word.precedes(&[" host"])),
+        b"host" => (Keyword::SystemError, word.follows(&["no such ", "no route to ", "unknown "])),
+        b"resolution" => (Keyword::SystemError, word.follows(&["failure in name "])),
+        b"known" => (Keyword::SystemError, word.follows(&["service not "])),
+        b"space" => (Keyword::SystemError, word.precedes(&[" left on"])),
+        b"only" => (Keyword::SystemError, word.precedes(&[" file system", " replica", " transaction"])),
+        b"many" => (Keyword::SystemError, word.precedes(&[" open files", " connections", " clients"])),
+        b"locked" => (Keyword::SystemError, word.follows(&["database is "])),
+        b"verify" => (Keyword::SystemError, word.follows(&["certificate "])),
+        b"x509" => (Keyword::SystemError, word.precedes(&[": "])),
+        b"statsd" | b"dogstatsd" | b"telemetry" | b"opentelemetry" | b"otel" | b"otlp" | b"jaeger" | b"zipkin"
+        | b"datadog" | b"ddtrace" | b"sentry" => (Keyword::Harmless, true),
+        b"open" => (Keyword::Harmless, word.precedes(&["() \""])),
+        _ => return None,
+    };
+    applies.then_some(keyword)
+}
+
+impl Word<'_> {
+    /// Whether it is written as a log level: `ERROR`, `[error]`, `level=error`, or `error:` at the start.
+    fn is_level(&self) -> bool {
+        let is_key = matches!(self.after.first(), Some(b'=' | b'_')) || self.after.starts_with(b"\":");
+        if is_key || self.before.ends_with(b"_") {
+            return false;
+        }
+
+        self.text.iter().all(u8::is_ascii_uppercase)
+            || (self.follows(&["[", ":"]) && matches!(self.after.first(), Some(b']' | b' ')))
+            || self.follows(&["level=", "level=\"", "lvl=", "level\":\"", "level\": \"", "severity\":\""])
+            || (self.before.is_empty() && self.after.starts_with(b":"))
+            || (self.before.ends_with(b"\t") && self.after.starts_with(b"\t"))
+    }
+
+    /// Whether it has the form of `KeyError:` or `java.io.IOException`.
+    fn is_exception(&self) -> bool {
+        let is_class = (self.text.len() > 5 && self.text.ends_with(b"Error")) || self.text.ends_with(b"Exception");
+        is_class && matches!(self.after, [] | [b':', b' ', ..] | [b'(', ..])
+    }
+
+    /// Whether a description follows, and not a count or a statement that there was no error.
+    fn introduces_message(&self) -> bool {
+        let is_negated = self.follows(&["no ", " 0 ", "without "]) || self.precedes(&[": none", ": null", ": nil"]);
+        let has_text = matches!(self.after, [b':', b' ', next, ..] if !next.is_ascii_digit() && *next != b'<');
+        !is_negated && (has_text || self.precedes(&[" to ", " while ", " connecting", " processing", " with "]))
+    }
+
+    fn follows(&self, prefixes: &[&str]) -> bool {
+        prefixes.iter().any(|prefix| {
+            let start = self.before.len().saturating_sub(prefix.len());
+            self.before[start..].eq_ignore_ascii_case(prefix.as_bytes())
+        })
+    }
+
+    fn precedes(&self, suffixes: &[&str]) -> bool {
+        suffixes.iter().any(|suffix| {
+            self.after.get(..suffix.len()).is_some_and(|text| text.eq_ignore_ascii_case(suffix.as_bytes()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINES: &[(LineKind, &str)] = &[
+        (LineKind::SystemError, "dial tcp 10.0.0.7:6380: connect: connection refused"),
+        (LineKind::SystemError, "ConnectionRefusedError: [Errno 111] Connection refused"),
+        (LineKind::SystemError, "WARN queue: connect ECONNREFUSED 10.0.0.7:6380, retrying"),
+        (LineKind::SystemError, "write failed: OOM command not allowed when used memory > 'maxmemory'."),
+        (LineKind::SystemError, "READONLY You can't write against a read only replica."),
+        (LineKind::SystemError, "OSError: [Errno 28] No space left on device"),
+        (LineKind::Error, "2026-03-01 10:00:00,123 ERROR job 7 was rejected; more INFO follows"),
+        (LineKind::Error, "\x1b[1;31mERROR\x1b[0m job 7 was rejected"),
+        (LineKind::Error, r#"{"time":1,"level":"error","msg":"job 7 was rejected"}"#),
+        (LineKind::Error, r#"{"level":50,"msg":"job 7 was rejected"}"#),
+        (LineKind::Error, "ts=1 level=error msg=rejected"),
+        (LineKind::Error, "KeyError: 'price'"),
+        (LineKind::Error, "Traceback (most recent call last):"),
+        (LineKind::Error, "2026/03/01 10:00:00 failed to send the invoice"),
+        (LineKind::Normal, "processed 120 rows, 0 errors, failed: 0, error: none"),
+        (LineKind::Normal, "epoch 3: error 0.012, mean squared error: 0.3"),
+        (LineKind::Normal, r#"{"msg":"done","error":null,"ERROR":0}"#),
+        (LineKind::Normal, "INFO retried after: connection refused"),
+        (LineKind::Normal, "WARNING failed to read the optional file"),
+        (LineKind::Normal, r#"10.0.0.1 - - "GET /ERROR/ECONNREFUSED?error=1 HTTP/1.1" 200"#),
+        (LineKind::Normal, r#"[error] 7#7: *1 open() "/srv/ads.txt" failed (2: No such file or directory)"#),
+        (LineKind::Normal, "ERROR statsd: connection refused"),
+        (LineKind::Continuation, "    raise KeyError(name)"),
+        (LineKind::Continuation, ""),
+    ];
+
+    #[test]
+    fn only_a_level_an_exception_or_a_known_phrase_marks_an_error() {
+        for (kind, line) in LINES {
+            assert_eq!(classify(line.as_bytes()), *kind, "{line}");
+        }
+    }
+
+    #[test]
+    fn an_info_level_decides_whatever_follows() {
+        let mut seed = 47_u64;
+        for _ in 0..2000 {
+            let mut line = Vec::new();
+            for _ in 0..3 {
+                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                let piece = LINES[(seed >> 33) as usize % LINES.len()].1.as_bytes();
+                line.extend(&piece[..(seed >> 20) as usize % (piece.len() + 1)]);
+                line.push((seed >> 50) as u8);
+            }
+
+            assert_eq!(classify(&line) == LineKind::Continuation, line[0].is_ascii_whitespace());
+            assert_eq!(classify(&[b"INFO ", &line[..]].concat()), LineKind::Normal);
+        }
+    }
+}

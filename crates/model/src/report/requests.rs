@@ -1,0 +1,237 @@
+//! The recent HTTP requests of each service, as the proxy of one node saw them. A minute says nothing about a site with
+//! three visits an hour, so the latest requests of each replica are kept individually, next to the counts of the last
+//! minute.
+//!
+//! A worker records requests in a [`RequestSample`], and the node's [`RequestHistory`] collects the samples. Times are
+//! on the node's monotonic clock, like [`NodeReport::at`](crate::report::replica::NodeReport::at).
+
+mod history;
+mod path;
+mod path_history;
+mod sample;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::history::RequestHistory;
+pub use self::path::RequestPath;
+pub use self::sample::{RequestSample, SampleSource, SampledRequests};
+use crate::id::{ReplicaId, Revision};
+use crate::report::traffic::{Histogram, is_zero};
+use crate::time::Timestamp;
+
+/// The number of requests that are kept individually for each replica.
+pub const LATEST_REQUESTS_MAX: usize = 20;
+/// A response that starts within this time is quick.
+pub const QUICK_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A response that starts after this time is slow.
+pub const SLOW_WAIT_MIN: Duration = Duration::from_secs(2);
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// Long enough to span the night of a quiet site.
+const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The requests for one service that entered the cluster at one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceRequests {
+    pub replicas: BTreeMap<ReplicaId, RecentRequests>,
+    /// Requests for which no replica accepted a connection.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unserved: RecentRequests,
+    /// All requests of the most recently used templates.
+    pub totals: BTreeMap<Revision, RequestCounts>,
+    /// The paths with the most problems.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<PathProblems>,
+}
+
+/// The recent requests of one replica.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecentRequests {
+    #[serde(skip_serializing_if = "is_zero")]
+    pub last_minute: RequestCounts,
+    /// Oldest first.
+    pub latest: Vec<RequestRecord>,
+    /// The start of the current series of failures.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failing_since: Option<Timestamp>,
+    /// The start of the current series of slow responses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slow_since: Option<Timestamp>,
+    /// The first request after the last successful one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsuccessful_since: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestCounts {
+    pub requests: u64,
+    /// By the first digit of the status: 1xx to 5xx.
+    pub statuses: [u64; 5],
+    /// See [`RequestRecord::is_success`]. Reports leave out those of [health endpoints](RequestPath::is_health_endpoint).
+    pub successes: u64,
+    /// See [`RequestRecord::is_failure`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub failures: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub abandoned: u64,
+    /// The values of [`RequestRecord::wait_us`].
+    pub waits: Histogram,
+}
+
+/// One finished request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestRecord {
+    /// When it finished.
+    pub at: Timestamp,
+    pub path: RequestPath,
+    /// Absent if the client disconnected before the response.
+    pub status: Option<u16>,
+    /// The time from the end of the request to the start of the response, which excludes uploads, downloads and
+    /// streams. Absent for a long poll, which waits by design.
+    pub wait_us: Option<u64>,
+    /// The method is neither GET nor HEAD.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_write: bool,
+    /// The replica ended the response early.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_truncated: bool,
+    /// The client waited, and disconnected before the response.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_abandoned: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<RedirectTarget>,
+    /// For a client error, the number of earlier requests for the same path that succeeded, in any revision.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub earlier_successes: u32,
+}
+
+/// The destination of a redirect that a client cannot leave by following it once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RedirectTarget {
+    /// The [fingerprint](RequestPath::fingerprint) of a path on the same host.
+    SameHost(u32),
+    /// The response has no `Location`, or one on the client's loopback interface.
+    Unusable,
+}
+
+/// The recent requests for a path that has failed, was slow, or is no longer served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PathProblems {
+    pub path: RequestPath,
+    pub revision: Revision,
+    /// The requests of the last minute, or the latest ones if those are more.
+    pub counts: PathCounts,
+    /// The first problem of the series.
+    pub since: Timestamp,
+    /// The first and the last problem in `counts`.
+    pub first: Timestamp,
+    pub last: Timestamp,
+    /// A lower bound of the requests after the last problem.
+    pub requests_after: u64,
+    /// The number of consecutive quick successes before the series, in this revision or else in an earlier one.
+    pub quick_before: u64,
+    /// An earlier revision served the path, and this one never has.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_lost: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PathCounts {
+    pub requests: u64,
+    pub successes: u64,
+    pub quick_successes: u64,
+    pub failures: u64,
+    pub client_errors: u64,
+    pub slow: u64,
+    /// The highest status.
+    pub status: u16,
+}
+
+impl RequestRecord {
+    /// Whether the status is 5xx or the response is incomplete.
+    pub fn is_failure(&self) -> bool {
+        self.is_truncated || self.status.is_some_and(|status| status >= 500)
+    }
+
+    /// Whether the client received content, an upgrade, or the confirmation that its copy is current.
+    pub fn is_success(&self) -> bool {
+        !self.is_truncated && matches!(self.status, Some(100..300 | 304))
+    }
+
+    pub fn is_client_error(&self) -> bool {
+        matches!(self.status, Some(400..500))
+    }
+
+    pub fn wait(&self) -> Option<Duration> {
+        self.wait_us.map(Duration::from_micros)
+    }
+
+    pub fn is_slow(&self) -> bool {
+        self.wait().is_some_and(|wait| wait >= SLOW_WAIT_MIN)
+    }
+}
+
+impl RequestCounts {
+    pub fn record(&mut self, request: &RequestRecord) {
+        self.requests += 1;
+        self.successes += u64::from(request.is_success());
+        self.failures += u64::from(request.is_failure());
+        self.abandoned += u64::from(request.is_abandoned);
+        if let Some(status) = request.status {
+            self.statuses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
+        }
+        if let Some(wait) = request.wait() {
+            self.waits.record(wait);
+        }
+    }
+
+    pub fn add(&mut self, other: &RequestCounts) {
+        // Reported values are untrusted and must not make the leader fail.
+        self.requests = self.requests.saturating_add(other.requests);
+        self.successes = self.successes.saturating_add(other.successes);
+        self.failures = self.failures.saturating_add(other.failures);
+        self.abandoned = self.abandoned.saturating_add(other.abandoned);
+        for (total, count) in self.statuses.iter_mut().zip(other.statuses) {
+            *total = total.saturating_add(count);
+        }
+        self.waits.add(&other.waits);
+    }
+
+    pub fn client_errors(&self) -> u64 {
+        self.statuses[3]
+    }
+}
+
+impl PathCounts {
+    fn record(&mut self, request: &RequestRecord) {
+        let is_quick = request.wait().is_some_and(|wait| wait < QUICK_WAIT_MAX);
+
+        self.requests += 1;
+        self.successes += u64::from(request.is_success());
+        self.quick_successes += u64::from(request.is_success() && is_quick);
+        self.failures += u64::from(request.is_failure());
+        self.client_errors += u64::from(request.is_client_error());
+        self.slow += u64::from(request.is_slow());
+        self.status = self.status.max(request.status.unwrap_or(0));
+    }
+
+    pub fn add(&mut self, other: &PathCounts) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.successes = self.successes.saturating_add(other.successes);
+        self.quick_successes = self.quick_successes.saturating_add(other.quick_successes);
+        self.failures = self.failures.saturating_add(other.failures);
+        self.client_errors = self.client_errors.saturating_add(other.client_errors);
+        self.slow = self.slow.saturating_add(other.slow);
+        self.status = self.status.max(other.status);
+    }
+}
