@@ -47,8 +47,8 @@ SECONDS_MIN = 0.05
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "variants", nargs="+", metavar="[NAME=]ORCA[,VARIABLE=VALUE]...",
-        help="a binary and its environment. The first one also runs as the control, and shares its node with the peers",
+        "variants", nargs="+", metavar="[NAME=]ORCA[,VARIABLE=VALUE|,--OPTION=VALUE]...",
+        help="a binary and its settings. The first one also runs as the control, and shares its node with the peers",
     )
     parser.add_argument(
         "--scenarios", nargs="+", default=["goals"], metavar="NAME",

@@ -13,7 +13,7 @@ import tarfile
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from shutil import which
 from signal import SIGKILL
@@ -46,26 +46,29 @@ JOIN_SCRIPT = 'set -e; for group in $0; do echo $$ >"$group/cgroup.procs"; done;
 
 @dataclass(frozen=True)
 class Variant:
-    """A build of Orca and its environment."""
+    """A build of Orca, its environment and its options."""
 
     name: str
     binary: Path
     environment: Sequence[str]
+    options: Sequence[str]
 
     @staticmethod
     def parse_all(arguments: Sequence[str]) -> list["Variant"]:
-        """Parses `[NAME=]PATH[,VARIABLE=VALUE]...`, and adds the first variant again as the control."""
+        """Parses `[NAME=]PATH[,VARIABLE=VALUE|,--OPTION=VALUE]...`, and adds the first variant again as the control."""
         variants: list[Variant] = []
         for argument in arguments:
-            first, *environment = argument.split(",")
+            first, *settings = argument.split(",")
             name, _, path = first.rpartition("=")
             require(os.path.isfile(path) and os.access(path, os.X_OK), f"{path} is not an executable file")
             require(re.fullmatch(r"[\w.-]*", name) is not None, f"the name {name} can have only letters and digits")
-            require(all("=" in entry for entry in environment), f"{argument} needs VARIABLE=VALUE after each comma")
-            variants.append(Variant(name or "orca", Path(path).resolve(), environment))
+            require(all("=" in entry for entry in settings), f"{argument} needs NAME=VALUE after each comma")
+            options = [entry for entry in settings if entry.startswith("--")]
+            environment = [entry for entry in settings if entry not in options]
+            variants.append(Variant(name or "orca", Path(path).resolve(), environment, options))
 
         require(len({each.name for each in variants}) == len(variants), "give each build its own name: NAME=PATH")
-        return [*variants, Variant(CONTROL, variants[0].binary, variants[0].environment)]
+        return [*variants, replace(variants[0], name=CONTROL)]
 
 
 @dataclass(frozen=True)
@@ -175,7 +178,7 @@ class Node:
 
     def start_orca(self, variant: Variant, service_keys: str) -> Proxy:
         """Orca starts one proxy worker for each core that it may use."""
-        server = ["orca", "server", "--unseal-key", "/tmp/unseal.key"]
+        server = ["orca", "server", "--unseal-key", "/tmp/unseal.key", *variant.options]
         command = self.inside(*variant.environment, "taskset", "--cpu-list", str(PROXY_CORE), *server)
         nsenter = self.spawn("orca", command)
 
