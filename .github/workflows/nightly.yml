@@ -23,12 +23,14 @@ jobs:
           - long lifecycle
           - long data
           - long postgres-backup
+          - long availability
           - long stream
           - long node-add
           - long init
           - long templates
           - long recovery
           - long advice
+          - long symptoms
           - long ai
           - long arm64
           - long compose

@@ -43,6 +43,7 @@ pub(crate) mod secrets;
 mod stats;
 pub(crate) mod storage;
 mod volume;
+mod wal_spool;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -77,6 +78,7 @@ pub use self::running::{RunningContainer, StartedContainer};
 pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::stats::Measurements;
 pub use self::storage::scan::AnonymousVolumes;
+pub use self::wal_spool::SpoolDirectory;
 use crate::clock::now;
 use crate::host::state::HostState;
 
@@ -137,6 +139,7 @@ struct Inner {
     images: image::ImageCache,
     copy_labels: storage::labels::DesiredLabels,
     host_label_directory: std::sync::OnceLock<PathBuf>,
+    wal_directory: std::sync::OnceLock<PathBuf>,
     /// When any pull last made progress.
     last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
     pause_state: watch::Sender<pause::PauseState>,
@@ -170,6 +173,7 @@ impl Docker {
             images: image::ImageCache::new(image_sender),
             copy_labels: storage::labels::DesiredLabels::default(),
             host_label_directory: std::sync::OnceLock::new(),
+            wal_directory: std::sync::OnceLock::new(),
             last_pull_progress: tokio::time::Instant::now().into(),
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),

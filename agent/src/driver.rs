@@ -12,10 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::reachability::{self, isolation};
+use orca_cluster::floating_claim::ClaimInputs;
+use orca_cluster::reachability::{self, Reachability, isolation};
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
 use orca_model::desired::DesiredState;
+use orca_model::floating_address::FloatingAssignment;
 use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::symptoms::Symptoms;
@@ -37,9 +39,11 @@ use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
 use crate::host::facts;
 use crate::host::gpu::HostGpus;
+use crate::host::ipv6_addresses::Ipv6AddressSampler;
 use crate::host::load::LoadSampler;
 use crate::mesh::Mesh;
 use crate::network::expose::PortsStatus;
+use crate::network::floating_address::FloatingAddress;
 use crate::network::paths::PeerPaths;
 use crate::network::tunnel::TunnelHandle;
 use crate::session::Session;
@@ -59,6 +63,7 @@ pub struct Driver {
     pub symptoms: watch::Receiver<Option<Arc<Symptoms>>>,
     pub gpus: watch::Receiver<HostGpus>,
     pub load: LoadSampler,
+    pub ipv6_addresses: Ipv6AddressSampler,
     pub dataplane: DataPlane,
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
@@ -70,6 +75,7 @@ pub struct Driver {
     pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
     pub tunnel: TunnelHandle,
+    pub floating_address: FloatingAddress,
     pub session: Session,
     pub version: String,
     pub labels: BTreeMap<String, String>,
@@ -90,6 +96,8 @@ impl Driver {
         let mut links = self.mesh.links();
         let mut routing = self.tunnel.routing();
         let paths = PeerPaths { links: links.clone(), tunnel: self.tunnel.clone() };
+        let mut floating_reports = self.floating_address.reports();
+        let mut assignment = floating_assignment(self.reconciler.desired());
         let mut is_isolated = false;
         let mut is_fenced = false;
         let mut newest_version = self.reconciler.desired().number;
@@ -104,6 +112,8 @@ impl Driver {
                 info!(is_isolated, "the status of the health path has changed");
                 self.reconciler.handle_path_change(monotonic_now());
             }
+
+            self.configure_floating_address(assignment.clone(), &reachability);
 
             while let Some(mut action) = self.reconciler.poll_action() {
                 if let Task::Apply { tables, .. } = &mut action.task {
@@ -138,6 +148,10 @@ impl Driver {
                     Some(desired)
                         if desired.number > self.reconciler.desired().number && !self.fence.is_fenced() =>
                     {
+                        // A full disk must not keep the address from moving.
+                        if desired.number > newest_version {
+                            assignment = floating_assignment(&desired);
+                        }
                         newest_version = newest_version.max(desired.number);
                         checkpoint_queue.enqueue(desired);
                     }
@@ -146,6 +160,7 @@ impl Driver {
                 },
                 () = self.fence.wait_until_fenced(), if !is_fenced => {
                     is_fenced = true;
+                    assignment = None;
                     // Do not wait for the checkpoint, because an unwritable disk must not keep replicas running.
                     self.reconciler.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
@@ -190,6 +205,7 @@ impl Driver {
                     self.configure_tunnel();
                 }
                 Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
+                Ok(()) = floating_reports.changed() => report_timer.handle_change(),
                 () = sleep_until(report_due) => {}
                 () = sleep_until_deadline(wake_at) => self.reconciler.handle_timeout(monotonic_now()),
             }
@@ -204,6 +220,14 @@ impl Driver {
     fn configure_tunnel(&self) {
         let links = self.mesh.links().borrow().clone();
         self.tunnel.configure(self.reconciler.desired(), &links);
+    }
+
+    fn configure_floating_address(&self, assignment: Option<FloatingAssignment>, reachability: &Reachability) {
+        let tables = &self.reconciler.desired().tables;
+        let has_leader = self.session.has_leader();
+        let is_isolated = assignment.is_some() && isolation::is_isolated_from_routes(tables, reachability, has_leader);
+
+        self.floating_address.configure(ClaimInputs { assignment, has_leader, is_isolated, is_restarting: false });
     }
 
     fn advance_shutdown(&mut self) {
@@ -239,7 +263,11 @@ impl Driver {
             self.inherited_traffic.add_to(&mut traffic, &counters.traffic);
         }
 
-        let facts = HostFacts { load: self.load.poll(now), ..self.facts(engine, checkpoint_error) };
+        let facts = HostFacts {
+            load: self.load.poll(now),
+            public_ipv6_addresses: self.ipv6_addresses.poll(now),
+            ..self.facts(engine, checkpoint_error)
+        };
         let symptoms = self.symptoms.borrow().clone();
         let observed = NodeReport {
             at: now,
@@ -288,12 +316,17 @@ impl Driver {
                 host_ports: self.executor.exposed_ports().host_ports(),
                 virtual_address_error: self.executor.discovery().unstable_names_reason(),
                 pinned_addresses: reachability::pinned_addresses(&self.reconciler.desired().tables),
+                floating_address: self.floating_address.reports().borrow().clone(),
                 ..self.tunnel.report()
             },
             log_exports: self.executor.log_exporter().statuses(),
             ..facts::read_host_facts(&self.directory)
         }
     }
+}
+
+fn floating_assignment(desired: &DesiredState) -> Option<FloatingAssignment> {
+    desired.tables.ingress.as_ref()?.floating_address.clone()
 }
 
 fn mark_isolated(tables: &mut Arc<Tables>) {
@@ -401,6 +434,7 @@ mod tests {
             symptoms: watch::channel(None).1,
             gpus: watch::channel(HostGpus::default()).1,
             load: LoadSampler::default(),
+            ipv6_addresses: Ipv6AddressSampler::default(),
             dataplane,
             desired_states: desired_receiver,
             fence: Fence::default(),
@@ -411,6 +445,7 @@ mod tests {
             directory: directory.to_owned(),
             mesh: Arc::default(),
             tunnel: TunnelHandle::default(),
+            floating_address: FloatingAddress::default(),
             session,
             version: "test".to_owned(),
             labels: BTreeMap::new(),

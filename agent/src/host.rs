@@ -3,6 +3,7 @@
 pub(crate) mod changes;
 pub mod facts;
 pub mod gpu;
+pub(crate) mod ipv6_addresses;
 pub(crate) mod ipv6_routes;
 pub mod load;
 pub(crate) mod mtu;

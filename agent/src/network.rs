@@ -3,6 +3,7 @@
 pub mod callers;
 pub mod discovery;
 pub mod expose;
+pub mod floating_address;
 pub(crate) mod forward;
 pub(crate) mod host_repair;
 pub(crate) mod namespace;

@@ -47,6 +47,7 @@ pub struct RpcHandler {
     pub exposed_ports: ExposedPorts,
     pub attachments: Attachments,
     pub builds: Builds,
+    pub wal: backup::WalArchiver,
 }
 
 impl RpcHandler {
@@ -69,7 +70,7 @@ impl RpcHandler {
             }
             AgentRpc::SetDataPlane { on } => self.switch_dataplane(on, stream).await,
             AgentRpc::Transfer(rpc) => transfer::run(&self.docker, *rpc, stream).await,
-            AgentRpc::Backup(rpc) => backup::run(&self.docker, *rpc, stream).await,
+            AgentRpc::Backup(rpc) => backup::run(&self.docker, &self.wal, *rpc, stream).await,
             AgentRpc::Update(rpc) => Box::pin(crate::update::serve(rpc, stream)).await,
         };
 
@@ -377,6 +378,7 @@ mod tests {
             exposed_ports: ExposedPorts::default(),
             attachments: Attachments::default(),
             builds: Builds::new(directory.path()),
+            wal: backup::WalArchiver::default(),
         };
         Fixture { directory, rpc_handler, control_stream, agent_stream, _connection: (dialed, server, agent) }
     }

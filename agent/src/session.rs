@@ -598,6 +598,7 @@ mod tests {
             exposed_ports: Default::default(),
             attachments: Default::default(),
             builds: crate::build::Builds::new(directory.path()),
+            wal: Default::default(),
         };
 
         let (reports, reported) = watch::channel(Some(Arc::new(NodeReport::default())));

@@ -40,6 +40,7 @@ use crate::mesh::{Mesh, MeshConfig};
 use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, SocketStore};
 use crate::network::expose;
 use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
+use crate::network::floating_address::FloatingAddress;
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
 use crate::network::host_repair;
 use crate::network::paths::PeerPaths;
@@ -131,6 +132,7 @@ pub struct Agent {
     tasks: JoinSet<()>,
     session: Session,
     shutdown: MachineShutdown,
+    floating_address: FloatingAddress,
     resolver: Resolver,
     #[expect(dead_code, reason = "it is kept, not used")]
     resume_guard: docker::ResumeGuard,
@@ -237,10 +239,12 @@ impl Agent {
             restore_journal: directory.join("restore.json"),
         });
         docker.set_resolv_conf_directory(&directory.join("dns"));
+        docker.set_wal_directory(&directory.join("wal"));
         if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
         tokio::spawn(backup::resume_paused_containers(docker.clone()));
+        tokio::spawn(backup::remove_unused_spools(docker.clone()));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         let fence = Fence::new(&keys);
@@ -295,6 +299,7 @@ impl Agent {
             exposed_ports: exposed_ports.clone(),
             attachments: Attachments::default(),
             builds: Builds::new(&directory.join("builds")),
+            wal: backup::WalArchiver::default(),
         };
 
         let log_exporter = LogExporter::default();
@@ -326,6 +331,7 @@ impl Agent {
         let (symptom_sender, symptoms) = watch::channel(None);
         let (gpu_sender, gpus) = watch::channel(HostGpus::default());
         let sampler = Sampler {
+            directory: directory.clone(),
             dataplane: dataplane.clone(),
             docker: docker.clone(),
             discovery: resolver.discovery.clone(),
@@ -343,6 +349,8 @@ impl Agent {
         if let Some(predecessor_counters) = &mut predecessor_counters {
             reconciler.handle_predecessor_counters(predecessor_counters.borrow_and_update().clone(), now);
         }
+        let mut tasks = JoinSet::new();
+        let floating_address = FloatingAddress::start(dataplane.clone(), &mut tasks);
         let shutdown = MachineShutdown::default();
         let driver = Driver {
             reconciler,
@@ -352,6 +360,7 @@ impl Agent {
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             load: Default::default(),
+            ipv6_addresses: Default::default(),
             symptoms,
             gpus,
             dataplane,
@@ -364,13 +373,13 @@ impl Agent {
             directory,
             mesh,
             tunnel,
+            floating_address: floating_address.clone(),
             session: session.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             labels,
             public_address,
         };
 
-        let mut tasks = JoinSet::new();
         tasks.spawn(apply_renewed_certificates(endpoint, identity_updates));
         if raft.is_none() {
             tasks.spawn(renew_certificate_periodically(session.clone(), identity, keys));
@@ -390,13 +399,19 @@ impl Agent {
         tasks.spawn(history_writer);
         tasks.spawn(sampler.run());
         tasks.spawn(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
-        Ok(Agent { tasks, session, shutdown, resolver, resume_guard })
+        Ok(Agent { tasks, session, shutdown, floating_address, resolver, resume_guard })
     }
 
     /// Notifies the servers that this process is about to stop on request, so that they wait for the node to return
     /// before they replace its replicas. During a handover they also keep routing to it. Takes at most a second.
     pub async fn announce_restart(&self, is_handover: bool) {
-        self.session.announce_restart(is_handover).await;
+        tokio::join!(self.floating_address.prepare_restart(), self.session.announce_restart(is_handover));
+    }
+
+    /// Moves the floating address to another node, because no process follows this one. It returns immediately if this
+    /// node is not the holder.
+    pub async fn hand_over_floating_address(&self) {
+        self.floating_address.hand_over().await;
     }
 
     /// Drains and stops the node's replicas because the machine is shutting down. This agent starts none afterwards.

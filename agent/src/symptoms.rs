@@ -3,13 +3,17 @@
 
 mod error_lines;
 mod replicas;
+mod request_file;
 mod requests;
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_dataplane::DataPlane;
-use orca_model::report::error_lines::ErrorLineHistory;
+use orca_model::id::ReplicaId;
+use orca_model::report::error_lines::{ErrorLineHistory, LineCounts, ReplicaOutput};
 use orca_model::report::replica::NodeReport;
 use orca_model::report::symptoms::{NodeCertificate, Observation, Observations, Symptoms, Window};
 use orca_model::report::traffic::Traffic;
@@ -20,6 +24,7 @@ use tokio::sync::watch;
 
 pub use self::error_lines::LineCounter;
 use self::replicas::{ReplicaMeter, is_running};
+use self::request_file::RequestFile;
 use self::requests::RequestMeter;
 use crate::clock::{monotonic_now, now};
 use crate::docker::Docker;
@@ -31,6 +36,8 @@ const CLOCK_RESOLUTION_MS: i128 = 100;
 
 #[derive(Debug)]
 pub struct Sampler {
+    /// The agent's directory.
+    pub directory: PathBuf,
     pub dataplane: DataPlane,
     pub docker: Docker,
     pub discovery: Discovery,
@@ -46,7 +53,8 @@ impl Sampler {
     pub async fn run(self) {
         let mut window = Window::new(monotonic_now());
         let mut meter = ReplicaMeter::default();
-        let mut request_meter = RequestMeter::default();
+        let mut request_file = RequestFile::in_directory(&self.directory);
+        let mut request_meter = RequestMeter::new(request_file.read());
         let mut error_lines = ErrorLineHistory::default();
         let mut previous = Traffic::default();
         loop {
@@ -56,11 +64,12 @@ impl Sampler {
             let current = self.dataplane.traffic(sampled_at);
             add_increases(&previous, &current, &mut observations);
             let requests = request_meter.sample(&self.dataplane, &previous, &current, sampled_at);
+            request_file.update(&requests);
             previous = current;
 
             let report = self.reports.borrow().clone();
-            let replicas = report.iter().flat_map(|report| &report.replicas);
-            let lines = self.lines.take(replicas.filter(|(_, replica)| is_running(replica)).map(|(id, _)| *id), now());
+            let lines = self.lines.take(now());
+            let series = error_lines.advance(&replica_outputs(report.as_deref(), &lines), sampled_at);
             if let Some(report) = &report {
                 meter.sample(&self.docker, report, &mut observations).await;
             }
@@ -68,7 +77,10 @@ impl Sampler {
             let mut symptoms = window.advance(observations, sampled_at);
             meter.mark_measured(&mut symptoms.replicas);
             symptoms.requests = requests;
-            symptoms.error_lines = error_lines.advance(&lines, sampled_at);
+            symptoms.error_lines = series.errors;
+            symptoms.warning_lines = series.warnings;
+            symptoms.idle_since = series.idle_since;
+            symptoms.error_line_totals = Some(error_lines.totals());
             symptoms.resolver = self.discovery.resolver_checks();
             symptoms.host_network = self.docker.host_state().report();
             symptoms.certificate = Some(self.certificate());
@@ -82,6 +94,21 @@ impl Sampler {
         let identity = self.identity.borrow();
         NodeCertificate { renew_at: identity.renew_at(), not_after: identity.not_after() }
     }
+}
+
+/// The output of the running replicas.
+fn replica_outputs<'a>(
+    report: Option<&'a NodeReport>,
+    lines: &BTreeMap<ReplicaId, LineCounts>,
+) -> Vec<ReplicaOutput<'a>> {
+    let replicas = report.into_iter().flat_map(|report| &report.replicas);
+    let outputs = replicas.filter(|(_, replica)| is_running(replica)).map(|(id, replica)| ReplicaOutput {
+        replica: *id,
+        service: &replica.service,
+        revision: replica.revision,
+        counts: lines.get(id).copied().unwrap_or_default(),
+    });
+    outputs.collect()
 }
 
 /// Adds the increases of the proxy's counters between two readings.

@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use orca_model::human::age;
 use orca_model::time::Timestamp;
 
-pub use self::point::{Period, PeriodText, parse_period, parse_timestamp};
+pub use self::point::{Period, PeriodText, parse_period, parse_timestamp, parse_unambiguous};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimeError {
@@ -19,6 +19,8 @@ pub enum TimeError {
          2026-01-31T14:00:00Z)"
     )]
     InvalidTimestamp(String),
+    #[error("{local} {problem} because the clock was changed; use `{local}{first}` or `{local}{second}`")]
+    ClockChange { local: String, problem: &'static str, first: String, second: String },
     #[error("--since ({since}) must be earlier than --until ({until})")]
     EmptyPeriod { since: String, until: String },
 }
@@ -83,6 +85,12 @@ pub fn format_time_of_day(at: Timestamp, zone: &TimeZone) -> String {
 /// Formats as `2026-01-31 14:02:11`.
 pub fn format_date_time(at: Timestamp, zone: &TimeZone) -> String {
     to_zoned(at, zone).strftime("%Y-%m-%d %H:%M:%S").to_string()
+}
+
+/// Formats as `2026-01-31 14:02:11 +01:00 (Europe/Berlin)`.
+pub fn format_zoned(at: Timestamp, zone: &TimeZone) -> String {
+    let name = zone.iana_name().unwrap_or("local time");
+    format!("{} ({name})", to_zoned(at, zone).strftime("%Y-%m-%d %H:%M:%S %:z"))
 }
 
 /// Formats as `2026-01-31T14:02:11.123Z`.

@@ -8,11 +8,14 @@ pub mod drill;
 mod drill_node;
 pub mod image;
 mod readers;
+pub mod recovery;
 pub mod repair;
 pub mod restore;
 mod retention;
 pub mod selection;
 pub mod state;
+pub mod wal;
+pub mod wal_base;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -22,12 +22,13 @@ use orca_wire::{Connection, Peer, Stream};
 use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::streaming::{reply, send_items, send_mapped_items};
-use crate::api::rollback::{preview_project, preview_service, roll_back_project};
+use crate::api::rollback::{RollbackMode, preview_project, roll_back_project, roll_back_service};
 use crate::api::{
     ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, operation, preview,
     secret, service, status, token, update, volume,
 };
 use crate::auth::{self, Caller};
+use crate::backup::restore::RestorePoint;
 use crate::clock::now;
 use crate::core::{Core, stale, version};
 use crate::refusal::{blob_refusal, invalid_request, new_refusal, unauthenticated};
@@ -202,13 +203,13 @@ async fn dispatch(
         Request::Attempts { service } => boxed(|| status::attempts(core, caller, service)).await,
         Request::Promote { service } => boxed(|| service::promote(core, caller, service)).await,
         Request::Rollback { service, to, allow_empty_volumes } => {
-            boxed(|| service::rollback(core, caller, service, to, allow_empty_volumes)).await
+            boxed(|| roll_back_service(core, caller, service, to, allow_empty_volumes, RollbackMode::Apply)).await
         }
         Request::RollbackProject { project, allow_empty_volumes } => {
             boxed(|| roll_back_project(core, caller, project, allow_empty_volumes, DeployOrigin::Cli)).await
         }
         Request::PlanRollback { service, to, allow_empty_volumes } => {
-            boxed(|| preview_service(core, caller, service, to, allow_empty_volumes)).await
+            boxed(|| roll_back_service(core, caller, service, to, allow_empty_volumes, RollbackMode::DryRun)).await
         }
         Request::PlanProjectRollback { project, allow_empty_volumes } => {
             boxed(|| preview_project(core, caller, project, allow_empty_volumes)).await
@@ -312,10 +313,10 @@ async fn dispatch(
             })
             .await;
         }
-        Request::RestoreBackup { service, snapshot, target } => {
+        Request::RestoreBackup { service, snapshot, target, at } => {
             return send_items::<ItemOf<call::RestoreBackup>>(
                 stream,
-                backup::restore(core, caller, service, snapshot, target),
+                backup::restore(core, caller, service, RestorePoint { snapshot, at }, target),
             )
             .await;
         }

@@ -63,6 +63,7 @@ pub mod listener;
 
 mod clock;
 pub mod pki;
+mod program;
 pub mod tasks;
 
 pub use self::bootstrap::BootstrapInfo;

@@ -3,6 +3,7 @@
 pub mod acme;
 pub mod backup;
 pub(crate) mod deploys;
+pub(crate) mod floating_address;
 pub(crate) mod gitops;
 pub(crate) mod image_restores;
 pub(crate) mod images;
@@ -11,4 +12,6 @@ pub(crate) mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod notify;
 pub(crate) mod operations;
+pub(crate) mod public_dns;
 pub(crate) mod volume_move;
+pub(crate) mod wal;

@@ -324,6 +324,12 @@ impl DataPlane {
         self.broadcast(|done| WorkerCommand::EndKeepAlive { done }).await;
     }
 
+    /// Disables keep-alive as [`end_keep_alive`](DataPlane::end_keep_alive) does, or enables it again. It does not wait for
+    /// connections to close.
+    pub async fn suspend_keep_alive(&self, is_suspended: bool) {
+        self.broadcast(|done| WorkerCommand::SuspendKeepAlive { is_suspended, done }).await;
+    }
+
     /// Stops accepting, closes idle connections, lets requests and upgraded connections finish, and aborts the rest
     /// after the grace period. Another call can shorten that period.
     pub async fn shutdown(self, grace: Duration) {

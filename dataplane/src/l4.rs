@@ -20,13 +20,13 @@ pub mod direct;
 mod hook;
 mod host_flows;
 pub mod lookup;
-mod network;
+pub(crate) mod network;
 mod paths;
 pub(crate) mod pins;
 mod plan;
 pub(crate) mod tables;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod unavailable;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,6 +9,7 @@ mod compiled;
 mod config;
 pub mod drain;
 pub mod egress;
+pub mod floating_address;
 mod handle;
 pub mod ipv6;
 pub mod l4;

@@ -619,8 +619,14 @@ impl SelectedReplica {
             counter_set.count(FinishedRequest { status, is_interrupted: false, is_drained_websocket: false, latency });
         }
 
-        let record =
-            trace.finish(RequestEnd { at, status, wait: latency, client_left_after: None, is_truncated: false });
+        let record = trace.finish(RequestEnd {
+            at,
+            status,
+            wait: latency,
+            client_left_after: None,
+            is_truncated: false,
+            is_empty: false,
+        });
         let mut samples = self.services.samples.lock();
         let (_, sample) = samples.entry(self.replica.id).or_insert_with(|| {
             let replica = Some((self.replica.id, self.revision));

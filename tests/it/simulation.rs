@@ -1,6 +1,6 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::{autoscale, gpus, hang, links, operations, rollouts, run_seed};
+use orca_tests::sim::{autoscale, floating, gpus, hang, links, operations, rollouts, run_seed};
 
 /// The nightly workflow runs 1,000 new seeds in an optimized build.
 #[test]
@@ -32,6 +32,11 @@ fn a_pinned_service_stays_routed_while_orca_hangs_on_its_node() {
     for seed in 0..12 {
         hang::run_seed(seed);
     }
+}
+
+#[test]
+fn the_floating_address_has_one_holder_after_faults_and_leaves_a_lost_node() {
+    floating::run_seed(0);
 }
 
 #[test]

@@ -56,6 +56,12 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
 
     let token = node.json(&["token", "create", "team", "--role", "viewer"]);
     browse(&node, token["token"].as_str().unwrap(), "viewer");
+
+    let canary =
+        probe_module_toml("api", "replicas = 2\nenv = { VERSION = \"3\" }\ndeploy = { strategy = \"canary\" }");
+    node.deploy(&format!("project = \"shop\"\n{canary}")).assert_success();
+    browse(&node, node.token(), "canary");
+    assert_eq!(node.get_body("api", "/version").trim(), "3", "the promotion has not taken effect");
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod shutdown;
 mod traffic;
 
 pub mod autoscale;
+pub mod floating;
 pub mod gpus;
 pub mod hang;
 pub mod invariant;

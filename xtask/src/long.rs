@@ -3,6 +3,7 @@
 
 mod ai;
 mod arm64;
+mod availability;
 mod compose;
 mod fuzz;
 mod lifecycle;
@@ -12,6 +13,7 @@ mod nixpacks;
 mod operations;
 mod postgres_backup;
 mod proxy;
+mod symptoms;
 mod templates;
 mod vm;
 mod web;
@@ -58,6 +60,13 @@ pub enum Task {
     /// Back up a large PostgreSQL database under writes, measure the longest stall and the disk use, and restore and verify
     /// each backup. Tests the `orca` in ORCA_TEST_BINARY if it is set
     PostgresBackup(postgres_backup::Arguments),
+    /// Test point-in-time recovery with PostgreSQL 15 and 18, which are downloaded with micromamba, DNS records and the
+    /// floating address. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    Availability {
+        /// Run only the cases whose name contains this, such as postgres, dns or floating
+        #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
     /// Test the prompts and roles of `orca node add`, and repeat it after failures
     NodeAdd,
     /// Build the Rust project that `orca init wasm` writes. Needs `rustup target add wasm32-wasip2`
@@ -76,6 +85,16 @@ pub enum Task {
     Advice {
         /// Run only the cases whose name contains this
         #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
+    /// Check the verdicts of `orca why` on faulty services that stay up, and on healthy but noisy ones. Tests the `orca`
+    /// in ORCA_TEST_BINARY if it is set
+    Symptoms {
+        /// A set in tests/symptoms
+        #[arg(default_value = "set1")]
+        set: String,
+        /// Run only these scenarios
+        #[arg(long, default_value = "", value_name = "NAME,...")]
         only: String,
     },
     /// Test `[ai]` against a llama.cpp server. Downloads the server with micromamba, and a small model
@@ -141,10 +160,12 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Lifecycle(arguments) => lifecycle::test(root, &arguments),
         Task::Recovery => lifecycle::test_recovery(root),
         Task::PostgresBackup(arguments) => postgres_backup::test(root, &arguments),
+        Task::Availability { only } => availability::test(root, &only),
         Task::NodeAdd => test_node_add(root),
         Task::Init => test_init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),
         Task::Advice { only } => test_advice(root, &only),
+        Task::Symptoms { set, only } => symptoms::test(root, &set, &only),
         Task::Ai => ai::test(root),
         Task::Arm64 => arm64::test(root),
         Task::Compose { only, corpus } => compose::test(root, only.as_deref(), &corpus),

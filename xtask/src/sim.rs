@@ -15,7 +15,7 @@ pub struct Arguments {
     /// `hang`: a node on which only Orca hangs;
     /// `gpus`: updates without a spare GPU; `autoscale`: a tenfold load step;
     /// `operations`: concurrent backups, restores and moves
-    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "hang", "gpus", "autoscale", "operations"])]
+    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "hang", "floating", "gpus", "autoscale", "operations"])]
     workload: String,
     /// Number of seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]

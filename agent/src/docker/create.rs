@@ -61,6 +61,8 @@ impl Docker {
         let mut mounts = self.volume_mounts(desired, container).await?;
         let file_mounts = Box::pin(self.volume_file_mounts(container, &mounts)).await?;
         mounts.extend(file_mounts);
+        mounts.extend(Box::pin(self.wal_mounts(container)).await?);
+        let wal_arguments = Box::pin(self.wal_arguments(container, image)).await?;
 
         let init = match container.init {
             Some(init) => init,
@@ -110,8 +112,15 @@ impl Docker {
             stop_signal: options.stop_signal.clone(),
             // Applies when Docker or an operator stops the container.
             stop_timeout: Some(grace_seconds(desired.deploy.stop_grace).into()),
-            cmd: Some(environment.arguments.iter().map(|argument| argument.to_string()).collect::<Vec<_>>())
-                .filter(|command| !command.is_empty()),
+            cmd: Some(
+                environment
+                    .arguments
+                    .iter()
+                    .map(|argument| argument.to_string())
+                    .chain(wal_arguments)
+                    .collect::<Vec<_>>(),
+            )
+            .filter(|command| !command.is_empty()),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
             labels: Some(self.labels(replica, desired, container, image, dns_mode)),
             open_stdin: (desired.input.is_some() || options.stdin_open).then_some(true),

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::resume::Resume;
+use crate::clock::now;
 use crate::docker::{self, Docker, LogAccess, LogEntry, LogRequest, LogTailer};
 
 /// The pause after a busy container's log has been read, so that the next read is a batch.
@@ -29,7 +30,8 @@ const COPIES_MAX: usize = 2;
 const READS_PER_STEP: usize = 16;
 /// The entries from the API that are written together. Each can have 1 MiB.
 const API_BATCH_ENTRIES: usize = 16;
-const ROTATION_CAUSE: &str = "to keep more output, raise `log.max_size` or `log.max_files`";
+const GAP_CAUSE: &str = "Docker's log is corrupt, as after a power failure, or was rotated; to keep more output, raise \
+                         `log.max_size` or `log.max_files`";
 
 /// What the copies of all containers share.
 #[derive(Debug)]
@@ -197,7 +199,7 @@ impl ContainerLog {
         let replica = self.replica;
         let opening = self.inputs.run_blocking(move || {
             let writer = logs.writer(&service, replica);
-            Ok((writer, Resume::from_store(&logs, service, replica)?))
+            Ok((writer, Resume::from_store(&logs, &service, replica, now())?))
         });
         let (writer, resume) = opening.await?;
 
@@ -276,12 +278,19 @@ impl Sink {
     fn copy_step(&mut self, tailer: &mut LogTailer) -> io::Result<bool> {
         for _ in 0..READS_PER_STEP {
             let Some(entries) = tailer.read()? else {
-                self.resume.finish();
+                self.finish_resume();
                 return Ok(true);
             };
             self.store(entries);
         }
         Ok(false)
+    }
+
+    fn finish_resume(&mut self) {
+        let Some(loss) = self.resume.finish() else { return };
+        let mut batch = Batch::default();
+        batch.push_loss(loss, "the node's clock was set back; `docker logs` on that node may have them");
+        self.writer.write(&batch);
     }
 
     fn store(&mut self, entries: Vec<LogEntry>) {
@@ -293,13 +302,13 @@ impl Sink {
                         docker::Source::Stdout => Source::Stdout,
                         docker::Source::Stderr => Source::Stderr,
                     };
-                    if self.resume.is_new(line.at, source) {
+                    if self.resume.is_new(line.at, source, &line.text) {
                         batch.push(line.at, source, &line.text);
                     }
                 }
                 LogEntry::Lost(loss) => {
                     if let Some(loss) = self.resume.unstored_part(loss) {
-                        batch.push_loss(loss, ROTATION_CAUSE);
+                        batch.push_loss(loss, GAP_CAUSE);
                     }
                 }
             }

@@ -5,7 +5,7 @@ mod host_ports;
 mod http_limit;
 mod kernel;
 mod plan;
-mod socket_diagnostics;
+pub(super) mod socket_diagnostics;
 mod switch;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,8 @@
 //! Searches this node's logs for a control node. The logs of several services are merged by time. Reading and matching
 //! run on the blocking pool in short steps, so the search stops when the control node closes the stream.
 
+mod memory;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::io;
@@ -23,6 +25,7 @@ use orca_wire::stream::StreamError;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use self::memory::{NODE_MEMORY, Reservation};
 use crate::clock::now;
 use crate::log_store::Collector;
 
@@ -31,11 +34,10 @@ const BATCH_BYTES: usize = 64 << 10;
 /// How long a selected line waits for others while the search continues.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
-/// Limits the memory of a search. The merge holds a block of each replica that was writing at the same time.
-const MEMORY_BYTES_MAX: usize = 256 << 20;
-
 /// Limits the threads that match patterns, however many searches there are.
 static MATCHING_THREADS: Semaphore = Semaphore::const_new(4);
+/// The same for reads without a pattern. Their memory is counted only when they return.
+static READING_THREADS: Semaphore = Semaphore::const_new(4);
 
 /// One log of a search.
 struct OpenLog {
@@ -56,7 +58,7 @@ struct Search<'a> {
     sent_at: Instant,
     started: Instant,
     working_time: Duration,
-    remaining_memory: usize,
+    memory: Reservation<'a>,
 }
 
 /// The reason why a search ends early.
@@ -218,7 +220,7 @@ impl<'a> Search<'a> {
             sent_at: started,
             started,
             working_time,
-            remaining_memory: MEMORY_BYTES_MAX,
+            memory: NODE_MEMORY.reservation(),
         }
     }
 
@@ -274,17 +276,15 @@ impl<'a> Search<'a> {
     }
 
     fn update_memory(&mut self, log: &mut OpenLog, size: usize) -> Result<(), Stop> {
-        let available = self.remaining_memory + std::mem::replace(&mut log.memory_size, size);
-        let Some(remaining) = available.checked_sub(size) else {
-            let reason = format!("the search needs more than {} MiB; name fewer services", MEMORY_BYTES_MAX >> 20);
-            return Err(Stop::Refused(NodeLogItem::LimitExceeded { reason }));
-        };
-        self.remaining_memory = remaining;
+        let resized = self.memory.resize(self.memory.bytes() - log.memory_size + size);
+        resized.map_err(|error| Stop::Refused(NodeLogItem::LimitExceeded { reason: error.to_string() }))?;
+        log.memory_size = size;
         Ok(())
     }
 
     async fn read(&mut self, reader: Reader) -> Result<(Reader, io::Result<Option<Vec<Line>>>), Stop> {
         if !self.has_filter {
+            let _permit = READING_THREADS.acquire().await.map_err(|error| failed(&error))?;
             return Ok(reader.next_lines().await);
         }
 

@@ -25,15 +25,10 @@ impl LineCounter {
         LineCounter { counts: Mutex::default(), sampled_at: AtomicU64::new(wall_time.0) }
     }
 
-    /// The lines of each of these replicas since the last call.
-    pub(super) fn take(
-        &self,
-        replicas: impl Iterator<Item = ReplicaId>,
-        wall_time: Timestamp,
-    ) -> BTreeMap<ReplicaId, LineCounts> {
+    /// The lines of each replica that has logged any since the last call.
+    pub(super) fn take(&self, wall_time: Timestamp) -> BTreeMap<ReplicaId, LineCounts> {
         self.sampled_at.store(wall_time.0, Ordering::Relaxed);
-        let counts = std::mem::take(&mut *self.counts.lock());
-        replicas.map(|id| (id, counts.get(&id).copied().unwrap_or_default())).collect()
+        std::mem::take(&mut *self.counts.lock())
     }
 }
 
@@ -62,7 +57,10 @@ mod tests {
         counter.line(id, now, Source::Stderr, b"ERROR connection refused");
         counter.line(id, now, Source::Stdout, b"job done");
 
-        assert_eq!(counter.take([id].into_iter(), now)[&id], LineCounts { lines: 2, errors: 1, system_errors: 1 });
-        assert_eq!(counter.take([id].into_iter(), now)[&id], LineCounts::default());
+        assert_eq!(
+            counter.take(now)[&id],
+            LineCounts { lines: 2, errors: 1, system_errors: 1, ..LineCounts::default() }
+        );
+        assert!(counter.take(now).is_empty());
     }
 }

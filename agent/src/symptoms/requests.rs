@@ -1,5 +1,5 @@
-//! Collects the proxy's samples of requests. Only the services whose counters have changed are visited, so idle ones cost
-//! nothing.
+//! Collects the proxy's samples of requests. While no request is open, only the services whose counters have changed
+//! are visited, so idle ones cost nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use orca_model::report::traffic::Traffic;
 use orca_model::shared::{CowMap, changed_keys};
 use orca_model::time::Timestamp;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct RequestMeter {
     history: RequestHistory,
     /// The services that had requests in the last sample. Their buffers are freed when they are visited without any.
@@ -19,6 +19,10 @@ pub(super) struct RequestMeter {
 }
 
 impl RequestMeter {
+    pub(super) fn new(history: RequestHistory) -> RequestMeter {
+        RequestMeter { history, active: BTreeSet::new() }
+    }
+
     pub(super) fn sample(
         &mut self,
         dataplane: &DataPlane,
@@ -28,6 +32,11 @@ impl RequestMeter {
     ) -> CowMap<ServiceName, Arc<ServiceRequests>> {
         let mut services = std::mem::take(&mut self.active);
         services.extend(changed_keys(&previous.services, &current.services).into_iter().cloned());
+
+        // A request that its client has abandoned is sampled before it ends, and changes no counter.
+        if current.in_flight.values().any(|open| open.requests > open.connections.saturating_add(open.flows)) {
+            services.extend(current.services.keys().cloned());
+        }
 
         let samples = dataplane.take_request_samples(&services, now);
         self.active = samples.iter().map(|(source, _)| source.service.clone()).collect();

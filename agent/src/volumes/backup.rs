@@ -10,8 +10,10 @@ mod find;
 mod image;
 mod partial;
 mod postgres;
+mod replay;
 mod repository;
 mod state;
+mod wal;
 mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +42,7 @@ use tracing::warn;
 
 use self::error::{BackupError, unexpected_outcome};
 use self::postgres::BackupMode;
+pub use self::wal::{WalArchiver, remove_unused_spools};
 use self::workspace::{CLEANUP_LOCK, Workspace, is_claimed};
 use crate::clock::now;
 use crate::docker::storage::renames;
@@ -67,7 +70,7 @@ const KILLED_PROCESS_GRACE: Duration = Duration::from_secs(2);
 type StepSender = mpsc::Sender<BackupStep>;
 
 /// Executes one request for as long as the client is connected.
-pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
+pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
     let (steps, mut step_receiver) = mpsc::channel(QUEUED_STEPS_MAX);
     let BackupRpc { access, task, operation } = rpc;
     let task = match task {
@@ -84,6 +87,13 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
             return image::create(decode_access(access), host, at, image, stream).await;
         }
         BackupTask::ReadImage { content } => return image::read(decode_access(access), content, stream).await,
+        BackupTask::ArchiveWal { host, volumes, flushes } => {
+            return Box::pin(wal.archive(docker, decode_access(access), host, volumes, flushes, stream)).await;
+        }
+        BackupTask::StopWalUploads => {
+            wal.stop();
+            return stream.finish().await;
+        }
         task => task,
     };
 
@@ -132,6 +142,8 @@ fn uses_staging_directories(task: &BackupTask) -> bool {
         | BackupTask::CheckImages { .. }
         | BackupTask::CreateImage { .. }
         | BackupTask::ReadImage { .. }
+        | BackupTask::ArchiveWal { .. }
+        | BackupTask::StopWalUploads
         | BackupTask::ReadState { .. } => false,
         BackupTask::Create { .. }
         | BackupTask::Stage { .. }
@@ -191,6 +203,7 @@ impl Backups<'_> {
                 pause,
                 is_preview,
                 has_skipped_command,
+                wal_sources,
             } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
                 let creation = CreateRequest {
@@ -202,14 +215,15 @@ impl Backups<'_> {
                     is_preview,
                     has_failed_command: has_skipped_command,
                     lacks_database_files: false,
+                    wal_sources,
                 };
                 self.create(creation, volumes, &sources, before.into_iter().chain(other_pre_backup_commands).collect())
                     .await
             }
-            BackupTask::StageCopies { copies } => self.stage_copies(copies).await,
+            BackupTask::StageCopies { copies, replay } => Box::pin(self.stage_copies(copies, replay)).await,
             BackupTask::Commit { copies } => self.commit(&copies).await,
-            BackupTask::DrillSnapshots { snapshots, command, check } => {
-                self.test_restore_of_set(snapshots, command, check).await
+            BackupTask::DrillSnapshots { snapshots, replay, command, check } => {
+                Box::pin(self.test_restore_of_set(snapshots, replay, command, check)).await
             }
             BackupTask::List => self.list().await,
             BackupTask::Find { snapshots } => {
@@ -229,6 +243,8 @@ impl Backups<'_> {
             BackupTask::CheckRepository => self.report_findings(Task::Check).await,
             BackupTask::RepairRepository => self.report_findings(Task::Repair).await,
             BackupTask::Forget { keep, host } => self.forget(keep, host).await,
+            // `run` passes these to the archiver.
+            BackupTask::ArchiveWal { .. } | BackupTask::StopWalUploads => Ok(()),
             // `run` handles these itself, because they transfer data on the stream.
             BackupTask::CreateImage { .. } | BackupTask::ReadImage { .. } => Ok(()),
             BackupTask::CreateState { .. } | BackupTask::ReadState { .. } | BackupTask::Export { .. } => Ok(()),

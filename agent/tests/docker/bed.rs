@@ -76,6 +76,7 @@ impl TestBed {
                 init: None,
                 options: Default::default(),
                 gpus: Vec::new(),
+                wal: None,
             }),
             port: Some(8080),
             env: BTreeMap::new(),

@@ -198,8 +198,8 @@ fn settings_in(text: &str) -> Vec<(&str, Option<&str>)> {
 
 /// The table headers in a text.
 fn tables_in(text: &str) -> Vec<&str> {
-    const ROOTS: [&str; 9] =
-        ["service", "job", "cluster", "registry", "acme", "proxy", "backup", "observability", "policy"];
+    const ROOTS: [&str; 10] =
+        ["service", "job", "cluster", "registry", "acme", "public_dns", "proxy", "backup", "observability", "policy"];
 
     let words = text.split([' ', '`', ',', ';', ':']).map(|word| word.trim_end_matches('.'));
     let headers = words.filter(|word| word.starts_with('[') && word.ends_with(']'));

@@ -55,6 +55,7 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
         if let Some(warning) = newest_snapshot(volume).and_then(Snapshot::warning) {
             lines.push(Text::styled(TextStyle::Yellow, format!("  warning: {warning}")));
         }
+        lines.extend(recovery_lines(screen, volume));
         if volume.is_unused() {
             let text =
                 format!("  no service uses it; to restore it: orca backup restore --volume {}", volume.backup.volume);
@@ -80,6 +81,25 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
     lines.extend(backups_list.warnings.iter().map(|warning| Text::styled(TextStyle::Yellow, warning.clone())));
 
     lines
+}
+
+/// The periods that archived WAL covers, and the problem of the archive.
+fn recovery_lines(screen: &Screen, volume: &VolumeBackups) -> impl Iterator<Item = Text> {
+    let periods = volume.recoverable.iter().map(|period| {
+        let from = time::format_date_time(period.from, &screen.zone);
+        Text::plain(format!("  recoverable from {from} to {}", time::format_zoned(period.to, &screen.zone)))
+    });
+    periods.chain(wal_problem(screen, &volume.backup).map(|text| Text::styled(TextStyle::Red, format!("  {text}"))))
+}
+
+fn wal_problem(screen: &Screen, backup: &VolumeBackup) -> Option<String> {
+    let problem = backup.record.wal.as_ref()?.problem.as_ref()?;
+    Some(format!(
+        "{} (for {}): {}",
+        problem.kind.describe(&backup.volume),
+        screen.age_of(problem.since),
+        problem.reason
+    ))
 }
 
 fn state_lines(screen: &Screen, state: &StateBackups, shows_all: bool) -> Vec<Text> {
@@ -195,7 +215,7 @@ fn failure_note(backup: &VolumeBackup) -> Option<Text> {
 /// The backup state of one volume, for the status of its service.
 pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     let VolumeBackup { volume, has_pre_backup_command: prepared, skip_reason: skipped, record } = backup;
-    let Record { last, failure, drill: drilled, lost, readers: _ } = record;
+    let Record { last, failure, drill: drilled, lost, readers: _, wal: _ } = record;
 
     let mut text = Text::plain(format!("{volume}: "));
     if let Some(reason) = skipped {
@@ -218,6 +238,9 @@ pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     }
     if let Some(failure) = failure {
         text = text.append(TextStyle::Red, format!("; failed {} ago: {}", screen.age_of(failure.at), failure.reason));
+    }
+    if let Some(problem) = wal_problem(screen, backup) {
+        text = text.append(TextStyle::Red, format!("; {problem}"));
     }
     if let Some(drilled) = drilled {
         text = text.append(TextStyle::Plain, "; ").concat(render_drill(screen, drilled));

@@ -157,6 +157,7 @@ pub fn node() -> NodeStatus {
         name: "n1".to_owned(),
         address: "127.0.0.1:6880".to_owned(),
         public_address: String::new(),
+        floating_addresses: Vec::new(),
         role: NodeRole::Server,
         witness: false,
         availability: Availability::Serve,
@@ -236,6 +237,7 @@ pub fn status() -> Status {
         generation: Generation(4182),
         at: NOW,
         nodes: vec![node()],
+        public_dns: Vec::new(),
         services: vec![service("blog/web", "./web.wasm", 1), api(), worker()],
         health: None,
     }

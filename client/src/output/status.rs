@@ -22,6 +22,7 @@ use orca_model::report::waiting::WaitReason;
 use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
 use orca_model::state::{Availability, Evidence, LastRun, NodeRole, Run, RunOutcome, ScheduleRecord, Window};
+use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_wire::message::client::RevisionInfo;
@@ -49,6 +50,8 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     }
     lines.extend(render_node_resources(screen, &status.nodes, |_| Text::new()));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
+    lines.extend(status.public_dns.iter().map(public_name_line));
+    lines.extend(floating_address_line(&status.nodes));
     lines.extend(backup::attention_line(&status.services));
     lines.extend(backup::unprotected_line(&status.services));
     lines.extend(render_health(status));
@@ -77,6 +80,17 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     }
 
     lines
+}
+
+fn public_name_line(name: &PublicName) -> Text {
+    let addresses = name.addresses.iter().map(|PublishedAddress { address, node }| match node {
+        Some(node) => format!("{address} ({node})"),
+        None => address.to_string(),
+    });
+    let addresses = addresses.collect::<Vec<_>>().join(", ");
+    let addresses = if addresses.is_empty() { "no known records" } else { addresses.as_str() };
+
+    Text::styled(TextStyle::Dim, "  dns      ").append(TextStyle::Plain, format!("{}: {addresses}", name.name))
 }
 
 /// The findings that no other line of the cluster view shows. Without any finding, the checks that ran.
@@ -344,6 +358,14 @@ fn address_text(node: &NodeStatus) -> Text {
     Text::styled(TextStyle::Dim, format!("{}{}", node.address, public.unwrap_or_default()))
 }
 
+/// It is not a column, because a narrow screen omits columns.
+fn floating_address_line(nodes: &[NodeStatus]) -> Option<Text> {
+    let holder = nodes.iter().find(|node| !node.floating_addresses.is_empty())?;
+    let addresses: Vec<String> = holder.floating_addresses.iter().map(ToString::to_string).collect();
+
+    Some(Text::plain(format!("  floating address {} on {}", addresses.join(" and "), holder.name)))
+}
+
 /// The total and free resources of each node, with a cell for its load.
 fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeStatus) -> Text) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
@@ -397,6 +419,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     // Labels go last, because placement uses them.
     let alignments = [Left, Left, Left, Left, Right, Left, Left, Left, Left, Left];
     let mut lines = table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[5, 7, 8, 6, 9]);
+    lines.extend(floating_address_line(nodes));
     lines.extend(scheduling::render_gpus(nodes));
     lines
 }
@@ -1002,6 +1025,15 @@ mod tests {
         let shown = to_plain_text(&render_cluster(&screen(), &status));
         let lines: Vec<&str> = shown.lines().filter(|line| line.contains("backup")).collect();
         assert_eq!(lines, ["  backups are failing for 2 volumes: see `orca backup list` for details"]);
+    }
+
+    #[test]
+    fn the_holder_of_the_floating_address_is_shown() {
+        let holder = NodeStatus { floating_addresses: vec!["192.0.2.10".parse().unwrap()], ..sample::node() };
+
+        let shown = to_plain_text(&render_members(&screen(), &[holder]));
+
+        assert!(shown.contains("  floating address 192.0.2.10 on n1"), "{shown}");
     }
 
     #[test]

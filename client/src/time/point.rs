@@ -1,8 +1,9 @@
-//! Parses the points in time of `--since` and `--until`. Days and times of day are in the local time zone. A time that
-//! daylight saving repeats means its first occurrence, and one that it skips moves forward by the skipped interval.
+//! Parses the points in time of `--since`, `--until` and `--at`. Days and times of day are in the local time zone. In a
+//! search, a time that daylight saving repeats means its first occurrence, and one that it skips moves forward by the
+//! skipped interval.
 
 use jiff::civil::{Date, DateTime, Time};
-use jiff::tz::TimeZone;
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use orca_model::time::Timestamp;
 
 use super::{TimeError, parse_duration, to_zoned};
@@ -13,6 +14,8 @@ enum Point {
     /// A duration before now.
     Relative(Timestamp),
     Absolute(Timestamp),
+    /// A day and a time without an offset.
+    Local(DateTime),
     /// A time without a day.
     TimeOfDay(Time),
 }
@@ -29,9 +32,38 @@ pub struct Period {
 pub fn parse_timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, TimeError> {
     let at = match parse_point(text, now, zone)? {
         Point::Relative(at) | Point::Absolute(at) => Some(at),
+        Point::Local(local) => in_zone(local, zone),
         Point::TimeOfDay(time) => latest_occurrence(time, now, zone),
     };
     at.ok_or_else(|| TimeError::InvalidTimestamp(text.to_owned()))
+}
+
+/// As [`parse_timestamp`], but rejects a local time that daylight saving repeats or skips. It also accepts the suffix
+/// `UTC`, with which the server reports times.
+pub fn parse_unambiguous(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, TimeError> {
+    if let Some(text) = text.trim().strip_suffix(" UTC") {
+        return parse_timestamp(text, now, &TimeZone::UTC);
+    }
+
+    let at = parse_timestamp(text, now, zone)?;
+    let local = match parse_point(text, now, zone)? {
+        Point::Relative(_) | Point::Absolute(_) => return Ok(at),
+        Point::Local(local) => local,
+        Point::TimeOfDay(time) => to_zoned(at, zone).date().to_datetime(time),
+    };
+
+    let (problem, before, after) = match zone.to_ambiguous_timestamp(local).offset() {
+        AmbiguousOffset::Unambiguous { .. } => return Ok(at),
+        AmbiguousOffset::Fold { before, after } => ("occurred twice", before, after),
+        AmbiguousOffset::Gap { before, after } => ("did not occur", before, after),
+    };
+    let local = local.strftime("%Y-%m-%d %H:%M:%S").to_string();
+    Err(TimeError::ClockChange { local, problem, first: format_offset(before), second: format_offset(after) })
+}
+
+fn format_offset(offset: Offset) -> String {
+    let minutes = offset.seconds().abs() / 60;
+    format!("{}{:02}:{:02}", if offset.is_negative() { '-' } else { '+' }, minutes / 60, minutes % 60)
 }
 
 /// The text of `--since` and `--until`.
@@ -85,8 +117,7 @@ fn parse_point(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Point, Tim
     }
 
     let local = trimmed.parse().ok().or_else(|| parse_day_and_time(trimmed, to_zoned(now, zone).date()));
-    let at = local.and_then(|local| in_zone(local, zone));
-    at.map(Point::Absolute).ok_or_else(|| TimeError::InvalidTimestamp(text.to_owned()))
+    local.map(Point::Local).ok_or_else(|| TimeError::InvalidTimestamp(text.to_owned()))
 }
 
 /// Parses `9:30`, `09:30` or `09:30:15`.
@@ -216,6 +247,26 @@ mod tests {
         ] {
             assert_eq!(parse_timestamp(text, utc(now), &berlin()), Ok(utc(expected)), "{text} at {now}");
         }
+    }
+
+    #[test]
+    fn a_recovery_rejects_a_repeated_or_skipped_time_and_accepts_the_suggestions() {
+        let now = utc("2026-10-25T08:00");
+        for text in ["02:30", "today 02:30", "2026-10-25 02:30"] {
+            assert_eq!(
+                parse_unambiguous(text, now, &berlin()).unwrap_err().to_string(),
+                "2026-10-25 02:30:00 occurred twice because the clock was changed; use `2026-10-25 02:30:00+02:00` or \
+                 `2026-10-25 02:30:00+01:00`"
+            );
+        }
+        let skipped = parse_unambiguous("2026-03-29 02:30", now, &berlin());
+        assert!(skipped.unwrap_err().to_string().contains("did not occur"));
+
+        for text in ["2026-10-25 02:30:00+01:00", "2026-10-25 01:30:00 UTC", "6h30m"] {
+            assert_eq!(parse_unambiguous(text, now, &berlin()), Ok(utc("2026-10-25T01:30")), "{text}");
+        }
+        let at = parse_unambiguous("2026-03-01 14:32", now, &berlin()).unwrap();
+        assert_eq!(crate::time::format_zoned(at, &berlin()), "2026-03-01 14:32:00 +01:00 (Europe/Berlin)");
     }
 
     #[test]

@@ -246,6 +246,27 @@ async function viewer(page) {
 }
 
 /**
+ * `shop/api` has a canary that waits for its promotion.
+ * @param {Page} page
+ * @returns {Promise<void>}
+ */
+async function canary(page) {
+  const promote = page.getByRole("button", { name: "Promote", exact: true });
+  const dialog = page.getByRole("dialog");
+
+  await page.goto(link);
+  await section(page, "Services").getByRole("link", { name: "shop/api" }).click();
+  await promote.waitFor();
+  await capture(page, "canary");
+  await activate(page, promote);
+  await dialog.getByText(/v\d+ replaces all other replicas/).waitFor();
+  await activate(page, dialog.getByRole("button", { name: "Promote", exact: true }));
+
+  await page.locator(".summary").filter({ hasText: /running.*(\d)\/\1 ready/ }).waitFor();
+  assert.equal(await promote.count(), 0, "a promoted revision is offered a promotion");
+}
+
+/**
  * Measures the time from opening the link until the services are painted, and the time to find one of the 500.
  * @param {Page} page
  * @returns {Promise<void>}
@@ -291,7 +312,7 @@ try {
   const errors = [];
   const page = await openProfile(chrome, errors);
   try {
-    await { admin, viewer, large }[scenario](page, () => openProfile(chrome, errors));
+    await { admin, viewer, canary, large }[scenario](page, () => openProfile(chrome, errors));
   } catch (error) {
     await page.screenshot({ path: join(directory, `${scenario}-failure.png`), fullPage: true });
     console.error(errors);

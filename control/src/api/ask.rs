@@ -95,6 +95,8 @@ async fn diagnose(core: &Core, caller: &Caller, question: &str) -> Result<Diagno
     let mut facts = Facts::of(overview.view(now), &overview.waiting, evaluation, is_visible);
     if caller.project.is_none() {
         facts.findings = doctor::local_findings(core);
+    } else {
+        facts.events.retain(|event| !overview.state.is_of_earlier_project(event));
     }
 
     Ok(ask::ask(&facts, question))

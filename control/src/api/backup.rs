@@ -4,9 +4,11 @@
 pub mod files;
 pub mod snapshot;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use orca_cluster::operation::locks::uses_repository;
+use orca_cluster::plan::backup::restore::recovery::{History, whole_seconds};
 use orca_diagnose::status;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
@@ -20,7 +22,7 @@ use zeroize::Zeroizing;
 
 use super::{audit, host_access};
 use crate::auth::{Action, Caller, Object, Verb};
-use crate::backup::restore::RequestedNode;
+use crate::backup::restore::{RequestedNode, RestorePoint};
 pub use crate::backup::state::{fetch as fetch_state, unseal_key_location};
 use crate::backup::{self, ProgressSender, RepositoryListing};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY};
@@ -47,6 +49,10 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     let mut volumes = status::backup::all(&state, snapshots);
     volumes.retain(|entry| caller.project.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
     volumes.retain(|entry| caller.can_see(state.owner(&entry.backup.volume.project)));
+    for entry in &mut volumes {
+        let periods = History::new(&state, &entry.snapshots, &BTreeSet::from([entry.backup.volume.clone()])).periods();
+        entry.recoverable = periods.into_iter().map(whole_seconds).collect();
+    }
 
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     // State backups cover the whole cluster.
@@ -106,17 +112,17 @@ pub fn restore(
     core: &Arc<Core>,
     caller: &Caller,
     service: ServiceName,
-    snapshot: Option<String>,
+    point: RestorePoint,
     target: Option<RestoreTarget>,
 ) -> Result<ItemStream<BackupStep>, Refused> {
     spawn_restore(core, caller, service, move |core, caller, service, progress| async move {
         audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
 
-        if snapshot.is_none() {
+        if point.snapshot.is_none() {
             check_newest_backup_project(&core, &service).await?;
         }
-        let node = select_node(&core, &service, snapshot.as_deref(), target).await?;
-        backup::restore::restore(&core, &caller, &service, snapshot, node, false, &progress).await
+        let node = select_node(&core, &service, point.snapshot.as_deref(), target).await?;
+        backup::restore::restore(&core, &caller, &service, point, node, false, &progress).await
     })
 }
 
@@ -134,7 +140,8 @@ pub fn restore_lost(
 
         audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
         let node = select_node(&core, &service, None, None).await?;
-        Box::pin(backup::restore::restore(&core, &caller, &service, None, node, true, &progress)).await
+        Box::pin(backup::restore::restore(&core, &caller, &service, RestorePoint::default(), node, true, &progress))
+            .await
     })
 }
 

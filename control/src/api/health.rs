@@ -98,7 +98,7 @@ pub async fn evaluate_scope(
 
     let mut evaluation = measurements.evaluate(core, overview, scope);
     let sources = std::mem::take(&mut evaluation.log_sources);
-    if Box::pin(logs::refresh(core, state, sources, wait)).await {
+    if Box::pin(logs::refresh(core, &overview.state, sources, wait)).await {
         evaluation = measurements.evaluate(core, overview, scope);
     }
     evaluation

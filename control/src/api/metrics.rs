@@ -1,5 +1,6 @@
 //! Serves the [metric history](orca_cluster::metrics).
 
+use orca_cluster::metrics::Audience;
 use orca_model::status::metrics::{MetricPeriod, MetricSubject};
 use orca_wire::message::client::Response;
 
@@ -22,7 +23,8 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject, perio
     let history = match &subject {
         MetricSubject::Cluster => recorder.cluster(view, period),
         MetricSubject::Service(service) => {
-            recorder.service(view, service, period).ok_or_else(|| no_service(service))?
+            let audience = if caller.project.is_some() { Audience::Project } else { Audience::Cluster };
+            recorder.service(view, service, period, audience).ok_or_else(|| no_service(service))?
         }
         MetricSubject::Node(name) => recorder.node(view, find_node(view.state, name)?, period),
     };

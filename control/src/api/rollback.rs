@@ -1,11 +1,13 @@
-//! `orca rollback PROJECT/`: undoes a project's last deploy in one log entry, so that either all services return or
+//! Rolls back a service, or a project's last deploy. The latter is one log entry, so that either all services return or
 //! none. Each service passes the checks of its own rollback.
 //!
 //! The dry runs of both kinds of rollback plan the same commands as the real ones, and apply them to a copy of the state.
 
 use orca_cluster::apply::rollback_preview::preview_rollback;
+use orca_cluster::apply::service::check_rollback;
 use orca_cluster::deploy::rollback::{self, RollbackPlan};
 use orca_cluster::guard::Intent;
+use orca_cluster::host_inputs::HostInputs;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::command::{Command, CommandDetail, Refusal, requirement};
 use orca_model::id::{Label, Revision, ServiceName};
@@ -14,13 +16,48 @@ use orca_model::state::State;
 use orca_model::status::rollback::RollbackPreview;
 use orca_wire::message::client::{DeployContext, Refused, Response};
 
-use super::deploy::CONFLICT_ATTEMPTS_MAX;
-use super::service::plan_rollback;
+use super::deploy::{self, CONFLICT_ATTEMPTS_MAX};
 use super::volume::guard;
+use super::{build, host_access};
 use crate::auth::{Caller, Object, Verb};
 use crate::core::{ApiResult, Core, version};
 use crate::operation::deploy::describe_start;
 use crate::refusal::{not_found, refusal_to_error};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RollbackMode {
+    Apply,
+    DryRun,
+}
+
+/// A rollback to a revision with host access requires the same permission as deploying that revision.
+pub async fn roll_back_service(
+    core: &Core,
+    caller: &Caller,
+    service: ServiceName,
+    to: Option<Revision>,
+    allow_empty_volumes: bool,
+    mode: RollbackMode,
+) -> ApiResult {
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
+    let intent = Intent { allow_empty_volumes, ..Intent::default() };
+
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let state = core.read().await?;
+        let command = plan_rollback(core, caller, &state, &service, to)?;
+        if mode == RollbackMode::DryRun {
+            return Box::pin(preview_service(core, &state, command, &intent)).await;
+        }
+
+        let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;
+        match core.apply(caller, command).await? {
+            Err(Refusal::StalePlan { .. }) if attempts < CONFLICT_ATTEMPTS_MAX => {}
+            applied => return Ok(applied.map_err(refusal_to_error)?.response()),
+        }
+    }
+}
 
 pub async fn roll_back_project(
     core: &Core,
@@ -77,23 +114,11 @@ pub async fn preview_project(core: &Core, caller: &Caller, project: Label, allow
     Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings: plan.warnings, ..preview })))
 }
 
-/// A dry run of [`rollback`](super::service::rollback).
-pub async fn preview_service(
-    core: &Core,
-    caller: &Caller,
-    service: ServiceName,
-    to: Option<Revision>,
-    allow_empty_volumes: bool,
-) -> ApiResult {
-    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
-    let intent = Intent { allow_empty_volumes, ..Intent::default() };
+async fn preview_service(core: &Core, state: &State, command: Command, intent: &Intent) -> ApiResult {
+    let warnings = guard::check_dry_run(core, &command, intent).await?;
+    core.check_limits(state, &command).map_err(refusal_to_error)?;
 
-    let state = core.read().await?;
-    let command = plan_rollback(core, caller, &state, &service, to)?;
-    let warnings = guard::check_dry_run(core, &command, &intent).await?;
-    core.check_limits(&state, &command).map_err(refusal_to_error)?;
-
-    let preview = preview_rollback(&state, &[command]).map_err(refusal_to_error)?;
+    let preview = preview_rollback(state, &[command]).map_err(refusal_to_error)?;
     Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings, ..preview })))
 }
 
@@ -114,6 +139,48 @@ async fn plan_project(
         commands.push(command);
     }
     Ok((plan, commands))
+}
+
+/// Authorizes a rollback in this state, and returns its command.
+fn plan_rollback(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    service: &ServiceName,
+    to: Option<Revision>,
+) -> Result<Command, Refused> {
+    let deployed = state.services.get(service).ok_or_else(|| refusal_to_error(Refusal::NoService(service.clone())))?;
+    let rights = caller.rights();
+    let to = to.or_else(|| deployed.rollback_target());
+
+    if let Some(record) = to.and_then(|to| deployed.revisions.get(&to)) {
+        deploy::ownership::check_revision(core, &rights, state, service, &record.spec).map_err(refusal_to_error)?;
+    }
+    // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
+    check_rollback(state, service, to).map_err(refusal_to_error)?;
+    for spec in deployed.rollback_specs_with_other_host_access(to) {
+        deploy::check_service(core, caller, &state.settings, service, spec)?;
+    }
+
+    let restored = to.or(deployed.settled).and_then(|revision| deployed.revisions.get(&revision));
+    if let Some(record) = restored {
+        build::authorize_settings(core, caller, state, &service.project, &record.spec)?;
+    }
+
+    // An admin has approved every revision that has host access.
+    if let Some(record) = restored.filter(|record| record.spec.requested_host_access().is_empty()) {
+        host_access::authorize(core, caller, HostInputs::of(state).spec_change(service, &record.spec))?;
+    }
+
+    // Another project could claim the routes before the command is applied, or an admin could withdraw the host access.
+    // Other rollbacks are unconditional, so that a busy cluster cannot delay them.
+    let claims_routes =
+        rights.is_limited() && restored.is_some_and(|record| record.spec.routes != deployed.spec().routes);
+    let keeps_host_access = !rights.is_cluster_admin() && deployed.has_revision_with_host_access();
+    let is_conditional =
+        (claims_routes || keeps_host_access) && requirement::CONDITIONAL_ROLLBACK.check(state.version).is_ok();
+
+    Ok(Command::Rollback { service: service.clone(), to, if_generation: is_conditional.then_some(state.generation) })
 }
 
 /// The warnings of the plan, and the services that need no new revision. The client waits for those that an earlier

@@ -4,21 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::apply::put::{find_untrusted_hosts, revoked_host_access};
-use orca_cluster::apply::service::{check_rollback, check_scale};
+use orca_cluster::apply::service::check_scale;
 use orca_cluster::apply::warning;
 use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::command::put::PutOutcome;
-use orca_model::command::{Command, Refusal, requirement};
-use orca_model::id::{Revision, ServiceName};
+use orca_model::command::{Command, requirement};
+use orca_model::id::ServiceName;
 use orca_model::input::InputMode;
 use orca_model::spec::{Settings, change};
-use orca_model::state::State;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::timeout;
 
 use super::volume::guard;
-use super::{build, deploy, host_access};
+use super::{deploy, host_access};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
@@ -176,72 +175,6 @@ pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes:
     host_access::authorize(core, caller, HostInputs::of(&state).removal(&service))?;
 
     Ok(core.propose(caller, Command::Remove { service, volumes }).await?.response())
-}
-
-/// A rollback to a revision with host access requires the same permission as deploying that revision.
-pub async fn rollback(
-    core: &Core,
-    caller: &Caller,
-    service: ServiceName,
-    to: Option<Revision>,
-    allow_empty_volumes: bool,
-) -> ApiResult {
-    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
-    let intent = Intent { allow_empty_volumes, ..Intent::default() };
-
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let command = plan_rollback(core, caller, &*core.read().await?, &service, to)?;
-        let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;
-
-        match core.apply(caller, command).await? {
-            Err(Refusal::StalePlan { .. }) if attempts < deploy::CONFLICT_ATTEMPTS_MAX => {}
-            applied => return Ok(applied.map_err(refusal_to_error)?.response()),
-        }
-    }
-}
-
-/// Authorizes a rollback in this state, and returns its command.
-pub(super) fn plan_rollback(
-    core: &Core,
-    caller: &Caller,
-    state: &State,
-    service: &ServiceName,
-    to: Option<Revision>,
-) -> Result<Command, Refused> {
-    let deployed = state.services.get(service).ok_or_else(|| refusal_to_error(Refusal::NoService(service.clone())))?;
-    let rights = caller.rights();
-    let to = to.or_else(|| deployed.rollback_target());
-
-    if let Some(record) = to.and_then(|to| deployed.revisions.get(&to)) {
-        deploy::ownership::check_revision(core, &rights, state, service, &record.spec).map_err(refusal_to_error)?;
-    }
-    // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
-    check_rollback(state, service, to).map_err(refusal_to_error)?;
-    for spec in deployed.rollback_specs_with_other_host_access(to) {
-        deploy::check_service(core, caller, &state.settings, service, spec)?;
-    }
-
-    let restored = to.or(deployed.settled).and_then(|revision| deployed.revisions.get(&revision));
-    if let Some(record) = restored {
-        build::authorize_settings(core, caller, state, &service.project, &record.spec)?;
-    }
-
-    // An admin has approved every revision that has host access.
-    if let Some(record) = restored.filter(|record| record.spec.requested_host_access().is_empty()) {
-        host_access::authorize(core, caller, HostInputs::of(state).spec_change(service, &record.spec))?;
-    }
-
-    // Another project could claim the routes before the command is applied, or an admin could withdraw the host access.
-    // Other rollbacks are unconditional, so that a busy cluster cannot delay them.
-    let claims_routes =
-        rights.is_limited() && restored.is_some_and(|record| record.spec.routes != deployed.spec().routes);
-    let keeps_host_access = !rights.is_cluster_admin() && deployed.has_revision_with_host_access();
-    let is_conditional =
-        (claims_routes || keeps_host_access) && requirement::CONDITIONAL_ROLLBACK.check(state.version).is_ok();
-
-    Ok(Command::Rollback { service: service.clone(), to, if_generation: is_conditional.then_some(state.generation) })
 }
 
 async fn propose_as_operator(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {

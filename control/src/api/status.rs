@@ -53,6 +53,9 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
         None => caller.can_see(overview.state.owner(&name.project)),
     });
     add_node_details(core, &mut status.nodes);
+    if caller.project.is_none() {
+        status.public_dns = status::public_names(&overview.state);
+    }
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }

@@ -17,7 +17,7 @@ use orca_wire::message::client::Refused;
 
 use super::{
     NO_RESULT, ProgressSender, announce, backup_settings, call_node_for, cluster_name, current_batches,
-    discarded_progress, forward_step, image, plan_volume_sets, record_repository, record_update, report_note,
+    discarded_progress, forward_step, image, plan_volume_sets, record_repository, record_update, recovery, report_note,
     report_step, repository_access, set_password, state, storable_snapshot,
 };
 use crate::core::Core;
@@ -50,6 +50,7 @@ pub struct BackupSteps<'a> {
     nodes: BTreeSet<NodeId>,
     /// The snapshots of the last volumes, which are reported after the images: programs read the last result.
     deferred_results: Vec<BackupStep>,
+    applies_retention: bool,
 }
 
 impl Steps for BackupSteps<'_> {
@@ -74,7 +75,7 @@ impl Steps for BackupSteps<'_> {
 
 impl<'a> BackupSteps<'a> {
     pub fn new(progress: &'a ProgressSender) -> BackupSteps<'a> {
-        BackupSteps { progress, nodes: BTreeSet::new(), deferred_results: Vec::new() }
+        BackupSteps { progress, nodes: BTreeSet::new(), deferred_results: Vec::new(), applies_retention: true }
     }
 
     async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
@@ -140,7 +141,7 @@ impl<'a> BackupSteps<'a> {
     }
 
     async fn prune(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
-        if self.nodes.is_empty() {
+        if self.nodes.is_empty() || !self.applies_retention {
             return Ok(());
         }
         super::retention::apply(context, &self.nodes, self.progress).await
@@ -182,6 +183,19 @@ pub async fn create_interim(core: &Core) -> Result<(), OperationFailure> {
     let kind = OperationKind::Backup { service: None, includes_state: false, is_retry: false };
     let request = OperationRequest { kind, caller: Actor::Orca, volume_sets };
     operation::run(core, request, &mut BackupSteps::new(&discarded_progress())).await
+}
+
+/// Backs up a service whose WAL archive needs a base. Nothing is deleted, because after a restore the user may still need
+/// the other backups.
+pub async fn create_base(
+    core: &Core,
+    service: &ServiceName,
+    progress: &ProgressSender,
+) -> Result<(), OperationFailure> {
+    let volume_sets = plan_volume_sets(core, Some(service)).await?;
+    let kind = OperationKind::Backup { service: Some(service.clone()), includes_state: false, is_retry: false };
+    let mut steps = BackupSteps { applies_retention: false, ..BackupSteps::new(progress) };
+    operation::run(core, OperationRequest { kind, caller: Actor::Orca, volume_sets }, &mut steps).await
 }
 
 /// Generates the key of the repository if there is none.
@@ -278,6 +292,7 @@ async fn back_up(
     let mut has_stored = false;
     let skipped_command = skipped_command_cause(&batch);
     let mut incomplete_volumes = BTreeMap::new();
+    let mut bases = BTreeSet::new();
 
     let result = match backup_task(state, &batch) {
         Err(error) => Err(error.to_string()),
@@ -287,6 +302,7 @@ async fn back_up(
                 if let BackupStep::Created(snapshot) = &step {
                     remaining.remove(&snapshot.volume);
                     has_stored = true;
+                    bases.extend(snapshot.wal_base().map(|_| snapshot.volume.clone()));
                     if let Some(cause) = &skipped_command {
                         incomplete_volumes.insert(snapshot.volume.clone(), command_failure_reason(snapshot, cause));
                     }
@@ -308,6 +324,11 @@ async fn back_up(
             call.finish().await.map_err(|error| error_chain(&error))
         }
     };
+
+    // The recoverable period of a base starts with the segment in which it ends, which an idle server never completes.
+    for warning in recovery::flush(core, &bases).await {
+        report_note(progress, format!("warning: {warning}"));
+    }
 
     for (volume, reason) in incomplete_volumes {
         record_failure(core, volume, reason, progress).await;
@@ -345,6 +366,7 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
         pause: Some(batch.pause),
         is_preview: state.is_temporary_preview(&batch.service.project),
         has_skipped_command,
+        wal_sources: batch.volumes.iter().filter_map(|volume| Some(state.wal_archiving_of(volume)?.source)).collect(),
     })
 }
 

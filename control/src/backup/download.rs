@@ -17,6 +17,7 @@ use orca_wire::message::restore::BackupSource;
 use orca_wire::stream::Item;
 use tokio::time::timeout;
 
+use super::recovery::{Recovery, RecoveryQuery};
 use super::{IDLE_TIMEOUT, call_node, cluster_name, repository_access, selection, snapshots_on};
 use crate::auth::Caller;
 use crate::core::Core;
@@ -29,6 +30,8 @@ pub struct LocatedBackup {
     /// A node that can read it.
     pub node: NodeId,
     pub warnings: Vec<String>,
+    /// Present if WAL is to be replayed on it.
+    pub recovery: Option<Recovery>,
 }
 
 /// Selects the backup of a volume from the repositories of all nodes. `preferred` is asked first.
@@ -37,6 +40,7 @@ pub async fn locate(
     caller: &Caller,
     source: &BackupSource,
     preferred: Option<NodeId>,
+    recovery_query: Option<RecoveryQuery<'_>>,
 ) -> Result<LocatedBackup, Refused> {
     selection::check_id(source.snapshot.as_deref())?;
     let state = core.read().await?;
@@ -71,8 +75,9 @@ pub async fn locate(
 
     let volumes = BTreeSet::from([source.volume.clone()]);
     let cluster = cluster_name(&state);
-    let query =
-        SnapshotQuery { volumes: &volumes, required: &volumes, id: source.snapshot.as_deref(), cluster: &cluster };
+    let recovery = recovery_query.map(|query| query.select(&state, &all)).transpose()?.flatten();
+    let id = recovery.as_ref().map(|recovery| recovery.base.id.as_str()).or(source.snapshot.as_deref());
+    let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: &cluster };
     let Selection { mut snapshots, mut warnings } = selection::select(core, caller, &state, &all, query)?;
     let snapshot = snapshots.pop().ok_or_else(|| operation_failed("no backup was selected".to_owned()))?;
 
@@ -80,7 +85,7 @@ pub async fn locate(
         warnings.extend(recreated_volume_warning(&snapshot, &all));
         warnings.extend(read_errors.iter().map(|error| format!("a newer backup may be unreadable on {error}")));
     }
-    Ok(LocatedBackup { node: readers[&snapshot.id], snapshot, warnings })
+    Ok(LocatedBackup { node: readers[&snapshot.id], snapshot, warnings, recovery })
 }
 
 /// Sends the files of the backup to the client as raw bytes.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
+use orca_cluster::plan::backup::restore::recovery::History;
 use orca_cluster::plan::backup::{Batch, restore};
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::backup::set::Unavailable;
-use orca_model::backup::{BackupUpdate, Drill, VolumeName};
+use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
 use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
@@ -15,7 +16,9 @@ use orca_model::state::State;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
+use orca_wire::message::restore::RecoveryTarget;
 
+use super::recovery::{self, Recovery};
 use super::{
     NO_RESULT, ProgressSender, TaskError, call_node_for, check, cluster_name, current_batches, forward_step, image,
     plan_volume_sets, record_update, report_note, report_step, repository_access, snapshots_on, state,
@@ -31,6 +34,10 @@ enum SelectionError {
     Listing(#[from] TaskError),
     #[error("{0}")]
     Unavailable(Unavailable),
+    #[error("no base backup of {0} is continued by archived WAL; check `orca status`, and run `orca backup create`")]
+    NoWal(VolumeName),
+    #[error("{}", .0.message)]
+    Replay(Refused),
 }
 
 /// The steps of a drill.
@@ -86,7 +93,8 @@ impl<'a> DrillSteps<'a> {
         let is_unchecked = !self.checked_repositories.contains_key(&repository);
         // A node of an earlier release checks the repository only as a part of a volume's drill.
         let has_separate_check = REPOSITORY_REPAIR.check(state.version).is_ok();
-        let tasks = drill_tasks(core, state, access, node, &volumes, is_unchecked && !has_separate_check).await;
+        let checks_repository = is_unchecked && !has_separate_check;
+        let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, checks_repository, self.progress)).await;
 
         let mut failure = tasks.as_ref().err().map(|error| error_chain(error));
         let mut results = BTreeMap::<VolumeName, Drill>::new();
@@ -180,15 +188,37 @@ async fn drill_tasks(
     node: NodeId,
     volumes: &BTreeSet<VolumeName>,
     check_repository: bool,
+    progress: &ProgressSender,
 ) -> Result<Vec<BackupTask>, SelectionError> {
     let cluster = cluster_name(state);
     if !state.has_volume_records() {
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
     }
 
-    let all_snapshots = snapshots_on(core, node, access).await?;
+    for warning in recovery::flush(core, volumes).await {
+        report_note(progress, format!("warning: {warning}"));
+    }
+
+    let all = snapshots_on(core, node, access).await?;
     let snapshots =
-        restore::drill_snapshots(state, all_snapshots, volumes, &cluster).map_err(SelectionError::Unavailable)?;
+        restore::drill_snapshots(state, all.clone(), volumes, &cluster).map_err(SelectionError::Unavailable)?;
+
+    let mut tasks = Vec::new();
+    let mut replay = None;
+    for base in bases_to_replay(state, &all, volumes, &snapshots)? {
+        let recovery = Recovery { base: base.clone(), target: RecoveryTarget::Latest };
+        let prepared = recovery.prepare(core, state, node, &base.volume, progress).await;
+        let prepared = Some(prepared.map_err(SelectionError::Replay)?);
+
+        // A base that is not the newest backup needs a restore of its own set.
+        if replay.is_none() && snapshots.get(&base.volume) == Some(&base.id) {
+            replay = prepared;
+        } else {
+            let set = all.iter().filter(|other| other.at == base.at && volumes.contains(&other.volume));
+            let snapshots = set.map(|snapshot| (snapshot.volume.clone(), snapshot.id.clone())).collect();
+            tasks.push(BackupTask::DrillSnapshots { snapshots, replay: prepared, command: None, check: false });
+        }
+    }
 
     let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
@@ -196,10 +226,32 @@ async fn drill_tasks(
         commands.push(None);
     }
 
-    let tasks = commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSnapshots {
+    tasks.extend(commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSnapshots {
         snapshots: snapshots.clone(),
+        replay: replay.clone(),
         command: command.map(Box::new),
         check: check_repository && index == 0,
-    });
-    Ok(tasks.collect())
+    }));
+    Ok(tasks)
+}
+
+/// The newest base of each volume whose WAL is archived. A rehearsal archives nothing, but tests the original's archive.
+fn bases_to_replay(
+    state: &State,
+    all: &[Snapshot],
+    volumes: &BTreeSet<VolumeName>,
+    tested: &BTreeMap<VolumeName, String>,
+) -> Result<Vec<Snapshot>, SelectionError> {
+    let mut bases = Vec::new();
+    for volume in volumes {
+        let base = History::new(state, all, &BTreeSet::from([volume.clone()])).newest_base().cloned();
+        let base = base.filter(|base| base.recoverable_period().is_some());
+
+        if state.wal_archiving_of(volume).is_some() {
+            bases.push(base.ok_or_else(|| SelectionError::NoWal(volume.clone()))?);
+        } else {
+            bases.extend(base.filter(|base| tested.get(volume) == Some(&base.id)));
+        }
+    }
+    Ok(bases)
 }

@@ -1,24 +1,21 @@
 //! Prepares another node for the drill of a set of volumes. [`orca_cluster::plan::backup::drill_node`] selects the
 //! candidates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use orca_cluster::plan::backup::{drill_node, restore};
-use orca_cluster::plan::volume_move;
 use orca_model::backup::VolumeName;
-use orca_model::desired::DesiredReplica;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::Access;
 use orca_wire::message::client::Refused;
-use orca_wire::message::volume::{TransferReply, TransferRpc};
 
-use super::{ProgressSender, readers, report_note, snapshots_on};
+use super::{ProgressSender, readers, recovery, report_note, snapshots_on};
 use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::refusal::operation_failed;
-use crate::volume::{check_space, pull_credentials, relay};
+use crate::volume::check_space;
 
 /// The largest reserve of free space that a restore needs.
 const RESERVE_BYTES: u64 = 1 << 30;
@@ -49,7 +46,7 @@ pub async fn select(
     own
 }
 
-/// Checks that the node reads the repository and has the disk space, and pulls the images of the check commands.
+/// Checks that the node reads the repository and has the disk space, and pulls the images for check commands and replays.
 async fn prepare(
     core: &Core,
     state: &State,
@@ -63,18 +60,10 @@ async fn prepare(
     }
 
     let mut services = state.volume_group(volumes).services;
-    services.retain(|service| restore::check(state, service).is_some());
-    let replicas: Vec<DesiredReplica> =
-        services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
-    let secrets = pull_credentials(core, state, &replicas)?;
-
-    let name = state.node_name(node);
-    let request = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas, secrets };
-    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
-        return Err(relay::unexpected_reply(&name).into());
-    };
+    services.retain(|service| restore::check(state, service).is_some() || state.wal_volume(service).is_some());
+    let free_bytes = recovery::pull_images(core, state, node, &services).await?;
 
     let newest = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
     let bytes = newest.map(|snapshot| snapshot.bytes).fold(RESERVE_BYTES, u64::saturating_add);
-    check_space(&name, bytes, free_bytes)
+    check_space(&state.node_name(node), bytes, free_bytes)
 }

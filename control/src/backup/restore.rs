@@ -13,6 +13,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
+use orca_cluster::plan::backup::restore::recovery::History;
 use orca_cluster::plan::backup::restore::selection::{self as selecting, SelectionError, changed_secrets_warning};
 use orca_cluster::plan::backup::restore::{self as planning, Restore};
 use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
@@ -25,11 +26,13 @@ use orca_model::state::State;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask, StagedCopyRequest};
 use orca_wire::message::client::Refused;
+use orca_wire::message::restore::RecoveryTarget;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use self::switch::{ReplaceError, STOP_TIMEOUT, StagedData, replace_volumes};
 use self::volume::PreparedRestore;
+use super::recovery::{RecoveryQuery, unused_wal_warning};
 use super::{
     ProgressSender, announce, call_node_for, cluster_name, forward_step, report_note, report_step, repository_access,
     selection, snapshots_on, storable_snapshot,
@@ -46,6 +49,14 @@ pub struct RequestedNode {
     pub id: NodeId,
     /// Whether the restore may supersede data on another member.
     pub is_forced: bool,
+}
+
+/// Selects the data of a restore. The default is the newest backup.
+#[derive(Debug, Clone, Default)]
+pub struct RestorePoint {
+    /// A prefix of the ID of any snapshot in the set.
+    pub snapshot: Option<String>,
+    pub at: Option<RecoveryTarget>,
 }
 
 /// The result of the first step.
@@ -68,6 +79,9 @@ pub struct RestoreSteps<'a> {
     requested_state: Option<Arc<State>>,
     /// Volumes that have data are not replaced.
     is_lost_only: bool,
+    recovery_target: Option<RecoveryTarget>,
+    /// Describes the replay of WAL, if there was one.
+    recovery_notice: Option<String>,
     /// Present if a single volume is restored.
     single_volume: Option<&'a PreparedRestore>,
     staged: Option<StagedRestore>,
@@ -107,6 +121,8 @@ impl<'a> RestoreSteps<'a> {
             requested_node: None,
             requested_state: None,
             is_lost_only: false,
+            recovery_target: None,
+            recovery_notice: None,
             single_volume: None,
             staged: None,
             results: Vec::new(),
@@ -144,9 +160,8 @@ impl<'a> RestoreSteps<'a> {
         let kind = OperationKind::Restore { service: service.clone(), snapshot: snapshot.clone(), node: plan.node };
         context.record(|operation| operation.kind.clone_from(&kind)).await?;
 
-        let requested = self.requested_state.as_deref().unwrap_or(&state);
         let (task, warnings) =
-            select_snapshots(core, caller, requested, &state, &access, &mut plan, snapshot.clone()).await?;
+            Box::pin(self.select_snapshots(core, caller, &state, &access, &mut plan, snapshot.clone())).await?;
         for warning in warnings {
             report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
         }
@@ -154,6 +169,94 @@ impl<'a> RestoreSteps<'a> {
         let data = stage_data(context, &access, &plan, task, self.progress).await?;
         self.staged = Some(StagedRestore { subject, state, access, plan, data });
         Ok(())
+    }
+
+    /// Selects the snapshots, and limits the plan to their volumes. Returns the task that stages them, and warnings.
+    async fn select_snapshots(
+        &mut self,
+        core: &Core,
+        caller: &Caller,
+        state: &State,
+        access: &Access,
+        plan: &mut Restore,
+        id: Option<String>,
+    ) -> Result<(BackupTask, Vec<String>), Refused> {
+        let cluster = cluster_name(state);
+        let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
+        if !has_records && id.is_none() && self.recovery_target.is_none() {
+            return Ok((
+                BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster },
+                Vec::new(),
+            ));
+        }
+
+        let target = self.recovery_target;
+        let is_cluster_admin = caller.rights().is_cluster_admin();
+        let recovery_query =
+            RecoveryQuery { volumes: &plan.volumes, lost: &plan.required, target, id: id.as_deref(), is_cluster_admin };
+        for warning in recovery_query.flush(core).await {
+            report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
+        }
+
+        let mut all =
+            snapshots_on(core, plan.node, access).await.map_err(|error| failed_without_changes(error_chain(&error)))?;
+        let recovery = recovery_query.select(state, &all)?;
+        let is_default = id.is_none() && target.is_none();
+        let id = recovery.as_ref().map(|recovery| recovery.base.id.clone()).or(id);
+
+        let requested = self.requested_state.as_deref().unwrap_or(state);
+        all.retain(|snapshot| id.is_some() || !planning::is_newer_than_request(snapshot, requested, state));
+
+        let query =
+            SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
+        let Selection { snapshots, mut warnings } =
+            selecting::select(state, &all, query, &caller.rights()).map_err(|error| match &error {
+                SelectionError::Unavailable(Unavailable::NoBackup(volume)) if plan.required.contains(volume) => {
+                    failed_without_changes(format!(
+                        "{error} in the repository of {}; to start with an empty volume: `orca volume rm {volume}`",
+                        state.node_name(plan.node)
+                    ))
+                }
+                SelectionError::Unavailable(Unavailable::NoBackup(_)) => failed_without_changes(error.to_string()),
+                _ => selection::to_refusal(core, caller, query, &error),
+            })?;
+
+        if !has_records && recovery.is_none() {
+            let named = snapshots.iter().filter(|snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id)));
+            plan.volumes = named.map(|snapshot| snapshot.volume.clone()).collect();
+            return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
+        }
+
+        plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
+        if is_default {
+            warnings.extend(plan.missing_backup_warnings(requested, &all));
+            warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
+        }
+        warnings
+            .extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));
+
+        let mut replay = None;
+        if let Some(recovery) = recovery {
+            if recovery.target == RecoveryTarget::Latest {
+                warnings.extend(History::new(state, &all, &plan.volumes).newer_backup_warnings(&recovery.base));
+            }
+            replay = Some(recovery.prepare(core, state, plan.node, &recovery.base.volume, self.progress).await?);
+            self.recovery_notice = Some(recovery.describe(&recovery.base.volume));
+        } else if let Some(volume) =
+            plan.required.iter().find(|volume| is_default && state.wal_archiving_of(volume).is_some())
+        {
+            warnings.push(format!("no archived WAL continues this backup of {volume}, so later commits are lost"));
+        } else if is_default {
+            warnings.extend(snapshots.iter().filter_map(unused_wal_warning));
+        }
+
+        let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
+            let location = state.volume_location(&volume);
+            let in_place = !plan.required.contains(&volume);
+            let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
+            (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node, path: None })
+        });
+        Ok((BackupTask::StageCopies { copies: copies.collect(), replay }, warnings))
     }
 
     async fn stage_single_volume(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
@@ -170,7 +273,15 @@ impl<'a> RestoreSteps<'a> {
             report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
         }
 
-        let data = stage_data(context, &access, &plan, prepared.stage_task(&state, &plan), self.progress).await?;
+        let mut replay = None;
+        if let Some(recovery) = &prepared.recovery {
+            let into = &prepared.request.into;
+            replay = Some(recovery.prepare(core, &state, plan.node, into, self.progress).await?);
+            self.recovery_notice = Some(recovery.describe(into));
+        }
+
+        let task = prepared.stage_task(&state, &plan, replay);
+        let data = stage_data(context, &access, &plan, task, self.progress).await?;
         let subject = volume::subject_of(&prepared.request);
         self.staged = Some(StagedRestore { subject, state, access, plan, data });
         Ok(())
@@ -243,7 +354,7 @@ impl<'a> RestoreSteps<'a> {
             info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "backup restored");
             self.results.push(BackupStep::Restored(snapshot));
         }
-        for text in retention_notices {
+        for text in self.recovery_notice.take().into_iter().chain(retention_notices) {
             announce(core, EventKind::BackupRestored, service.as_ref(), &text).await;
             self.results.push(BackupStep::Note(text));
         }
@@ -280,17 +391,17 @@ impl<'a> RestoreSteps<'a> {
     }
 }
 
-/// Replaces a service's volumes by one set of backups: the newest, or the one that has the snapshot `id`. They are restored on
-/// `node`, which defaults to their own.
+/// Replaces a service's volumes by one set of backups. They are restored on `node`, which defaults to their own.
 pub async fn restore(
     core: &Core,
     caller: &Caller,
     service: &ServiceName,
-    id: Option<String>,
+    point: RestorePoint,
     node: Option<RequestedNode>,
     is_lost_only: bool,
     progress: &ProgressSender,
 ) -> Result<(), Refused> {
+    let RestorePoint { snapshot: id, at } = point;
     selection::check_id(id.as_deref())?;
 
     let state = core.read().await?;
@@ -307,6 +418,7 @@ pub async fn restore(
         requested_node: node,
         requested_state: Some(state),
         is_lost_only,
+        recovery_target: at,
         ..RestoreSteps::for_recovery(progress)
     };
     Ok(operation::run(core, request, &mut steps).await?)
@@ -349,62 +461,6 @@ fn not_restored(subject: &RestoreSubject, error: &ReplaceError) -> Refused {
     Refused { hint: Some(hint), ..operation_failed(format!("{subject} was not restored: {}", error_chain(error))) }
 }
 
-/// Selects the snapshots, and limits the plan to their volumes. Returns the task that stages them, and warnings.
-async fn select_snapshots(
-    core: &Core,
-    caller: &Caller,
-    requested: &State,
-    state: &State,
-    access: &Access,
-    plan: &mut Restore,
-    id: Option<String>,
-) -> Result<(BackupTask, Vec<String>), Refused> {
-    let cluster = cluster_name(state);
-    let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
-    if !has_records && id.is_none() {
-        return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster }, Vec::new()));
-    }
-
-    let mut all =
-        snapshots_on(core, plan.node, access).await.map_err(|error| failed_without_changes(error_chain(&error)))?;
-    all.retain(|snapshot| id.is_some() || !planning::is_newer_than_request(snapshot, requested, state));
-
-    let query =
-        SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
-    let Selection { snapshots, mut warnings } =
-        selecting::select(state, &all, query, &caller.rights()).map_err(|error| match &error {
-            SelectionError::Unavailable(Unavailable::NoBackup(volume)) if plan.required.contains(volume) => {
-                failed_without_changes(format!(
-                    "{error} in the repository of {}; to start with an empty volume: `orca volume rm {volume}`",
-                    state.node_name(plan.node)
-                ))
-            }
-            SelectionError::Unavailable(Unavailable::NoBackup(_)) => failed_without_changes(error.to_string()),
-            _ => selection::to_refusal(core, caller, query, &error),
-        })?;
-
-    if !has_records {
-        let named = snapshots.iter().filter(|snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id)));
-        plan.volumes = named.map(|snapshot| snapshot.volume.clone()).collect();
-        return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
-    }
-
-    plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
-    if id.is_none() {
-        warnings.extend(plan.missing_backup_warnings(requested, &all));
-        warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
-    }
-    warnings.extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));
-
-    let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
-        let location = state.volume_location(&volume);
-        let in_place = !plan.required.contains(&volume);
-        let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
-        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node, path: None })
-    });
-    Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
-}
-
 fn failed_without_changes(reason: String) -> Refused {
     Refused {
         hint: Some("nothing was changed; `orca backup list --all` shows other backups".to_owned()),
@@ -420,6 +476,7 @@ async fn stage_data(
     task: BackupTask,
     progress: &ProgressSender,
 ) -> Result<StagedData, Refused> {
+    let replays_wal = matches!(task, BackupTask::StageCopies { replay: Some(_), .. });
     let mut staged = StagedData::default();
     let mut failure = None;
     let mut call = call_node_for(context, plan.node, access, task).await;
@@ -436,6 +493,11 @@ async fn stage_data(
     }
 
     match call.finish().await.err().map(|error| error_chain(&error)).or(failure) {
+        Some(reason) if replays_wal => {
+            let hint = "nothing was changed; if the WAL is the cause, try an earlier time with `--at`, or restore a backup \
+                        without its later WAL with `--snapshot ID`";
+            Err(Refused { hint: Some(hint.to_owned()), ..operation_failed(reason) })
+        }
         Some(reason) => Err(failed_without_changes(reason)),
         None => Ok(staged),
     }

@@ -84,6 +84,8 @@ pub struct RestoreSummary {
     pub local_images: BTreeSet<String>,
     /// Those of `local_images` of which the state records no backup.
     pub images_without_backup: BTreeSet<String>,
+    /// The DNS names and floating addresses that the cluster takes over when it starts.
+    pub public_addresses: Vec<String>,
 }
 
 /// A snapshot file, and how it is restored.
@@ -152,6 +154,8 @@ pub async fn restore(config: &Config, input: RestoreInput<'_>, now: Timestamp) -
 
     let without_data = orca_cluster::plan::backup::services_without_data(&store.state);
     let services = store.state.services.len();
+    let names = store.state.active_public_dns().into_iter().flat_map(|settings| settings.names.iter().cloned());
+    let floating = store.state.floating_settings().into_iter().flat_map(|settings| &settings.addresses);
     let restored = RestoreSummary {
         cluster: cluster_record.name.clone(),
         services,
@@ -160,6 +164,7 @@ pub async fn restore(config: &Config, input: RestoreInput<'_>, now: Timestamp) -
         without_module,
         local_images,
         images_without_backup,
+        public_addresses: names.chain(floating.map(ToString::to_string)).collect(),
     };
     if is_complete {
         return Ok(restored);

@@ -96,6 +96,7 @@ mod tests {
             replica: ReplicaId(replica),
             node: NodeId(1),
             is_starting: false,
+            is_suspicion: false,
         }
     }
 

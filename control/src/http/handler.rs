@@ -39,6 +39,7 @@ use serde_json::Value;
 
 use super::body::{BodyStream, BufferedBody, JSON, JsonBody, NDJSON, TEXT};
 use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
+use crate::api::rollback::{RollbackMode, roll_back_service};
 use crate::api::status::events;
 use crate::api::{ask, certificate, deploy, doctor, logs, node, notify, preview, secret, service, status, token};
 use crate::auth::Verb;
@@ -359,7 +360,8 @@ pub async fn rollback(
     BufferedBody(body): BufferedBody,
 ) -> JsonResult {
     let RollbackBody { to, allow_empty_volumes } = optional_json(&body)?;
-    json_response(service::rollback(&core, &caller, service_name(path), to, allow_empty_volumes).await)
+    let service = service_name(path);
+    json_response(roll_back_service(&core, &caller, service, to, allow_empty_volumes, RollbackMode::Apply).await)
 }
 
 pub async fn previews(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {

@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use self::certificates::write_certificates;
 use self::jobs::{write_jobs, write_schedules};
-use self::resources::{write_node_resources, write_replica_resources};
+use self::resources::{write_abandoned_requests, write_node_resources, write_replica_resources};
 use self::writer::{MetricsWriter, service_labels, with_label};
 use crate::api::health::{LogWait, evaluate};
 use crate::auth::Caller;
@@ -52,6 +52,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     write_health(&mut page, &health.unwrap_or_default());
     write_replication(&mut page, report.as_ref());
     write_traffic(&mut page, overview);
+    write_abandoned_requests(&mut page, view);
     write_exposed_ports(&mut page, overview);
     write_replicas(&mut page, overview);
     write_replica_resources(&mut page, view);

@@ -8,6 +8,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use orca_cluster::metrics::{Export, MetricRecorder};
 use orca_model::id::ClusterId;
@@ -156,7 +157,11 @@ fn load_file(file: &File, path: &Path, recorder: &Mutex<MetricRecorder>, wall_ti
         warn!(path = %path.display(), %error, "cannot read a file of the metric history; charts may have gaps");
     }
 
-    let corrupt_bytes = codec::merge(&bytes, recorder, wall_time);
+    // A full series keeps the points that are nearest to this time, and a machine may start with a clock that is behind.
+    let modified = file.metadata().and_then(|metadata| metadata.modified()).unwrap_or(UNIX_EPOCH);
+    let written_at = Timestamp::default() + modified.duration_since(UNIX_EPOCH).unwrap_or_default();
+
+    let corrupt_bytes = codec::merge(&bytes, recorder, wall_time.max(written_at));
     if corrupt_bytes > 0 {
         warn!(path = %path.display(), corrupt_bytes, "skipped corrupt parts of the metric history; charts may have gaps");
     }
@@ -244,6 +249,20 @@ mod tests {
         assert_eq!(Process::start(directory.path()).records(), before);
         assert_eq!(Process::start(directory.path()).records(), before);
         assert_eq!(files_in(directory.path()).len(), 1);
+    }
+
+    #[test]
+    fn a_start_with_a_clock_that_is_behind_keeps_the_newest_samples() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut process = Process::start(directory.path());
+        (1..=400).for_each(|interval| process.record(interval));
+        let before = process.intervals();
+        drop(process);
+
+        let files = HistoryFiles::new(directory.path().join("metrics"), ClusterId(7));
+        let mut process = Process { files, recorder: Mutex::default() };
+        process.files.synchronize(&process.recorder, Timestamp(0)).unwrap();
+        assert_eq!(process.intervals(), before);
     }
 
     #[test]

@@ -8,8 +8,8 @@
 
 mod check;
 mod client;
-mod dns;
-mod error;
+pub(super) mod dns;
+pub(super) mod error;
 mod renewal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -393,7 +393,7 @@ impl AcmeIssuer {
                 let value = challenge.key_authorization().dns_value();
 
                 let client = self.client().await.0;
-                let provider = Provider::new(zone, client, |key| self.secret(state, key))?;
+                let provider = Provider::new(zone, client, |key| open_secret(&self.vault, state, key))?;
                 let record = TxtRecord::add(provider, host, value).await?;
 
                 // Validation is requested in any case, because this node may see other name servers than the CA.
@@ -419,28 +419,11 @@ impl AcmeIssuer {
         })
     }
 
-    /// The value of a secret in the settings, without surrounding white space.
-    fn secret(&self, state: &State, reference: &Template) -> Result<Zeroizing<String>, CredentialError> {
-        let name = reference.as_secret().unwrap_or_default();
-        let opened = match state.settings_secret(name) {
-            Some((stored_name, _)) => self
-                .vault
-                .open_secret(state, stored_name)
-                .map_err(|source| CredentialError::Decrypt { name: name.to_owned(), source: Box::new(source) })?,
-            None => None,
-        };
-
-        let opened = opened.ok_or_else(|| CredentialError::NotSet { name: name.to_owned() })?;
-        let text =
-            std::str::from_utf8(opened.expose()).map_err(|_| CredentialError::NotText { name: name.to_owned() })?;
-        Ok(Zeroizing::new(text.trim().to_owned()))
-    }
-
     /// The key for external account binding, if one is configured.
     fn external_account(&self, state: &State) -> Result<Option<ExternalAccountKey>, CredentialError> {
         let Some(eab) = state.settings.acme.as_ref().and_then(|acme| acme.eab.as_ref()) else { return Ok(None) };
         // CAs differ in the alphabet and the padding.
-        let text = self.secret(state, &eab.hmac_key)?;
+        let text = open_secret(&self.vault, state, &eab.hmac_key)?;
         let text = Zeroizing::new(text.trim_end_matches('=').replace('+', "-").replace('/', "_"));
         let key = URL_SAFE_NO_PAD.decode(text.as_bytes()).map_err(|_| CredentialError::InvalidEabKey)?;
         Ok(Some(ExternalAccountKey::new(eab.key_id.clone(), &Zeroizing::new(key))))
@@ -574,6 +557,25 @@ impl AcmeIssuer {
         let opened = self.vault.open_key(state, &name.to_string(), sealed)?;
         opened.ok_or_else(|| OrderFailure::other(format!("the data key of {name} no longer exists")))
     }
+}
+
+/// The value of a secret in the settings, without surrounding white space.
+pub(super) fn open_secret(
+    vault: &Vault,
+    state: &State,
+    reference: &Template,
+) -> Result<Zeroizing<String>, CredentialError> {
+    let name = reference.as_secret().unwrap_or_default();
+    let opened = match state.settings_secret(name) {
+        Some((stored_name, _)) => vault
+            .open_secret(state, stored_name)
+            .map_err(|source| CredentialError::Decrypt { name: name.to_owned(), source: Box::new(source) })?,
+        None => None,
+    };
+
+    let opened = opened.ok_or_else(|| CredentialError::NotSet { name: name.to_owned() })?;
+    let text = std::str::from_utf8(opened.expose()).map_err(|_| CredentialError::NotText { name: name.to_owned() })?;
+    Ok(Zeroizing::new(text.trim().to_owned()))
 }
 
 /// A CA that supports replacement does not count orders that replace a certificate against its rate limits.

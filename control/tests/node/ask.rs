@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use orca_model::event::Event;
 use orca_model::id::Label;
 use orca_model::spec::Settings;
 use orca_model::spec::ai::Ai;
 use orca_model::state::Role;
-use orca_wire::message::client::{Ask, AskResponse, Conversation, Generate, Generated, Request, Response, SetSecret};
+use orca_wire::message::client::{
+    Ask, AskResponse, Conversation, EventsQuery, Generate, Generated, Request, Response, SetSecret,
+};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -251,5 +254,33 @@ async fn a_model_corrects_its_file_until_the_parser_accepts_it() {
     assert_eq!((generated.model.as_deref(), always_wrong.requests().len()), (None, 3));
     assert!(generated.model_error.as_ref().unwrap().contains("refused 3 times"), "{generated:?}");
     assert!(generated.file.contains("redis:7"), "the file comes from a template");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_project_token_learns_nothing_about_an_earlier_project_with_its_name() {
+    let node = Node::bootstrap().await;
+    let _agent = node.agent().await;
+    let admin = node.admin().await;
+    admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"payroll\"")).await;
+    admin.request(Request::Remove { service: "shop/payroll".parse().unwrap(), volumes: false }).await;
+    node.wait_until("the removal", |state| state.services.is_empty()).await;
+    admin.deploy(&web_service_file("web:1")).await;
+    node.wait_settled("shop/web").await;
+    let (limited, _) = node.create_user(Role::Viewer, Some("shop")).await;
+
+    for (client, is_visible) in [(&admin, true), (&limited, false)] {
+        let query = EventsQuery { service: None, project: None, since: None, last: None, follow: false };
+        let mut events = client.open(Request::Events(query)).await;
+        let mut services = Vec::new();
+        while let Some(event) = events.next::<Event>().await.unwrap() {
+            services.extend(event.service.map(|service| service.to_string()));
+        }
+        assert!(services.contains(&"shop/web".to_owned()), "{services:?}");
+        assert_eq!(services.contains(&"shop/payroll".to_owned()), is_visible, "{services:?}");
+
+        let response = ask(client, Ask { without_model: true, ..question("who removed a service?") }).await;
+        assert_eq!(format!("{response:?}").contains("payroll"), is_visible, "{response:?}");
+    }
     node.stop().await;
 }

@@ -393,3 +393,23 @@ async fn exec_output_is_relayed_and_an_event_is_recorded() {
     assert!(event.text.ends_with(": echo") && !event.text.contains("hello") && event.source.is_some(), "{event:?}");
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_rollback_changes_the_service_and_its_dry_run_does_not() {
+    let node = Node::bootstrap().await;
+    let _agent = node.agent().await;
+    let admin = node.admin().await;
+    for image in ["web:1", "web:2"] {
+        admin.deploy(&web_service_file(image)).await;
+        node.wait_settled("shop/web").await;
+    }
+
+    let planned =
+        admin.request(Request::PlanRollback { service: service_name(), to: None, allow_empty_volumes: false }).await;
+    assert!(matches!(planned, Response::RollbackPreview(_)), "{planned:?}");
+    assert_eq!(node.wait_settled("shop/web").await.services[&service_name()].target, Revision(2));
+
+    admin.request(Request::Rollback { service: service_name(), to: None, allow_empty_volumes: false }).await;
+    assert_eq!(node.wait_settled("shop/web").await.services[&service_name()].target, Revision(3));
+    node.stop().await;
+}

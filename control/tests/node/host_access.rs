@@ -57,7 +57,7 @@ fn restricted_requests() -> Vec<Request> {
         Request::Rollback { service: exec.service.clone(), to: Some(Revision(1)), allow_empty_volumes: false },
         Request::Redeploy { service: exec.service.clone() },
         Request::RunOnce { service: exec.service.clone(), command, attach: false, input: None },
-        Request::RestoreBackup { service: exec.service.clone(), snapshot: None, target: None },
+        Request::RestoreBackup { service: exec.service.clone(), snapshot: None, target: None, at: None },
         Request::RestoreVolume(Box::new(volume_restore("shop/other", "shop/scripts"))),
         Request::RestoreVolume(Box::new(volume_restore("shop/scripts", "shop/other"))),
         Request::DownloadBackup(Box::new(volume_restore("shop/scripts", "shop/other").source)),
@@ -73,7 +73,7 @@ fn restricted_requests() -> Vec<Request> {
 
 fn volume_restore(from: &str, into: &str) -> VolumeRestore {
     let source = BackupSource { volume: from.parse().unwrap(), snapshot: None, path: None };
-    VolumeRestore { source, into: into.parse().unwrap(), target: None }
+    VolumeRestore { source, into: into.parse().unwrap(), target: None, at: None }
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Log searches, with an agent that searches its logs and with an older one that does not.
 
+use orca_model::id::ReplicaId;
 use orca_model::state::Role;
 use orca_model::time::Timestamp;
 use orca_wire::message::client::{Reason, Refused, Request};
@@ -129,5 +130,53 @@ async fn the_server_filters_for_an_older_node_and_reports_the_logs_that_it_lacks
     assert!(records[0].text.ends_with("an older orca runs on that node"), "{records:?}");
     let refused = refusal(&admin, LogSource::Node("one".to_owned()), LogSelection::default()).await;
     assert_eq!(refused.reason, Reason::Conflict);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn the_notice_of_a_follower_names_the_replicas_that_the_node_has_now() {
+    let node = Node::bootstrap().await;
+    let agent = node.searching_agent().await;
+    let admin = node.admin().await;
+    admin.deploy(&web_service_file("web:1")).await;
+    node.wait_settled("shop/web").await;
+
+    let selection = LogSelection { follow: true, ..LogSelection::default() };
+    let request = LogSearch { source: LogSource::Output(web()), selection };
+    let mut stream = admin.open(Request::SearchLogs(Box::new(request))).await;
+    let mut record: LogRecord = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
+    admin.deploy(&web_service_file("web:2")).await;
+    node.wait_settled("shop/web").await;
+
+    drop(agent);
+    while record.role != RecordRole::Notice {
+        record = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
+    }
+    assert!(record.text.starts_with("orca: the logs of r3, r4 on one could not be read"), "{record:?}");
+    assert_eq!(record.replica, Some(ReplicaId(3)));
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn the_stored_logs_of_a_renamed_service_are_found_by_its_former_name() {
+    let node = Node::bootstrap().await;
+    let _agent = node.searching_agent().await;
+    let admin = node.admin().await;
+    admin.deploy(&web_service_file("web:1")).await;
+    let (limited, _) = node.create_user(Role::Viewer, Some("shop")).await;
+    let output = |name: &str| LogSource::Output(vec![LogTarget::Service(name.parse().unwrap())]);
+    let all = LogSelection::default;
+
+    for client in [&admin, &limited] {
+        forwarded(client, output("shop/former"), all()).await;
+        assert_eq!(refusal(client, output("shop/typo"), all()).await.reason, Reason::NotFound);
+        let following = LogSelection { follow: true, ..all() };
+        assert_eq!(refusal(client, output("shop/former"), following).await.reason, Reason::NotFound);
+    }
+
+    admin.request(Request::Remove { service: "shop/web".parse().unwrap(), volumes: false }).await;
+    node.wait_until("the removal of the project", |state| state.services.is_empty()).await;
+    forwarded(&admin, output("shop/former"), all()).await;
+    assert_eq!(refusal(&limited, output("shop/former"), all()).await.reason, Reason::NotFound);
     node.stop().await;
 }

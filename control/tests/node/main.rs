@@ -17,6 +17,7 @@ mod log_search;
 mod metrics;
 mod ownership;
 mod preview;
+mod public_dns;
 mod reconnect;
 mod rejoin;
 mod restart;

@@ -133,12 +133,14 @@ async fn samples(node: &Node, project: Option<&str>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn prometheus_gets_restarts_jobs_and_certificates_and_a_project_only_its_own() {
+async fn prometheus_gets_symptoms_jobs_and_certificates_and_a_project_only_its_own() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.admin().await;
     admin.deploy(&format!("{}[[job]]\nname = 'report'\nimage = 'report:1'\n", web_service_file("web:1"))).await;
+    admin.deploy("[[service]]\nname = 'leaky'\nimage = 'leaky:1'\nport = 80\n").await;
     node.wait_settled("shop/web").await;
+    node.wait_settled("shop/leaky").await;
 
     let report = "shop/report".parse().unwrap();
     assert_eq!(http(&node, Some(&node.token()), "POST", "/api/v1/services/shop/report/run", "").await.status / 100, 2);
@@ -151,6 +153,10 @@ async fn prometheus_gets_restarts_jobs_and_certificates_and_a_project_only_its_o
     let all = samples(&node, None).await;
     for (start, end) in [
         ("orca_replica_restarts_total{project=\"shop\",service=\"web\",replica=\"r", "node=\"one\"} 0"),
+        ("orca_replica_error_lines_total{project=\"shop\",service=\"leaky\",", "} 7"),
+        ("orca_replica_error_lines_total{project=\"shop\",service=\"web\",", "} 0"),
+        ("orca_requests_abandoned_last_minute{project=\"shop\",service=\"leaky\"}", " 3"),
+        ("orca_requests_abandoned_last_minute{project=\"shop\",service=\"web\"}", " 0"),
         // The test's agent reports no exit code, which is not a success.
         ("orca_job_last_run_success{project=\"shop\",service=\"report\"}", " 0"),
         ("orca_node_memory_bytes{node=\"one\"}", " 0"),

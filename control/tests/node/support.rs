@@ -16,6 +16,7 @@ use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::error_lines::{ErrorLines, LineCounts};
 use orca_model::report::replica::{HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::requests::ServiceRequests;
 use orca_model::report::symptoms::Symptoms;
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
@@ -137,12 +138,17 @@ impl Node {
     }
 
     pub async fn agent(&self) -> Agent {
-        Agent::attach(self, false).await
+        Agent::attach(self, false, Vec::new()).await
+    }
+
+    /// An agent that reports an HTTP listener, so that the node can serve a public address.
+    pub async fn agent_with_proxy(&self) -> Agent {
+        Agent::attach(self, false, vec![(Ipv4Addr::UNSPECIFIED, 80).into()]).await
     }
 
     /// An agent that serves log searches. It responds with one line, whose text is the request.
     pub async fn searching_agent(&self) -> Agent {
-        Agent::attach(self, true).await
+        Agent::attach(self, true, Vec::new()).await
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
@@ -230,7 +236,7 @@ impl Drop for Agent {
 }
 
 impl Agent {
-    async fn attach(node: &Node, searches_logs: bool) -> Agent {
+    async fn attach(node: &Node, searches_logs: bool, http_addresses: Vec<SocketAddr>) -> Agent {
         let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
@@ -247,7 +253,7 @@ impl Agent {
         let task = tokio::spawn(async move {
             let rpc_handler = connection.clone();
             tokio::select! {
-                () = run_session(stream, desired_sender) => {}
+                () = run_session(stream, desired_sender, http_addresses) => {}
                 _ = rpc_handler.serve(handle_rpc) => {}
             }
             drop(endpoint);
@@ -278,7 +284,7 @@ fn is_pinned(workload: &Workload) -> bool {
 }
 
 /// Publishes each desired state that the node sends, and reports it as reached.
-async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredState>) {
+async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredState>, http_addresses: Vec<SocketAddr>) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
     let mut last = NodeReport::default();
     let mut current = DesiredState::default();
@@ -299,6 +305,7 @@ async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredSt
 
         last.at = now();
         last.traffic.at = now();
+        last.facts.http_addresses.clone_from(&http_addresses);
         if stream.sender.send(&FromAgent::Report(Box::new(last.clone()))).await.is_err() {
             return;
         }
@@ -353,12 +360,17 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
 
 /// `shop/leaky` has logged errors for a minute, which makes the diagnosis read its log.
 fn leaky_symptoms(desired: &DesiredState) -> Option<Arc<Symptoms>> {
-    let (id, _) = desired.replicas.iter().find(|(_, replica)| replica.service.service.as_str() == "leaky")?;
+    let (id, replica) = desired.replicas.iter().find(|(_, replica)| replica.service.service.as_str() == "leaky")?;
     let since = now() - Duration::from_secs(60);
-    let counts = LineCounts { lines: 5, errors: 5, system_errors: 5 };
+    let counts = LineCounts { lines: 5, errors: 5, system_errors: 5, ..LineCounts::default() };
 
-    let mut symptoms = Symptoms::default();
-    symptoms.error_lines.insert(*id, ErrorLines { counts, since, first: since, last: now(), clean_secs: 0 });
+    let mut symptoms = Symptoms { error_line_totals: Some([(*id, 7)].into()), ..Symptoms::default() };
+    symptoms.error_lines.insert(*id, ErrorLines { counts, since, first: since, last: now(), ..ErrorLines::default() });
+
+    let mut requests = ServiceRequests::default();
+    requests.replicas.entry(*id).or_default().last_minute.abandoned = 2;
+    requests.unserved.last_minute.abandoned = 1;
+    symptoms.requests.insert(replica.service.clone(), Arc::new(requests));
     Some(Arc::new(symptoms))
 }
 
@@ -407,6 +419,9 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             let notice = LogRecord::notice(now(), orca_model::id::NodeId(2), "");
             let record = LogRecord { text, role: RecordRole::Match, ..notice };
             stream.respond(&NodeLogItem::Records(vec![record])).await.unwrap();
+        }
+        AgentRpc::PastLogs(service) if service.service.as_str() == "former" => {
+            stream.respond(&PastLogs::Found([orca_model::id::ReplicaId(900)].into())).await.unwrap();
         }
         AgentRpc::PastLogs(_) => stream.respond(&PastLogs::Found(Default::default())).await.unwrap(),
         AgentRpc::SetDataPlane { on } => {

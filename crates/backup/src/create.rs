@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::backup::wal::{WalBase, WalSource};
 use orca_model::backup::{CopyConsistency, Lineage, Snapshot, VolumeName};
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
@@ -25,6 +26,7 @@ use crate::postgres::{AddedFiles, BackupModeResult, BaseBackup, MergedSource, Po
 use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result, parse_snapshot, snapshot_path};
 use crate::source::{ReadSummary, Volume};
+use crate::wal::{MARKER_FILES, Marker};
 use crate::{WorkerMessage, tags};
 
 const PAUSE_DISABLED: &str = "`pause_secs` is 0";
@@ -73,6 +75,9 @@ pub struct CreateRequest {
     /// point-in-time copies.
     #[serde(default)]
     pub lacks_database_files: bool,
+    /// The volumes whose WAL is archived.
+    #[serde(default)]
+    pub wal_sources: Vec<WalSource>,
 }
 
 /// One volume of a set.
@@ -95,7 +100,9 @@ struct FirstPass<'a> {
 
 impl SetMember {
     fn source(&self, exclude: &[String]) -> Result<Volume> {
-        Ok(Volume::new(&self.directory, self.volume.volume.hyphenated(), exclude)?)
+        // With its marker, a restored database would write to the WAL archive of the original.
+        let exclude = [exclude, &MARKER_FILES.map(str::to_owned)].concat();
+        Ok(Volume::new(&self.directory, self.volume.volume.hyphenated(), &exclude)?)
     }
 }
 
@@ -217,7 +224,7 @@ impl CreateRequest {
     fn frozen_pass(&self, archiver: &Archiver, set: &StoredSet<'_>, captured: SetCapture) -> Result<Vec<SnapshotFile>> {
         let SetCapture { recovery_point, volumes } = captured;
         store_all_or_none(archiver, set.first_passes.iter().zip(volumes), |(pass, volume)| {
-            let snapshot = self.second_snapshot(pass, CopyConsistency::Frozen, &recovery_point.time)?;
+            let snapshot = self.second_snapshot(set, pass, CopyConsistency::Frozen, &recovery_point)?;
             let read_summary = volume.read_summary();
             let source = MergedSource::new(volume, server_files(set, pass, &recovery_point), read_summary.clone());
             archive(archiver, pass.member, &source, &read_summary, snapshot, Some(&pass.snapshot))
@@ -233,7 +240,7 @@ impl CreateRequest {
     ) -> Result<Vec<SnapshotFile>> {
         let recovery_point = set.current_recovery_point()?;
         store_all_or_none(archiver, set.first_passes, |pass| {
-            let snapshot = self.second_snapshot(pass, consistency, &recovery_point.time)?;
+            let snapshot = self.second_snapshot(set, pass, consistency, &recovery_point)?;
             let volume = pass.second_source()?.tracked_by(pass.files.clone());
             let read_summary = volume.read_summary();
             let source = MergedSource::new(volume, server_files(set, pass, &recovery_point), read_summary.clone());
@@ -265,11 +272,16 @@ impl CreateRequest {
 
     fn second_snapshot(
         &self,
+        set: &StoredSet<'_>,
         pass: &FirstPass<'_>,
         consistency: CopyConsistency,
-        time: &Zoned,
+        recovery_point: &RecoveryPoint,
     ) -> Result<SnapshotFile> {
-        let mut snapshot = self.snapshot(&self.member_tags(pass.member, consistency), time)?;
+        let mut snapshot = self.snapshot(&self.member_tags(pass.member, consistency), &recovery_point.time)?;
+        if let Some(base) = self.wal_base(set, pass.member, recovery_point) {
+            snapshot.tags.add(tags::encode_wal_base(&base));
+        }
+
         // Both passes belong to one backup, so its statistics include the data that the first pass added.
         if let Some(summary) = &mut snapshot.summary
             && let Some(first_summary) = &pass.snapshot.summary
@@ -277,6 +289,18 @@ impl CreateRequest {
             add_growth(summary, first_summary);
         }
         Ok(snapshot)
+    }
+
+    /// The place of the backup in the WAL archive, if the volume has the data directory of a server that writes to one.
+    fn wal_base(&self, set: &StoredSet<'_>, member: &SetMember, recovery_point: &RecoveryPoint) -> Option<WalBase> {
+        let volume = member.lineage.filter(|_| !self.lacks_database_files)?.id;
+        let source = self.wal_sources.iter().find(|source| source.volume == volume)?;
+
+        set.base_backups.iter().zip(&recovery_point.wal_ends).find_map(|(backup, wal_end)| {
+            let data = Some(&backup.directories().data).filter(|data| data.starts_with(&member.directory))?;
+            let archive = Marker::read(data, &self.host, *source)?.archive;
+            Some(WalBase { archive, segment: backup.last_segment(wal_end), until: None })
+        })
     }
 }
 

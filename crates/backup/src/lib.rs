@@ -37,6 +37,7 @@ mod tar_parts;
 mod tests;
 mod trees;
 mod view;
+pub mod wal;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -61,6 +62,7 @@ pub use self::process::{ProcessError, RunningJob};
 pub use self::read_only::make_workers_read_only;
 pub use self::repository::check_free_space;
 pub use self::source::is_excluded;
+use self::wal::{ArchiveTail, FetchedWal, UploadRequest};
 pub use self::worker::run_worker;
 
 /// The command-line argument that starts the binary as a backup worker.
@@ -131,6 +133,11 @@ pub enum Task {
     /// Sends the size of an image's archive in [`WorkerMessage::Progress`] and then the archive in
     /// [`WorkerMessage::Bytes`], unless the repository lacks it. Results in [`Outcome::Done`].
     ReadImage { content: String },
+    /// Moves the oldest files of a spool into the repository. Results in [`Outcome::WalUploaded`].
+    UploadWal(UploadRequest),
+    /// Writes the WAL that continues the base with this complete ID into a directory: up to `until`, or else all of it.
+    /// Results in [`Outcome::WalFetched`].
+    FetchWal { snapshot: String, until: Option<Timestamp>, into: PathBuf },
 }
 
 /// A message from the worker process.
@@ -184,6 +191,8 @@ pub enum Outcome {
     StateCreated(StateBackup),
     ImageCreated(ImageBackup),
     ImagesChecked(Vec<CheckedImage>),
+    WalUploaded(Option<ArchiveTail>),
+    WalFetched(FetchedWal),
 }
 
 /// Text that is never displayed and is wiped on drop.

@@ -14,6 +14,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use orca_model::backup::wal::SegmentName;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustix::fs::{Mode, OFlags};
@@ -96,6 +97,11 @@ impl BaseBackup {
     pub fn find_wal_end(&self) -> Result<WalEnd> {
         let directory = &self.directories().wal;
         self.result.wal.find_end(directory).map_err(|source| BackupError::File { path: directory.clone(), source })
+    }
+
+    /// The segment in which the WAL of the backup ends.
+    pub fn last_segment(&self, wal_end: &WalEnd) -> SegmentName {
+        self.result.wal.last_segment(wal_end)
     }
 
     /// Adds all files of the server, as of `wal_end`, that belong in the volume at `root`.

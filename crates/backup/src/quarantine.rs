@@ -29,18 +29,26 @@ pub fn add_file(store: &dyn Store, path: &str) -> RusticResult<()> {
 
 /// Reads the snapshots, and records the current time for those that have none. The caller holds the exclusive lock.
 pub fn load_snapshots(store: &dyn Store, cipher: &Cipher) -> RusticResult<Vec<QuarantinedSnapshot>> {
-    let directory = quarantine_path(FileType::Snapshot.dirname());
     let mut snapshots = Vec::new();
-    for (id, _) in store.list_files(&directory)? {
-        let content = store.read_file(&store::file_path(&directory, &id))?.unwrap_or_default();
-        let backup = decode_file::<SnapshotFile>(cipher, &id, &content)
-            .ok()
-            .filter(|snapshot| !snapshot.tags.contains(PARTIAL_TAG) && !snapshot.tags.contains(SALVAGED_TAG))
-            .map(|snapshot| SnapshotFile { id: id.into(), ..snapshot });
-
+    for (id, _) in store.list_files(&quarantine_path(FileType::Snapshot.dirname()))? {
+        let backup = read_backup(store, cipher, id)?;
         snapshots.push(QuarantinedSnapshot { backup, quarantined_at: read_or_record_time(store, &id)? });
     }
     Ok(snapshots)
+}
+
+/// The backups whose snapshot files are intact.
+pub fn read_backups(store: &dyn Store, cipher: &Cipher) -> RusticResult<Vec<SnapshotFile>> {
+    let files = store.list_files(&quarantine_path(FileType::Snapshot.dirname()))?;
+    files.into_iter().filter_map(|(id, _)| read_backup(store, cipher, id).transpose()).collect()
+}
+
+fn read_backup(store: &dyn Store, cipher: &Cipher, id: Id) -> RusticResult<Option<SnapshotFile>> {
+    let content = store.read_file(&quarantine_path(&store::path(FileType::Snapshot, &id)))?.unwrap_or_default();
+    Ok(decode_file::<SnapshotFile>(cipher, &id, &content)
+        .ok()
+        .filter(|snapshot| !snapshot.tags.contains(PARTIAL_TAG) && !snapshot.tags.contains(SALVAGED_TAG))
+        .map(|snapshot| SnapshotFile { id: id.into(), ..snapshot }))
 }
 
 /// Moves a snapshot back into the repository.

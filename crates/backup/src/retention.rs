@@ -152,9 +152,18 @@ fn plan_retention<'a>(
 
 /// The snapshots to delete. Those of other programs and other clusters are never among them.
 fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Result<Vec<&'a SnapshotFile>> {
+    let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
+    select_unkept(all, request, &protected_snapshot_ids(&Vec::from_iter(own.filter_map(parse_snapshot))))
+}
+
+/// The snapshots that the policy does not keep, except for those with a `protected` ID.
+pub fn select_unkept<'a>(
+    all: &'a [SnapshotFile],
+    request: &RetentionRequest,
+    protected: &BTreeSet<String>,
+) -> Result<Vec<&'a SnapshotFile>> {
     // Other clusters that share the repository may have volumes of the same name.
-    let own = Vec::from_iter(all.iter().filter(|snapshot| snapshot.hostname == request.host));
-    let protected = protected_snapshot_ids(&Vec::from_iter(own.iter().copied().filter_map(parse_snapshot)));
+    let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
 
     let mut expired = Vec::new();
     let mut by_path = BTreeMap::<String, Vec<&SnapshotFile>>::new();

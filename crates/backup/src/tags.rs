@@ -4,6 +4,7 @@
 
 use std::str::FromStr;
 
+use orca_model::backup::wal::WalBase;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
 use orca_model::spec::image::short_digest;
 use orca_model::volume::VolumeId;
@@ -24,6 +25,7 @@ pub const MISSING_DATABASE_FILES_TAG: &str = "database-incomplete";
 const VOLUME_COUNT_PREFIX: &str = "volumes:";
 const VOLUME_ID_PREFIX: &str = "volume-id:";
 const GENERATION_PREFIX: &str = "generation:";
+const WAL_PREFIX: &str = "wal:";
 
 /// The comma-separated tags of a snapshot. `lineage` distinguishes the volume from earlier ones of the same name.
 pub fn encode(consistency: CopyConsistency, lineage: Option<Lineage>, volumes: usize) -> String {
@@ -39,7 +41,18 @@ pub fn origin(snapshot: &SnapshotFile) -> Origin {
         cluster: snapshot.hostname.clone(),
         lineage: lineage.map(|(id, generation)| Lineage { id: VolumeId(id), generation }),
         volumes: numeric_tag(snapshot, VOLUME_COUNT_PREFIX),
+        wal: wal_base(snapshot).map(Box::new),
     }
+}
+
+/// The tag of a snapshot that archived WAL can continue, such as `wal:5f3a9c025f3a9c02:000000010000000000000007`.
+pub fn encode_wal_base(base: &WalBase) -> String {
+    format!("{WAL_PREFIX}{}:{}", base.archive, base.segment)
+}
+
+pub fn wal_base(snapshot: &SnapshotFile) -> Option<WalBase> {
+    let (archive, segment) = snapshot.tags.iter().find_map(|tag| tag.strip_prefix(WAL_PREFIX))?.split_once(':')?;
+    Some(WalBase { archive: archive.parse().ok()?, segment: segment.parse().ok()?, until: None })
 }
 
 /// What the tags show that a snapshot lacks. Retention does not let such a snapshot displace complete ones.

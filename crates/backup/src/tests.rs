@@ -5,6 +5,7 @@ mod corruption;
 mod images;
 mod paths;
 mod sets;
+mod wal;
 
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
@@ -143,6 +144,7 @@ impl Fixture {
             is_preview: false,
             has_failed_command: false,
             lacks_database_files: false,
+            wal_sources: Vec::new(),
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use crate::check::ReadTarget;
 use crate::create::Writers;
 use crate::postgres::{BackupModeRequest, BackupModeResult, PostgresDirectories};
-use crate::progress::{ProgressReporter, send_message};
+use crate::progress::{ProgressReporter, send_message, send_warning};
 use crate::repository::{BackupError, OpenRepository, RepositoryHandle};
 use crate::state::{MessageWriter, StdinReader};
 use crate::{Job, NICE, Outcome, Task, WorkerInput, WorkerMessage};
@@ -169,7 +169,14 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
         Task::List if !handle.exists()? => Outcome::Listed(Vec::new(), Vec::new()),
         Task::List => {
             let repository = handle.open()?;
-            Outcome::Listed(repository.list()?, repository.list_states()?)
+            let mut snapshots = repository.list()?;
+            repository.add_recoverable_times(&mut snapshots)?;
+            Outcome::Listed(snapshots, repository.list_states()?)
+        }
+        // The priority stays normal, because a delay increases the loss after a failure of the node.
+        Task::UploadWal(request) => Outcome::WalUploaded(handle.open()?.upload_wal(&request)?),
+        Task::FetchWal { snapshot, until, into } => {
+            Outcome::WalFetched(with_low_priority(handle.open()?).fetch_wal(&snapshot, until, &into)?)
         }
         Task::Restore { volume, snapshot, host, into } => {
             let id = snapshot.as_deref();
@@ -193,7 +200,14 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
         Task::Check | Task::Repair if !handle.exists()? => Outcome::Checked(RepositoryReport::default()),
         Task::Check => Outcome::Checked(with_low_priority(handle.open()?).check()?),
         Task::Repair => Outcome::Checked(with_low_priority(handle.open()?).repair()?),
-        Task::ApplyRetention(request) => Outcome::Deleted(with_low_priority(handle.open()?).apply_retention(&request)?),
+        Task::ApplyRetention(request) => {
+            let repository = with_low_priority(handle.open()?);
+            let deleted = repository.apply_retention(&request)?;
+            if let Err(error) = repository.delete_unneeded_wal(&request) {
+                send_warning(format!("old archived WAL was not deleted: {error}"));
+            }
+            Outcome::Deleted(deleted)
+        }
         Task::CreateState { host, at, images, bytes } => {
             Outcome::StateCreated(with_low_priority(handle.open_or_create()?).create_state(
                 &host,

@@ -16,6 +16,7 @@ pub mod node;
 pub mod ownership;
 pub mod preview;
 mod problem;
+mod public_dns;
 pub mod put;
 mod rebalance;
 mod record;
@@ -129,6 +130,7 @@ impl StateChange<'_> {
             Command::Backup(update) => self.update_backups(*update),
             Command::Volume(update) => self.update_volumes(update),
             Command::Announce(announcements) => self.announce(announcements),
+            Command::UpdatePublicDns(update) => Ok(self.update_public_dns(*update)),
             Command::Notified(progress) => Ok(self.advance_delivery_cursors(progress)),
             Command::UpdateProblems(changes) => Ok(self.update_problems(changes)),
             Command::RaiseVersion { parent, to } => self.raise_version(parent, to),

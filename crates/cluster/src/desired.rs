@@ -139,6 +139,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             init: spec.init,
             options: Box::new(spec.container.clone()),
             gpus: Vec::new(),
+            wal: None,
         }),
         Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),

@@ -31,13 +31,16 @@ pub mod merge_conflicts;
 pub mod metrics;
 pub mod nat;
 pub mod reachability;
+pub mod serving;
 pub mod view;
 
 pub mod attempts;
 pub mod leader;
 pub mod plan;
+pub mod public_dns;
 
 pub mod desired;
+pub mod floating_claim;
 pub mod reconciler;
 pub mod update;
 pub mod verdict;

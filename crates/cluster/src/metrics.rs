@@ -46,6 +46,13 @@ pub struct MetricRecorder {
     clock_offset: i32,
 }
 
+/// The scope of a reader's permissions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    Cluster,
+    Project,
+}
+
 /// The sums over one interval.
 #[derive(Debug, Default)]
 struct Totals {
@@ -151,8 +158,15 @@ impl MetricRecorder {
         history
     }
 
-    /// `None` if the service does not exist.
-    pub fn service(&self, view: View<'_>, name: &ServiceName, period: MetricPeriod) -> Option<MetricHistory> {
+    /// `None` if the service does not exist. A reader who [is limited](Audience::Project) to a project receives only the
+    /// samples of the project that has the name now.
+    pub fn service(
+        &self,
+        view: View<'_>,
+        name: &ServiceName,
+        period: MetricPeriod,
+        audience: Audience,
+    ) -> Option<MetricHistory> {
         let deployed = view.state.services.get(name)?;
         let mut history = MetricHistory {
             deploys: markers(view, period, std::iter::once((name, deployed))),
@@ -161,7 +175,11 @@ impl MetricRecorder {
         };
 
         // Earlier samples belong to another project that had the same name.
-        if let Some(start) = view.state.history_start(&name.project) {
+        let start = match audience {
+            Audience::Cluster => view.state.history_start(&name.project),
+            Audience::Project => view.state.log_history_start(&name.project),
+        };
+        if let Some(start) = start {
             let first_end = start + period.step();
             let earlier = (0..history.samples.len()).take_while(|index| history.time_of(*index) < first_end).count();
             history.samples.drain(..earlier);

@@ -2,6 +2,7 @@
 //! applied, because they depend on reports and on rules that may change.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use orca_model::command::put::PutServices;
 use orca_model::id::Label;
@@ -34,6 +35,24 @@ pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> R
     if new.tunnel_port() != state.settings.tunnel_port() {
         check_port(state, inventory, new.tunnel_port())?;
     }
+    if new.floating_address != state.settings.floating_address {
+        for address in new.floating_address.iter().flat_map(|floating| &floating.addresses) {
+            check_floating_address(state, inventory, *address)?;
+        }
+    }
+    Ok(())
+}
+
+/// Each node also checks its other addresses, which it does not report.
+fn check_floating_address(state: &State, inventory: &Inventory, address: IpAddr) -> Result<(), Conflict> {
+    for (id, node) in &state.nodes {
+        let mesh = inventory.node_report(*id).and_then(|report| report.facts.mesh_address);
+        if mesh.into_iter().chain(node.address.parse::<SocketAddr>().ok()).any(|own| own.ip() == address) {
+            let message = format!("floating address {address} is the address of node {}", node.name);
+            return Err(Conflict { message, hint: "use an additional address, which no host has" });
+        }
+    }
+
     Ok(())
 }
 

@@ -12,6 +12,7 @@ pub mod cause;
 pub mod certificate;
 pub mod changes;
 pub mod cron;
+pub mod floating_address;
 pub mod job;
 mod next;
 pub mod outage;
@@ -84,6 +85,7 @@ pub fn plan_active<'a>(
     plan.update_clock(view);
     plan.update_tunnel_keys(view);
     plan.update_node_labels(view);
+    plan.steps.extend(floating_address::next(view));
     let mut volume_steps = volume::next(view);
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
@@ -181,7 +183,11 @@ impl Plan {
         }
 
         // Remove one node at a time, so that the last server stays even if its removal was requested.
-        let leaving = view.state.nodes.keys().find(|node| view.is_removable(**node));
+        let leaving = view
+            .state
+            .nodes
+            .keys()
+            .find(|node| view.is_removable(**node) && !floating_address::delays_removal(view, **node));
         self.steps.extend(leaving.map(|node| Step::Remove { node: *node }));
     }
 }

@@ -15,12 +15,14 @@ mod compose;
 mod container;
 mod depends_on;
 mod edge;
+mod floating_address;
 mod grant;
 #[cfg(test)]
 mod host_tests;
 mod job;
 mod observability;
 mod problem;
+mod public_dns;
 mod registry;
 mod release;
 mod scheduling;

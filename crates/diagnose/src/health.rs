@@ -13,6 +13,7 @@ mod dependency;
 mod dns;
 mod evaluation;
 mod firewall;
+mod floating_address;
 mod hosts;
 mod links;
 mod load;
@@ -20,6 +21,7 @@ mod logs;
 mod nodes;
 mod notifications;
 pub mod present;
+mod public_dns;
 mod pushes;
 mod ranking;
 mod rejections;
@@ -32,6 +34,7 @@ mod spread;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod wal;
 
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck};
 
@@ -54,9 +57,11 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
     if matches!(inputs.scope, Scope::Cluster) {
         record_in_scope(&mut health, inputs, Some(replication::check(inputs)));
         record_in_scope(&mut health, inputs, Some(hosts::check(inputs)));
+        record_in_scope(&mut health, inputs, floating_address::check(inputs));
         record_in_scope(&mut health, inputs, load::check(inputs));
         record_in_scope(&mut health, inputs, Some(clocks::check(inputs)));
         record_in_scope(&mut health, inputs, notifications::check(inputs));
+        record_in_scope(&mut health, inputs, public_dns::check(inputs));
     }
 
     record_in_scope(&mut health, inputs, volumes::check(inputs));
@@ -71,6 +76,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
     record_in_scope(&mut health, inputs, Some(requests::check(inputs)));
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
     record_in_scope(&mut health, inputs, backups::check(inputs));
+    record_in_scope(&mut health, inputs, wal::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));
     record_in_scope(&mut health, inputs, spread::check(inputs));
 

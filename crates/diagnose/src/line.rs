@@ -5,17 +5,19 @@ mod advice;
 mod rules;
 mod settings;
 mod startup;
+mod structured;
 mod text;
 
 use orca_model::diagnosis::Code;
 
 pub use self::advice::{Advice, ReachableService, advice};
 use self::rules::Rule;
-pub use self::rules::rule_causes;
+pub use self::rules::{Category, rule_causes};
 pub use self::settings::adapt_to_settings;
+pub use self::structured::simplify;
 pub use self::text::{
-    ERROR_SCORE_MIN, error_score, has_fatal_level, is_advisory, is_exception, is_harmless, is_noise, mentions_server,
-    mentions_startup, quote, sanitize,
+    ERROR_SCORE_MIN, error_score, has_fatal_level, is_advisory, is_bug, is_exception, is_finished_work, is_harmless,
+    is_noise, is_optional, is_warning, mentions_server, mentions_startup, quote, sanitize,
 };
 
 /// An error that a log line reports.
@@ -64,6 +66,26 @@ pub enum LineError {
 }
 
 impl LineError {
+    pub fn category(&self) -> Category {
+        match self {
+            LineError::TooManyClients | LineError::HeapExhausted | LineError::TooManyFiles => Category::Limit,
+            LineError::ConnectionClosed(_) | LineError::LoginRefused | LineError::Throttled => Category::Ambiguous,
+            LineError::Rule(rule) if matches!(rule.code, Some(Code::DiskFull | Code::ReadOnly)) => Category::Limit,
+            LineError::Rule(_) if self.is_vague() => Category::Ambiguous,
+            LineError::Rule(rule) => rule.category,
+            LineError::Unreachable(_)
+            | LineError::NoSuchHost(_)
+            | LineError::NoDatabase(_)
+            | LineError::MissingVariable(_)
+            | LineError::NoPackage(_)
+            | LineError::OldLibrary(_)
+            | LineError::OtherVersion { .. }
+            | LineError::PeerCertificate
+            | LineError::SchemaMismatch
+            | LineError::Startup { .. } => Category::Fault,
+        }
+    }
+
     /// Whether another line of the same failure is likely to be more specific.
     pub fn is_vague(&self) -> bool {
         if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = self {
@@ -158,9 +180,7 @@ fn parse(line: &str, lowercase: &str) -> Option<LineError> {
             "too many connections",
             "remaining connection slots",
             "max number of clients reached",
-            "connection pool exhausted",
             "max_user_connections",
-            "queuepool limit",
         ],
     ) {
         return Some(LineError::TooManyClients);

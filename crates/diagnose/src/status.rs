@@ -19,7 +19,8 @@ use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKin
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Source, Strategy};
-use orca_model::state::{DeployedService, Direction, Node, PlacementState, Receipt};
+use orca_model::state::{DeployedService, Direction, Node, PlacementState, Receipt, State};
+use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
@@ -50,9 +51,27 @@ pub fn status_of(
         generation: view.state.generation,
         at: view.wall_time(),
         nodes: nodes(view),
+        // The names may belong to any project, so the caller adds them if they are visible.
+        public_dns: Vec::new(),
         services,
         health: None,
     }
+}
+
+/// The address records that the cluster maintains.
+pub fn public_names(state: &State) -> Vec<PublicName> {
+    let Some(settings) = state.active_public_dns() else { return Vec::new() };
+
+    let mut names = Vec::new();
+    for name in &settings.names {
+        let records = settings.types.iter().filter_map(|record_type| state.published_records(name, *record_type));
+        let addresses = records.flat_map(|records| &records.addresses).map(|(address, node)| PublishedAddress {
+            address: *address,
+            node: node.map(|node| state.node_name(node)),
+        });
+        names.push(PublicName { name: name.clone(), addresses: addresses.collect() });
+    }
+    names
 }
 
 /// The status of every node.
@@ -78,6 +97,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     }
 
     let mut facts = view.inventory.node_report(id).map(|node_report| node_report.facts.clone());
+    let floating = &view.state.floating_address;
     let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
 
     NodeStatus {
@@ -85,6 +105,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         name: node.name.clone(),
         address: node.address.clone(),
         public_address: nat::public_address(view, id).to_owned(),
+        floating_addresses: floating.addresses.iter().copied().filter(|_| floating.holder == Some(id)).collect(),
         role: node.role,
         witness: node.witness,
         availability: node.availability,

@@ -46,7 +46,8 @@ pub(crate) use self::candidate::{Candidate, is_effect};
 pub use self::failure::explain_failure;
 pub use self::output::needs_logs;
 pub(crate) use self::output::{
-    DecisiveLine, decisive_line_of, reachable_services, ready_replica_exists, relevant_lines,
+    DecisiveLine, confirming_line, decisive_line_of, dependency_line, reachable_services, ready_replica_exists,
+    relevant_lines, startup_line,
 };
 pub(crate) use self::replica::is_recycling;
 pub use self::replica::replica;
@@ -116,7 +117,12 @@ pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &Dep
 
     let slow_probes = probe::diagnose_slow_probes(view, name).map(Candidate::from);
     let candidate = match (invalid_responses(view, name, deployed, symptom.is_some()), symptom) {
-        (Some(invalid), _) => invalid.into(),
+        (Some(mut invalid), symptom) => {
+            if let Some(symptom) = symptom.filter(|symptom| !symptom.paths.is_empty()) {
+                invalid.cause += &format!(" (most affected: {})", symptom.paths.join(", "));
+            }
+            invalid.into()
+        }
         // Probes that time out show more than that the service is slow.
         (None, Some(symptom)) if matches!(symptom.kind, SymptomKind::Slow | SymptomKind::ErrorLines) => {
             slow_probes.unwrap_or_else(|| symptom.into())

@@ -230,8 +230,10 @@ fn repair(bytes: &mut Vec<u8>, modified: Timestamp) -> Period {
     let mut is_after_invalid = false;
 
     for record in records(bytes.strip_prefix(CONTINUATION).unwrap_or(bytes)) {
-        let Some(record) = record else {
+        // The zeros can have replaced any number of records, and join the two around them.
+        let Some(record) = record.filter(|record| !has_unwritten_sector(record.text)) else {
             is_after_invalid = true;
+            period = record.map(|record| record.period().with(period)).or(period);
             continue;
         };
         if std::mem::take(&mut is_after_invalid) {
@@ -250,4 +252,10 @@ fn repair(bytes: &mut Vec<u8>, modified: Timestamp) -> Period {
     let Some(loss) = loss else { return period.unwrap_or(end) };
     bytes.extend(loss.loss_record("a log file is incomplete or corrupt, as after a power failure"));
     loss.with(period)
+}
+
+/// Whether the text has a run of zeros like that of a sector which a power failure kept from being written.
+fn has_unwritten_sector(text: &[u8]) -> bool {
+    // Any 512 consecutive bytes contain one whole chunk.
+    text.as_chunks::<256>().0.contains(&[0; 256])
 }

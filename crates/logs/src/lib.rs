@@ -135,6 +135,12 @@ impl Logs {
         Ok(lines)
     }
 
+    /// The line of a replica that was stored last. It is not the newest if the clock was set back. It blocks.
+    pub fn last_line(&self, service: &ServiceName, replica: ReplicaId) -> io::Result<Option<Line>> {
+        let query = Query { replicas: [replica].into(), ..Query::default() };
+        self.reader(LogName::Output(service.clone()), query).last_line(Origin::Replica(replica))
+    }
+
     /// Streams the stored lines, oldest first.
     pub fn stream(&self, name: LogName, query: Query) -> impl Stream<Item = io::Result<Line>> + Send + use<> {
         self.reader(name, query).into_stream(false)

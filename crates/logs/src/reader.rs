@@ -138,6 +138,17 @@ impl Reader {
         Ok(lines)
     }
 
+    /// The line that an origin wrote last.
+    pub(crate) fn last_line(mut self, origin: Origin) -> io::Result<Option<Line>> {
+        self.start_pass()?;
+        for part in self.series.remove(&origin).unwrap_or_default().parts.iter().rev() {
+            if let Some(record) = part.load()?.last_line() {
+                return Ok(Some(record.to_line(origin.replica())));
+            }
+        }
+        Ok(None)
+    }
+
     /// The bytes of the blocks and lines that are held between reads.
     pub fn memory_size(&self) -> usize {
         self.series.values().map(Series::memory_size).sum()

@@ -32,6 +32,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// An empty, temporary or imported file that is younger may still have a writer that holds no lock.
 const UNLOCKED_WRITE_MAX: Duration = Duration::from_secs(10 * 60);
+/// A block that ends later than this after a sweep has started was written before the clock was set back.
+const SWEEP_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 /// Before anything is evicted, the open blocks above this size are compressed.
 const PLAIN_BYTES_WHEN_FULL: u64 = 64 << 10;
 /// The least space that a file is counted with.
@@ -43,6 +45,8 @@ pub struct Retention {
     open: Arc<OpenLogs>,
     budget: Option<u64>,
     last_sweep: Option<Sweep>,
+    /// Both clocks at the last expiry, or at the first sweep.
+    last_clocks: Option<(Instant, Timestamp)>,
     is_evicting: bool,
     is_failing: bool,
 }
@@ -102,7 +106,7 @@ impl Disk {
 
 impl Retention {
     pub fn new(shared: Arc<Shared>, open: Arc<OpenLogs>, budget: Option<u64>) -> Retention {
-        Retention { shared, open, budget, last_sweep: None, is_evicting: false, is_failing: false }
+        Retention { shared, open, budget, last_sweep: None, last_clocks: None, is_evicting: false, is_failing: false }
     }
 
     pub fn run(mut self) {
@@ -121,7 +125,8 @@ impl Retention {
         let mut result = self.compress_closed_blocks();
         if self.is_sweep_due(disk, now) {
             let written_bytes = self.shared.written_bytes.load(Ordering::Relaxed);
-            let swept = self.sweep(&open, disk, time);
+            let cutoff = self.expiry_cutoff(now, time);
+            let swept = self.sweep(&open, disk, time, cutoff);
             let used_bytes = *swept.as_ref().unwrap_or(&0);
             self.last_sweep = Some(Sweep { at: now, written_bytes, used_bytes });
             result = result.and(swept.map(drop));
@@ -154,8 +159,21 @@ impl Retention {
         elapsed >= SWEEP_INTERVAL || may_exceed_limit && (written >= BLOCK_BYTES / 2 || elapsed >= CHECK_INTERVAL)
     }
 
+    /// The time before which blocks expire. Two readings of the clock, an hour apart, must agree on it: a machine that starts
+    /// with a date in the future would otherwise delete all its logs before the clock is corrected.
+    fn expiry_cutoff(&mut self, now: Instant, time: Timestamp) -> Timestamp {
+        let (read_at, earlier_time) = *self.last_clocks.get_or_insert((now, time));
+        let elapsed = now.saturating_duration_since(read_at);
+        if elapsed < SWEEP_INTERVAL {
+            return Timestamp::default();
+        }
+
+        self.last_clocks = Some((now, time));
+        time.min(earlier_time + elapsed) - RETENTION
+    }
+
     /// Returns the size of the store afterwards.
-    fn sweep(&mut self, open: &[Arc<OpenLog>], disk: Disk, time: Timestamp) -> io::Result<u64> {
+    fn sweep(&mut self, open: &[Arc<OpenLog>], disk: Disk, time: Timestamp, cutoff: Timestamp) -> io::Result<u64> {
         // Two processes that sweep at the same time would each evict the whole excess.
         let lock = match File::open(&self.shared.root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -164,13 +182,13 @@ impl Retention {
         lock.lock()?;
 
         open.iter().for_each(|log| log.close_block_beyond(time - BLOCK_AGE_MAX, u64::MAX));
-        let mut logs = self.scan(open, time)?;
+        let mut logs = self.scan(open, time, cutoff)?;
         let limit = disk.limit(self.budget, total_bytes(&logs));
         // The margin is the amount that can be written before the next sweep.
         let target = limit - limit / 16;
         if total_bytes(&logs) > target {
             open.iter().for_each(|log| log.close_block_beyond(Timestamp::default(), PLAIN_BYTES_WHEN_FULL));
-            logs = self.scan(open, time)?;
+            logs = self.scan(open, time, cutoff)?;
         }
 
         let counts = plan_eviction(&logs, target);
@@ -190,7 +208,7 @@ impl Retention {
     }
 
     /// Compresses, expires and measures every log. One that fails must not keep the others from being limited.
-    fn scan(&self, open: &[Arc<OpenLog>], time: Timestamp) -> io::Result<Vec<Usage>> {
+    fn scan(&self, open: &[Arc<OpenLog>], time: Timestamp, cutoff: Timestamp) -> io::Result<Vec<Usage>> {
         let mut logs = Vec::new();
         for entry in block::entries(&self.shared.root)? {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -199,7 +217,8 @@ impl Retention {
 
             let directory = entry.path();
             let writers = open.iter().filter(|log| log.directory == directory).map(|log| log.origin).collect();
-            match compress_abandoned_blocks(&directory, time).and_then(|()| expire(&directory, &writers, time)) {
+            match compress_abandoned_blocks(&directory, time).and_then(|()| expire(&directory, &writers, time, cutoff))
+            {
                 Ok(usage) => logs.push(usage),
                 Err(error) => warn!(log = %directory.display(), %error, "cannot delete the old files of a log"),
             }
@@ -240,7 +259,7 @@ fn compress_abandoned_blocks(directory: &Path, time: Timestamp) -> io::Result<()
 
 /// Removes the expired files of a log, and measures the others. A replica that still has a writer keeps its newest block,
 /// so that a quiet service has a log.
-fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp) -> io::Result<Usage> {
+fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp, cutoff: Timestamp) -> io::Result<Usage> {
     let mut files = block::list(directory)?;
     files.sort_unstable();
     let newest: BTreeMap<Origin, BlockId> = files.iter().map(|file| (file.id.origin, file.id)).collect();
@@ -251,7 +270,7 @@ fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp) -> io::
         let is_running = file.id.origin.replica().is_some() && writers.contains(&file.id.origin);
         let is_kept = is_running && newest.get(&file.id.origin) == Some(&file.id);
         if let Stage::Compressed(period) | Stage::Evicted(period) = file.stage
-            && time.since(period.last) > RETENTION
+            && period.last < cutoff
             && !is_kept
         {
             block::remove(&path)?;
@@ -274,7 +293,10 @@ fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp) -> io::
         // It fails if the directory has other files, which are left alone.
         let _ = fs::remove_dir(directory);
     }
-    usage.blocks.sort_unstable_by_key(|(period, id, _)| std::cmp::Reverse((period.last, *id)));
+
+    // Blocks with a date in the future count as the oldest, because they would otherwise displace every new one.
+    let latest = time + SWEEP_TIME_MAX;
+    usage.blocks.sort_unstable_by_key(|(period, id, _)| std::cmp::Reverse((period.last <= latest, period.last, *id)));
     Ok(usage)
 }
 

@@ -19,6 +19,7 @@ const REPLICA: ReplicaId = ReplicaId(7);
 const GIB: u64 = 1 << 30;
 const EMPTY_DISK: Disk = Disk { size: 100 * GIB, free: 100 * GIB };
 const FULL_DISK: Disk = Disk { size: 100 * GIB, free: 1 << 20 };
+const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 struct Store {
@@ -62,9 +63,12 @@ impl Store {
         texts(self.read(Query::default()))
     }
 
-    /// Sweeps the store like a process that has just started.
+    /// Sweeps the store like a process in its first hour.
     fn sweep(&self, budget: u64, time: Timestamp) {
-        self.logs.retention(Some(budget)).step(EMPTY_DISK, Instant::now(), time);
+        let mut retention = self.logs.retention(Some(budget));
+        let start = Instant::now();
+        retention.step(EMPTY_DISK, start, time);
+        retention.step(EMPTY_DISK, start + HOUR, time);
     }
 
     fn files(&self) -> Vec<(Stage, PathBuf)> {
@@ -275,6 +279,24 @@ fn a_torn_tail_loses_only_itself_and_is_reported() {
 }
 
 #[test]
+fn a_zero_filled_sector_within_a_block_is_reported() {
+    let store = Store::new();
+    let start = wall_now().0;
+    let writer = store.writer();
+    (0..10).for_each(|index| write(&writer, start + index, &"x".repeat(200)));
+    drop(writer);
+
+    let path = &store.files()[0].1;
+    let mut bytes = fs::read(path).unwrap();
+    bytes[512..1024].fill(0);
+    fs::write(path, bytes).unwrap();
+
+    store.sweep(GIB, wall_now());
+    let lines = store.read(period(start + 3, start + 4));
+    assert!(lines.len() == 1 && lines[0].text.contains("incomplete or corrupt"), "{lines:?}");
+}
+
+#[test]
 fn a_corrupt_block_is_reported_only_for_its_period() {
     let store = Store::new();
     let start = wall_now().0;
@@ -351,6 +373,35 @@ fn lines_expire_after_a_week_except_the_last_block_of_a_running_replica() {
     drop(running);
     store.sweep(GIB, start + 8 * DAY);
     assert!(store.texts().is_empty());
+}
+
+#[test]
+fn a_clock_that_is_briefly_ahead_expires_nothing() {
+    let store = Store::new();
+    let start = wall_now();
+    write(&store.writer(), start.0, "kept");
+
+    let mut retention = store.logs.retention(None);
+    let mut now = Instant::now();
+    for (days_ahead, line_count) in [(30_u32, 1), (0, 1), (30, 1), (30, 0)] {
+        retention.step(EMPTY_DISK, now, start + days_ahead * DAY);
+        assert_eq!(store.texts().len(), line_count);
+        now += HOUR;
+    }
+}
+
+#[test]
+fn blocks_from_before_the_clock_was_set_back_are_evicted_first() {
+    let mut rng = StdRng::seed_from_u64(5);
+    let store = Store::new();
+    let now = wall_now();
+    for at in [now + DAY, now] {
+        write(&store.writer(), at.0, &noise(&mut rng, 40 << 10));
+    }
+
+    store.sweep(40 << 10, now);
+    let kept = store.read(Query::default()).into_iter().filter(|line| line.source == Source::Stdout);
+    assert_eq!(Vec::from_iter(kept.map(|line| line.at)), [now]);
 }
 
 #[test]

@@ -12,6 +12,7 @@ pub mod repository;
 pub mod set;
 pub mod state;
 pub mod state_selection;
+pub mod wal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use self::image::{ImageBackup, ImageUpdate};
 use self::state::StateBackup;
+use self::wal::{WalBase, WalRecord, WalUpdate};
 use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
 use crate::shared::CowMap;
@@ -82,6 +84,10 @@ pub struct Origin {
     /// The number of snapshots in its set. Absent if an earlier release created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<usize>,
+    /// Present if archived WAL can continue the snapshot. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    pub wal: Option<Box<WalBase>>,
 }
 
 /// Distinguishes the data that a volume name has referred to over time.
@@ -161,6 +167,9 @@ pub struct Record<B = Snapshot> {
     /// The nodes that have found the newest backup in their repository directory. Empty for a bucket.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub readers: BTreeSet<NodeId>,
+    /// Present while the volume's WAL is archived. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal: Option<Box<WalRecord>>,
 }
 
 /// A failed backup attempt.
@@ -243,6 +252,10 @@ pub enum BackupUpdate {
     },
     StateDrilled(Drill),
     Image(ImageUpdate),
+    Wal {
+        volume: VolumeName,
+        update: WalUpdate,
+    },
 }
 
 impl Backups {
@@ -263,13 +276,18 @@ impl Backups {
 
 impl<B> Default for Record<B> {
     fn default() -> Self {
-        Record { last: None, failure: None, drill: None, lost: false, readers: BTreeSet::new() }
+        Record { last: None, failure: None, drill: None, lost: false, readers: BTreeSet::new(), wal: None }
     }
 }
 
 impl<B> Record<B> {
     pub fn is_empty(&self) -> bool {
-        self.last.is_none() && self.failure.is_none() && self.drill.is_none() && !self.lost && self.readers.is_empty()
+        self.last.is_none()
+            && self.failure.is_none()
+            && self.drill.is_none()
+            && !self.lost
+            && self.readers.is_empty()
+            && self.wal.is_none()
     }
 
     /// The failure that needs an operator's attention, if any.

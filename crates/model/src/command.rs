@@ -196,6 +196,8 @@ pub enum Command {
     },
     /// Updates the certificate records.
     Certificate(Box<CertificateUpdate>),
+    /// Stores the address records of a public name.
+    UpdatePublicDns(Box<crate::state::public_dns::PublicDnsUpdate>),
     /// Updates the webhook records.
     Webhook(Box<WebhookUpdate>),
     /// Records the start or end of stored work, so that crashes during it are counted.
@@ -523,6 +525,7 @@ impl Limits {
             | Command::FinishRotation { .. }
             | Command::RevokeToken { .. }
             | Command::Certificate(_)
+            | Command::UpdatePublicDns(_)
             | Command::Webhook(_)
             | Command::Work(_)
             | Command::Operation(_)

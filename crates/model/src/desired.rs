@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::delta::{DesiredStateDelta, MapDelta};
 pub use self::log_destinations::LogDestinations;
 pub use self::volumes::{copies_on, labels_on};
+use crate::backup::wal::WalArchiving;
 use crate::certificate::KeyName;
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
@@ -208,6 +209,9 @@ pub struct Container {
     /// The GPUs that are assigned to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuId>,
+    /// Present for a PostgreSQL server that archives its WAL. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal: Option<Box<WalArchiving>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -176,6 +176,8 @@ pub enum EventKind {
     NodeCloned,
     /// A node restored a route, a device, an eBPF program or firewall rules that another program had changed.
     HostRepaired,
+    /// The DNS records of a public name have changed, or the floating address has moved.
+    PublicAddressChanged,
     /// `orca recover` made one server the only voter.
     ClusterRecovered,
     /// A finding of the diagnosis engine has persisted.
@@ -347,6 +349,7 @@ impl fmt::Display for EventKind {
             EventKind::VolumeRemoved => "volume-removed",
             EventKind::NodeCloned => "node-cloned",
             EventKind::HostRepaired => "host-repaired",
+            EventKind::PublicAddressChanged => "public-address-changed",
             EventKind::ClusterRecovered => "cluster-recovered",
             EventKind::ProblemFound => "problem-found",
             EventKind::ProblemCleared => "problem-cleared",

@@ -13,6 +13,7 @@ pub mod desired;
 pub mod diagnosis;
 pub mod event;
 pub mod expansion;
+pub mod floating_address;
 pub mod gpu;
 pub mod human;
 pub mod id;

@@ -14,6 +14,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::{Challenge, KeyName};
+use crate::floating_address::FloatingAssignment;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::nat::NatPeer;
 use crate::network::overlay::Overlay;
@@ -75,7 +76,7 @@ pub struct Ingress {
     pub settings: ProxySettings,
     /// The node is drained, so its health path fails. Set only if there is a health path.
     pub is_draining: bool,
-    /// The cluster has at least three voters. Set only if there is a health path.
+    /// The cluster has at least three voters. Set only if there is a health path or a floating address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_three_voters: bool,
     /// The node is cut off from the replicas of its routes, so its health path fails. The node itself sets this.
@@ -83,6 +84,8 @@ pub struct Ingress {
     pub is_isolated: bool,
     /// The services whose external requests get the maintenance page.
     pub maintenance: BTreeSet<ServiceName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<FloatingAssignment>,
 }
 
 impl Tables {

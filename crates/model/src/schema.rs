@@ -120,6 +120,7 @@ described_as!(Value:
     crate::spec::gitops::GitOps,
     crate::spec::notify::Notify,
     crate::spec::observability::Observability,
+    crate::spec::public_dns::PublicDns,
     crate::spec::registry::ClusterRegistry,
     crate::state::ScheduleRecord,
     crate::status::backup::ImageBackups,

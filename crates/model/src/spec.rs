@@ -29,6 +29,7 @@ pub mod observability;
 pub mod outbound;
 mod paths;
 pub mod proxy;
+pub mod public_dns;
 pub mod registry;
 pub mod release;
 pub mod repo;

@@ -10,6 +10,7 @@ pub mod attempt;
 pub mod backups;
 pub mod dependencies;
 pub mod finished;
+mod floating_address;
 pub mod gitops;
 pub mod image_backups;
 pub mod images;
@@ -19,6 +20,7 @@ pub mod overlay;
 mod placements;
 pub mod preview;
 pub mod problem;
+pub mod public_dns;
 pub mod recovery;
 mod registries;
 mod removed_projects;
@@ -34,6 +36,7 @@ pub mod spread;
 pub mod verification;
 pub mod volume_move;
 mod volumes;
+mod wal;
 pub mod work;
 mod writers;
 
@@ -49,6 +52,7 @@ use self::overlay::OverlayState;
 pub use self::placements::Placements;
 use self::preview::Preview;
 use self::problem::Problem;
+use self::public_dns::PublishedRecords;
 pub use self::rollout::{Baseline, Direction, Evidence, Outcome, Receipt, Rollout, RolloutFailure, Trial, Window};
 pub use self::schedule::{LastRun, Run, RunOutcome, ScheduleRecord};
 pub use self::services::Services;
@@ -57,6 +61,7 @@ use crate::autoscale::AutoscaledCount;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::event::{Actor, DeliveryCursors, Events};
+use crate::floating_address::FloatingRecord;
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::operation::Operations;
@@ -68,6 +73,7 @@ use crate::secret::{
 };
 use crate::shared::CowMap;
 use crate::shared::chunked::ChunkedMap;
+use crate::spec::public_dns::RecordType;
 use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
@@ -96,6 +102,9 @@ pub struct State {
     /// The container address blocks and tunnel keys. From cluster version 2.
     #[serde(default, skip_serializing_if = "OverlayState::is_empty")]
     pub overlay: OverlayState,
+    /// From cluster version 3.
+    #[serde(default, skip_serializing_if = "FloatingRecord::is_empty")]
+    pub floating_address: FloatingRecord,
     /// The moves of the last rebalance, in the order in which they run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
@@ -113,6 +122,9 @@ pub struct State {
     pub join_tokens: BTreeMap<TokenId, JoinToken>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
+    /// The address records of each name in `[public_dns]`. From cluster version 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub public_dns: BTreeMap<String, BTreeMap<RecordType, PublishedRecords>>,
     #[serde(default, skip_serializing_if = "Webhooks::is_empty")]
     pub webhooks: Webhooks,
     /// The projects that are temporary copies of other projects.

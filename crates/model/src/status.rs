@@ -8,6 +8,7 @@ pub mod certificate;
 pub mod metrics;
 pub mod moves;
 pub mod operation;
+pub mod public_dns;
 pub mod rebalance;
 pub mod requests;
 pub mod rollback;
@@ -15,7 +16,7 @@ pub mod traffic;
 pub mod volume;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,9 @@ pub struct Status {
     pub generation: Generation,
     pub at: Timestamp,
     pub nodes: Vec<NodeStatus>,
+    /// The names whose address records Orca maintains. Absent for a token that is limited to a project.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_dns: Vec<public_dns::PublicName>,
     pub services: Vec<ServiceStatus>,
     /// The findings and checks that the caller may see. An older server omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -66,6 +70,10 @@ pub struct NodeStatus {
     /// reported another.
     #[serde(default)]
     pub public_address: String,
+    /// The floating addresses that are assigned to the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
+    pub floating_addresses: Vec<IpAddr>,
     #[serde(default)]
     pub role: NodeRole,
     /// A server that votes and runs no workloads.

@@ -298,7 +298,10 @@ fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
 
     // On a point-to-point link, `Address` is the peer's address.
     let network = IpNet::new(local.or(address)?, header.prefix_len).ok()?;
-    let is_primary = !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe;
+    let is_floating =
+        header.flags.contains(AddressHeaderFlags::Deprecated) && network.prefix_len() == network.max_prefix_len();
+    let is_primary =
+        !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe && !is_floating;
     Some(DeviceAddress { device: header.index, network, is_primary })
 }
 

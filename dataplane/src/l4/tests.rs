@@ -25,7 +25,7 @@ mod packet;
 mod relay;
 mod short_path;
 #[path = "../../tests/l4/skip.rs"]
-mod skip;
+pub(crate) mod skip;
 
 use self::packet::{Packet, describe, packet_too_big};
 

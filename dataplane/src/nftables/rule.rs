@@ -1,6 +1,6 @@
 //! The conditions and actions of rules, and the expressions that implement them.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv6Net};
@@ -41,6 +41,10 @@ const SOURCE_OFFSET: i32 = 12;
 const DESTINATION_OFFSET: i32 = 16;
 const IPV6_SOURCE_OFFSET: i32 = 8;
 const IPV6_DESTINATION_OFFSET: i32 = 24;
+/// The position of the flags in the TCP header, and two of them.
+const TCP_FLAGS_OFFSET: i32 = 13;
+const TCP_SYN: u8 = 0x02;
+const TCP_ACK: u8 = 0x10;
 /// `IP_CT_DIR_REPLY` of `linux/netfilter/nf_conntrack_tuple_common.h`.
 const REPLY_DIRECTION: u8 = 1;
 /// The bits of `ct state established,related`, and `IPS_DST_NAT`, of `linux/netfilter/nf_conntrack_common.h`.
@@ -57,6 +61,10 @@ pub enum Condition<'a> {
     Ipv6Destination(Ipv6Net),
     /// Includes the test of the packet's family.
     SourceNetwork(IpNet),
+    /// Includes the test of the packet's family.
+    DestinationAddress(IpAddr),
+    /// The first packet of a TCP connection.
+    TcpSyn,
     /// The packet has the address family of this network.
     FamilyOf(IpNet),
     Protocol(u8),
@@ -98,6 +106,10 @@ impl Condition<'_> {
                 match_address(IPV6_DESTINATION_OFFSET, &network.network().octets(), &network.broadcast().octets())
             }
             Condition::SourceNetwork(network) => [match_family(*network), match_source_network(*network)].concat(),
+            Condition::DestinationAddress(address) => {
+                [match_family((*address).into()), match_destination(*address)].concat()
+            }
+            Condition::TcpSyn => match_tcp_syn(),
             Condition::FamilyOf(network) => match_family(*network),
             Condition::Protocol(protocol) => match_metadata(libc::NFT_META_L4PROTO, libc::NFT_CMP_EQ, &[*protocol]),
             Condition::InputDevice(name) => match_device(libc::NFT_META_IIFNAME, libc::NFT_CMP_EQ, name),
@@ -158,6 +170,30 @@ fn match_source_network(network: IpNet) -> Vec<Attribute> {
     }
 }
 
+fn match_destination(address: IpAddr) -> Vec<Attribute> {
+    match address {
+        IpAddr::V4(address) => match_address(DESTINATION_OFFSET, &address.octets(), &address.octets()),
+        IpAddr::V6(address) => match_address(IPV6_DESTINATION_OFFSET, &address.octets(), &address.octets()),
+    }
+}
+
+fn match_tcp_syn() -> Vec<Attribute> {
+    let flags = [
+        number(NFTA_PAYLOAD_DREG, libc::NFT_REG_1),
+        number(NFTA_PAYLOAD_BASE, libc::NFT_PAYLOAD_TRANSPORT_HEADER),
+        number(NFTA_PAYLOAD_OFFSET, TCP_FLAGS_OFFSET),
+        number(NFTA_PAYLOAD_LEN, 1),
+    ];
+
+    let mut expressions = match_metadata(libc::NFT_META_L4PROTO, libc::NFT_CMP_EQ, &[libc::IPPROTO_TCP as u8]);
+    expressions.extend([
+        expression("payload", &flags),
+        mask(&[TCP_SYN | TCP_ACK]),
+        compare(libc::NFT_CMP_EQ, &[TCP_SYN]),
+    ]);
+    expressions
+}
+
 /// Continues the rule only if the address at this position of the header is in the range.
 fn match_address(offset: i32, first: &[u8], last: &[u8]) -> Vec<Attribute> {
     let address = [
@@ -193,16 +229,21 @@ fn match_metadata(key: i32, operator: i32, value: &[u8]) -> Vec<Attribute> {
 
 /// Continues the rule only if the connection has one of these bits.
 fn match_connection_bits(key: i32, bits: u32) -> Vec<Attribute> {
-    let zero = [0; 4];
-    let mask = [
+    vec![load_connection(key), mask(&bits.to_ne_bytes()), compare(libc::NFT_CMP_NEQ, &[0; 4])]
+}
+
+/// Clears the other bits of the first register.
+fn mask(bits: &[u8]) -> Attribute {
+    let zero = vec![0; bits.len()];
+    let arguments = [
         number(NFTA_BITWISE_SREG, libc::NFT_REG_1),
         number(NFTA_BITWISE_DREG, libc::NFT_REG_1),
-        number(NFTA_BITWISE_LEN, 4),
-        data(NFTA_BITWISE_MASK, &bits.to_ne_bytes()),
+        number(NFTA_BITWISE_LEN, bits.len() as i32),
+        data(NFTA_BITWISE_MASK, bits),
         data(NFTA_BITWISE_XOR, &zero),
     ];
 
-    vec![load_connection(key), expression("bitwise", &mask), compare(libc::NFT_CMP_NEQ, &zero)]
+    expression("bitwise", &arguments)
 }
 
 fn load_connection(key: i32) -> Attribute {

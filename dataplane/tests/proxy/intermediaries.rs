@@ -306,6 +306,23 @@ async fn the_health_path_fails_while_the_proxy_stops() {
     assert_eq!(send_request(&dataplane, "GET /", "").await.text(), "web");
 }
 
+#[tokio::test]
+async fn suspended_keep_alive_closes_connections_after_their_responses_until_it_is_enabled_again() {
+    let dataplane = proxy_with(with_edge(spawn_named_server("web").await, Edge::default())).await;
+    let mut client = Client::connect(&dataplane).await;
+    assert_eq!(client.get("/").await.header("connection"), None);
+
+    dataplane.suspend_keep_alive(true).await;
+    let last = client.get("/").await;
+    assert_eq!((last.text(), last.header("connection")), ("web", Some("close")));
+
+    dataplane.suspend_keep_alive(false).await;
+    let mut client = Client::connect(&dataplane).await;
+    for _ in 0..2 {
+        assert_eq!(client.get("/").await.header("connection"), None);
+    }
+}
+
 /// Adds `forward_auth` to `edge`, with `shop/auth` as the authorization service.
 fn with_auth(backend: SocketAddr, edge: Edge, verifier: Upstream) -> Tables {
     let copy_headers = ["authorization".to_owned()].into();

@@ -100,6 +100,13 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         );
         lines.extend(restored.without_data.iter().map(|service| format!("  orca backup restore {service} --if-lost")));
     }
+    if !restored.public_addresses.is_empty() {
+        let addresses = restored.public_addresses.join(", ");
+        lines.push(format!(
+            "When it starts, this cluster takes over {addresses}. If the original still runs, do not start it: restore \
+             with --rehearsal instead."
+        ));
+    }
     if !restored.nodes.is_empty() && !rehearsal {
         let nodes = restored.nodes.join(", ");
         lines.push(format!("These machines must join the cluster again, with empty data directories: {nodes}"));

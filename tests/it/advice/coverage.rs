@@ -103,11 +103,30 @@ const WITHOUT_CASE: &[(&str, &[&str])] = &[
     ),
     (
         "the advice changes the database server, which the cases share",
-        &["TooManyClients", "its database user", "a server requires TLS", "the database does not accept"],
+        &[
+            "TooManyClients",
+            "its database user",
+            "a server requires TLS",
+            "the database does not accept",
+            "its Redis server",
+            "it writes to a database server",
+        ],
     ),
     (
         "the advice changes a setting of the application, and none of Orca",
-        &["its configuration is invalid", "a worker exceeded"],
+        &[
+            "its configuration is invalid",
+            "a worker exceeded",
+            "it rejects the origin",
+            "it rejects request bodies",
+            "its document root",
+            "its web server's buffer",
+            "all connections of its own",
+            "all of its workers",
+            "it cannot start another process",
+            "its database transactions",
+            "it keeps using a connection",
+        ],
     ),
     (
         "a deploy refuses the fault, so only a race or lost data causes it",

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use orca_tests::sim::{self, World, autoscale, gpus, hang, links, operations, rollouts};
+use orca_tests::sim::{self, World, autoscale, floating, gpus, hang, links, operations, rollouts};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
@@ -31,12 +31,13 @@ fn main() -> ExitCode {
                 Some("rollouts") => run_seed = rollouts::run_seed,
                 Some("hang") => run_seed = hang::run_seed,
                 Some("links") => run_seed = links::run_seed,
+                Some("floating") => run_seed = floating::run_seed,
                 Some("gpus") => run_seed = gpus::run_seed,
                 Some("autoscale") => run_seed = autoscale::run_seed,
                 Some("operations") => run_seed = operations::run_seed,
                 Some(_) | None => {
                     println!(
-                        "--workload must be `general`, `rollouts`, `links`, `hang`, `gpus`, `autoscale` or `operations`"
+                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `autoscale` or `operations`"
                     );
                     return ExitCode::from(2);
                 }

@@ -15,7 +15,7 @@ use orca_model::resource::{Cpu, Memory};
 use orca_model::time::Timestamp;
 use rand::Rng;
 
-use super::{SCAN_MILLIS, SimEvent, World, invariant, links, runtime};
+use super::{SCAN_MILLIS, SimEvent, World, floating, invariant, links, runtime};
 
 impl World {
     pub(super) fn start_agent(&mut self, id: NodeId) {
@@ -181,6 +181,7 @@ impl World {
         let services = node.runtime.traffic().into();
         let in_flight = node.runtime.in_flight();
         let traffic = Traffic { at: now, started: node.started, gaps: 0, services, in_flight, ..Traffic::default() };
+        let floating_address = floating::report(reconciler.desired());
         let facts = HostFacts {
             architecture: if node.name == "n2" { "arm64" } else { "amd64" }.to_owned(),
             memory: Memory(8 << 30),
@@ -192,11 +193,13 @@ impl World {
             labels: node.labels.clone(),
             is_shutting_down: reconciler.is_shutting_down(),
             gpus: node.gpus.clone(),
+            http_addresses: floating_address.iter().map(|_| ([0, 0, 0, 0], 80).into()).collect(),
             cluster_version_max: node.cluster_version_max,
             mesh_address: (!node.peers.is_empty()).then(|| links::mesh_address(id)),
             peers: node.peers.clone(),
             network: NetworkReport {
                 peers: node.paths.clone(),
+                floating_address,
                 pinned_addresses: pinned_addresses(&reconciler.desired().tables),
                 ..NetworkReport::default()
             },

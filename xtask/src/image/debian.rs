@@ -9,25 +9,17 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::directory::recreate_directory;
-use crate::docker::{hash_file, import, is_current};
+use crate::docker::{entry_point, hash_file, import, is_current};
 use crate::packages::{ensure_package, is_installed};
 use crate::process::{run_for_text, run_quietly};
 
 const POSTGRES: &str = "usr/lib/postgresql/15";
-/// Starts like the official image: as root, then as `postgres`, with a new database if the volume is empty.
-const POSTGRES_START: &str = "chown postgres $PGDATA && chmod 700 $PGDATA && exec su postgres -c '\
-    export PATH=/bin:/usr/lib/postgresql/15/bin; \
-    if [ ! -s $PGDATA/PG_VERSION ]; then \
-        echo $POSTGRES_PASSWORD >/tmp/password && initdb --no-sync --pwfile /tmp/password --auth-local trust && \
-        echo host all all all scram-sha-256 >>$PGDATA/pg_hba.conf || exit; \
-    fi; \
-    exec postgres -h 0.0.0.0 -k /tmp -c jit=off'";
 
 /// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/{busybox,node,nginx-php,gunicorn,orders,ledger}:1`.
 pub fn build(root: &Path) -> Result<()> {
     let output = root.join("target/images");
     build_redis(&output)?;
-    build_postgres(&output)?;
+    build_postgres(root, &output)?;
     build_busybox(&output)?;
     build_node(root, &output)?;
     build_nginx_php(&output)?;
@@ -57,25 +49,34 @@ fn build_redis(output: &Path) -> Result<()> {
     import(&image.files, TAG, 0, &changes)
 }
 
-fn build_postgres(output: &Path) -> Result<()> {
+/// Starts like the official image. It declares no volume, so that a test has only the volumes that it configures.
+fn build_postgres(root: &Path, output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/postgres:15";
-    const PROGRAMS: [&str; 8] = [
+    const PROGRAMS: [&str; 11] = [
         "bin/postgres",
         "bin/initdb",
         "bin/psql",
+        "bin/pg_basebackup",
+        "bin/pg_ctl",
         "bin/pg_isready",
         "bin/pg_dump",
         "bin/pg_restore",
         "lib/plpgsql.so",
         "lib/dict_snowball.so",
+        "lib/libpqwalreceiver.so",
     ];
+    /// The image has no JIT library.
+    const SETTINGS: &str = "listen_addresses = '*'\njit = off\n";
 
     let changes = [
-        format!("CMD {}", serde_json::json!(["sh", "-c", POSTGRES_START])),
-        format!("ENV PATH=/bin:/{POSTGRES}/bin PGDATA=/var/lib/postgresql/data PGHOST=/tmp PGUSER=postgres"),
+        entry_point("docker-entrypoint.sh"),
+        r#"CMD ["postgres"]"#.to_owned(),
+        format!("ENV PATH=/bin:/{POSTGRES}/bin PG_MAJOR=15 PGDATA=/var/lib/postgresql/data PGUSER=postgres"),
         "EXPOSE 5432".to_owned(),
     ];
-    if is_current(TAG, PROGRAMS.len() as u64, &changes) {
+    let script = root.join("tests/postgres/entrypoint.sh");
+    let inputs = hash_file(&script)? ^ PROGRAMS.len() as u64;
+    if is_current(TAG, inputs, &changes) {
         return Ok(());
     }
 
@@ -84,19 +85,20 @@ fn build_postgres(output: &Path) -> Result<()> {
         image.add_program(&format!("{POSTGRES}/{program}"))?;
     }
     image.add_directory("usr/share/postgresql/15")?;
+    image.add_busybox()?;
+    copy(&script, &image.files.join("bin/docker-entrypoint.sh"))?;
 
-    copy(&image.unpacked.join("bin/busybox"), &image.files.join("bin/busybox"))?;
-    for applet in ["sh", "su", "chown", "chmod"] {
-        symlink("busybox", image.files.join("bin").join(applet))?;
-    }
+    let sample = image.files.join("usr/share/postgresql/15/postgresql.conf.sample");
+    fs::write(&sample, fs::read_to_string(&sample)? + SETTINGS)?;
 
-    for directory in ["etc", "usr/share/zoneinfo", "var/lib/postgresql/data"] {
+    for directory in ["etc", "usr/share/zoneinfo", "var/lib/postgresql/data", "var/run/postgresql"] {
         fs::create_dir_all(image.files.join(directory))?;
     }
+    fs::set_permissions(image.files.join("var/run/postgresql"), fs::Permissions::from_mode(0o1777))?;
     fs::write(image.files.join("etc/passwd"), "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")?;
     fs::write(image.files.join("etc/group"), "root:x:0:\npostgres:x:999:\n")?;
 
-    import(&image.files, TAG, PROGRAMS.len() as u64, &changes)
+    import(&image.files, TAG, inputs, &changes)
 }
 
 /// The base image of the Dockerfiles that need only a shell.

@@ -202,7 +202,13 @@ impl Cursor {
             let mut rest = &chunk[..length];
             while rest.read_until(b'\n', &mut self.partial)? > 0 {
                 if self.partial.ends_with(b"\n") {
-                    pieces.push(parse(&self.partial).map_or(Piece::Gap(None), Piece::Record));
+                    match parse(&self.partial) {
+                        Some(record) => pieces.push(Piece::Record(record)),
+                        None => {
+                            pieces.push(Piece::Gap(None));
+                            pieces.extend(parse_appended(&self.partial).map(Piece::Record));
+                        }
+                    }
                     self.partial.clear();
                 }
             }
@@ -224,6 +230,14 @@ fn parse(record: &[u8]) -> Option<Record> {
     let JsonRecord { log, stream, time } = serde_json::from_slice(record).ok()?;
     let source = if stream == "stderr" { Source::Stderr } else { Source::Stdout };
     Some(Record { time: time.parse().ok()?, source, bytes: log.into_bytes() })
+}
+
+/// After a power failure, Docker appends its next record to the incomplete or zero-filled end of the file.
+fn parse_appended(bytes: &[u8]) -> Option<Record> {
+    // Quotes within a line are escaped.
+    const RECORD_START: &[u8] = br#"{"log":"#;
+    let start = bytes.windows(RECORD_START.len()).rposition(|window| window == RECORD_START)?;
+    parse(&bytes[start..])
 }
 
 /// The number of lines that end in this file.
@@ -458,6 +472,17 @@ mod tests {
             Piece::Gap(None) => "[lost]".to_owned(),
         });
         entries.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn the_first_record_after_a_power_failure_is_read() {
+        for end in [&b"\0\0\0"[..], br#"{"log":"torn"#] {
+            let mut writer = Writer::new(3);
+            writer.write(1);
+            writer.append(end);
+            writer.write(2);
+            assert_eq!(read(&mut writer.reader(None)), "1 [lost] 2 3");
+        }
     }
 
     #[test]

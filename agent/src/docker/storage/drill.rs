@@ -1,4 +1,4 @@
-//! Docker volumes for restored data, and the temporary container in which a drill (a test restore) checks them.
+//! Docker volumes for restored data, and the temporary container that checks them or replays WAL on them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -57,14 +57,18 @@ impl Docker {
         self.client()?.remove_volume(name, None::<RemoveVolumeOptions>).await.map_err(|error| self.cause(error))
     }
 
-    /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_check_containers) the
-    /// container, which may still be running.
+    /// Runs the command with the restored copies in place of the volumes, and with `scratch` at its path. Returns the end
+    /// of its output. After a failure, the caller [removes](Docker::remove_check_containers) the container, which may
+    /// still be running.
     pub async fn run_restore_check(
         &self,
         check: &Check,
         copies: &BTreeMap<VolumeName, Location>,
-    ) -> Result<(), CheckError> {
-        let id = self.start_check(check, copies).await.map_err(CheckError::NotRun)?;
+        scratch: Option<(&str, &Location)>,
+    ) -> Result<String, CheckError> {
+        let volumes = check.mounts.iter().filter_map(|(path, volume)| Some((path.as_str(), copies.get(volume)?)));
+        let mounts = volumes.chain(scratch).map(|(path, copy)| copy_mount(check, path, copy)).collect();
+        let id = self.start_check(check, mounts).await.map_err(CheckError::NotRun)?;
         let client = self.client_with_timeout(check.timeout * 2).map_err(CheckError::NotRun)?;
 
         let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
@@ -77,23 +81,22 @@ impl Docker {
         let inspected =
             self.inspect(&id).await.map_err(CheckError::NotRun)?.ok_or(CheckError::NotRun(Cause::RemovedExternally))?;
         let state = inspected.state.as_ref().filter(|state| state.running == Some(false));
-        match state.and_then(|state| state.exit_code) {
-            Some(0) => Ok(()),
-            Some(code) => {
-                let output = docker::output_tail(&self.last_lines(&inspected, None).await.join("\n"));
-                Err(CheckError::Exited { code, output })
-            }
-            None => Err(CheckError::NoResult),
+        let code = state.and_then(|state| state.exit_code).ok_or(CheckError::NoResult)?;
+        let output = docker::output_tail(&self.last_lines(&inspected, None).await.join("\n"));
+        if code != 0 {
+            return Err(CheckError::Exited { code, output });
         }
+
+        // After a failure, the next cleanup tries again.
+        let _ = self.remove_check_container(&id).await;
+        Ok(output)
     }
 
-    async fn start_check(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<String, Cause> {
+    async fn start_check(&self, check: &Check, mounts: Vec<Mount>) -> Result<String, Cause> {
         let Some(image) = self.local_id(&check.container).await? else {
             return Err(Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) });
         };
 
-        let mounts =
-            check.mounts.iter().filter_map(|(path, volume)| copy_mount(check, path, copies.get(volume)?)).collect();
         let options = &check.container.options;
         let memory = check.resources.memory.map(|memory| saturating_i64(memory.0));
         let body = ContainerCreateBody {
@@ -137,13 +140,17 @@ impl Docker {
         });
 
         for id in containers.into_iter().filter_map(|container| container.id) {
-            let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-            match client.remove_container(&id, Some(options)).await {
-                Err(error) if error::status(&error) != Some(404) => return Err(self.cause(error)),
-                Ok(()) | Err(_) => {}
-            }
+            self.remove_check_container(&id).await?;
         }
         Ok(())
+    }
+
+    async fn remove_check_container(&self, id: &str) -> Result<(), Cause> {
+        let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+        match self.client()?.remove_container(id, Some(options)).await {
+            Err(error) if error::status(&error) != Some(404) => Err(self.cause(error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 }
 
@@ -155,22 +162,25 @@ fn next_scratch_number() -> u64 {
     *last
 }
 
-/// Mounts a restored copy at `path`, with the service's subpath. Returns `None` for a host directory.
-fn copy_mount(check: &Check, path: &str, copy: &Location) -> Option<Mount> {
+/// Mounts a restored copy at `path`, with the service's subpath.
+fn copy_mount(check: &Check, path: &str, copy: &Location) -> Mount {
+    let target = Some(path.to_owned());
     let name = match copy {
         Location::Docker(name) => name,
-        Location::Host(_) => return None,
+        Location::Host(directory) => {
+            return Mount { target, source: Some(directory.clone()), typ: Some(MountType::BIND), ..Default::default() };
+        }
     };
     let volume = check.container.volumes.iter().find(|volume| volume.path == path);
     let subpath = volume.and_then(|volume| volume.subpath.clone());
 
-    Some(Mount {
-        target: Some(path.to_owned()),
+    Mount {
+        target,
         source: Some(name.clone()),
         typ: Some(MountType::VOLUME),
         volume_options: Some(MountVolumeOptions { no_copy: Some(true), subpath, ..Default::default() }),
         ..Default::default()
-    })
+    }
 }
 
 #[cfg(test)]

@@ -259,7 +259,7 @@ impl Scan {
             Some(_) => return None,
             None => {
                 let source = mount.source.clone().filter(|source| source.starts_with('/'))?;
-                if source.ends_with(resolv_conf::FILE_SUFFIX) {
+                if source.ends_with(resolv_conf::FILE_SUFFIX) || path == crate::docker::wal_spool::SPOOL_IN_CONTAINER {
                     return None;
                 }
                 let content = match fs::metadata(&source) {

@@ -1,4 +1,4 @@
-//! Lists the host's listening sockets through `sock_diag(7)`. The kernel then skips its table of TCP connections, which
+//! Lists the host's sockets through `sock_diag(7)`. For listeners, the kernel skips its table of TCP connections, which
 //! a read of `/proc/net/tcp6` walks completely, at a cost of several milliseconds even on an idle host.
 
 use std::io;
@@ -11,6 +11,8 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The kernel's socket states. A listening UDP socket is in the closed state.
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
+/// The states in which a connection still needs its peer: established, SYN received, FIN wait 1, close wait, last ACK.
+const OPEN_STATES: u32 = (1 << 1) | (1 << 3) | (1 << 4) | (1 << 8) | (1 << 9);
 /// The size of `nlmsghdr`.
 const HEADER_SIZE: usize = 16;
 /// The size of the header and `inet_diag_req_v2`.
@@ -20,12 +22,25 @@ const DATAGRAM_SIZE_MAX: usize = 32 << 10;
 
 /// Fails if the kernel lacks the diagnostics module of this transport.
 pub fn query_listeners(transport: Transport) -> io::Result<Vec<SocketAddr>> {
+    match transport {
+        Transport::Tcp => query(libc::IPPROTO_TCP, 1 << TCP_LISTEN),
+        Transport::Udp => query(libc::IPPROTO_UDP, 1 << TCP_CLOSE),
+    }
+}
+
+/// The local addresses of the open TCP connections.
+pub fn query_connections() -> io::Result<Vec<SocketAddr>> {
+    query(libc::IPPROTO_TCP, OPEN_STATES)
+}
+
+/// `states` has a bit for each socket state.
+fn query(protocol: libc::c_int, states: u32) -> io::Result<Vec<SocketAddr>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     let mut listeners = Vec::new();
     let mut buffer = vec![0_u8; DATAGRAM_SIZE_MAX];
 
     for family in [libc::AF_INET, libc::AF_INET6] {
-        send(&socket, &encode_request(family, transport), SendFlags::empty())?;
+        send(&socket, &encode_request(family, protocol, states), SendFlags::empty())?;
 
         let mut is_done = false;
         while !is_done {
@@ -37,12 +52,7 @@ pub fn query_listeners(transport: Transport) -> io::Result<Vec<SocketAddr>> {
     Ok(listeners)
 }
 
-fn encode_request(family: libc::c_int, transport: Transport) -> Vec<u8> {
-    let (protocol, state) = match transport {
-        Transport::Tcp => (libc::IPPROTO_TCP, TCP_LISTEN),
-        Transport::Udp => (libc::IPPROTO_UDP, TCP_CLOSE),
-    };
-
+fn encode_request(family: libc::c_int, protocol: libc::c_int, states: u32) -> Vec<u8> {
     let mut request = Vec::with_capacity(REQUEST_SIZE);
     request.extend((REQUEST_SIZE as u32).to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
@@ -50,7 +60,7 @@ fn encode_request(family: libc::c_int, transport: Transport) -> Vec<u8> {
     request.resize(HEADER_SIZE, 0);
 
     request.extend([family as u8, protocol as u8, 0, 0]);
-    request.extend((1_u32 << state).to_ne_bytes());
+    request.extend(states.to_ne_bytes());
     request.resize(REQUEST_SIZE, 0);
     request
 }

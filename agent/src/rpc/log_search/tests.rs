@@ -5,6 +5,7 @@ use orca_wire::{ExpectedPeer, Plane};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
+use super::memory::MemoryPool;
 use super::*;
 use crate::testing::control_and_agent_endpoints;
 
@@ -161,11 +162,12 @@ async fn requests_are_selected_by_status_replica_and_route() {
 async fn a_search_stops_at_its_limits_of_time_and_memory() {
     let (_directory, logs) = store();
     let (_control_stream, mut stream, _connection) = connect().await;
-    for (working_secs, remaining_memory, expected) in
-        [(3600, MEMORY_BYTES_MAX, "time limit"), (0, 10, "fewer services")]
-    {
+    for (working_secs, used_mib, expected) in [(3600, 0, "time limit"), (0, 256, "fewer services")] {
+        let pool = MemoryPool::new();
+        let mut memory = pool.reservation();
+        memory.resize(used_mib << 20).unwrap();
         let working_time = Duration::from_secs(working_secs);
-        let mut search = Search { working_time, remaining_memory, ..Search::new(&mut stream, NodeId(2), true) };
+        let mut search = Search { working_time, memory, ..Search::new(&mut stream, NodeId(2), true) };
         let mut open_logs = [OpenLog::new(&logs, LogName::Output(service("web")), Query::default())];
 
         let result = search.send_stored(&mut open_logs).await;

@@ -16,7 +16,7 @@ use orca_model::desired::drill::Check;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 use orca_wire::cause::error_chain;
-use orca_wire::message::backup::{BackupStep, StagedCopyRequest};
+use orca_wire::message::backup::{BackupStep, StagedCopyRequest, WalReplay};
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -39,6 +39,8 @@ static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BT
 /// reserves the place of the replaced data. A commit removes it.
 const PLACEHOLDER_FILE: &str = ".orca-placeholder";
 
+const WAL_GAP: &str = "the WAL archive has a gap, so later commits cannot be recovered from this backup";
+
 /// The content of a staged copy.
 struct StagedContent {
     snapshot_id: String,
@@ -58,7 +60,9 @@ impl Backups<'_> {
     pub(super) async fn stage_copies(
         &self,
         copies: BTreeMap<VolumeName, StagedCopyRequest>,
+        replay: Option<Box<WalReplay>>,
     ) -> Result<(), BackupError> {
+        let mut locations = BTreeMap::new();
         for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node, path }) in copies {
             let current_directory = match path.is_some() && in_place {
                 true => Some(self.directory_of(&location).await?),
@@ -73,9 +77,37 @@ impl Backups<'_> {
             let (location, snapshot) =
                 staged.map_err(|error| BackupError::InVolume { volume: volume.clone(), source: Box::new(error) })?;
             self.report(BackupStep::Staged(snapshot)).await;
+            locations.insert(volume.clone(), location.clone());
             self.report(BackupStep::StagedLocation { volume, location }).await;
         }
+
+        if let Some(replay) = replay
+            && self.replay_on_copies(&replay, locations).await?
+        {
+            self.report(BackupStep::Note(format!("warning: {WAL_GAP}"))).await;
+        }
         Ok(())
+    }
+
+    /// Returns whether the replay ended at a gap in the archive.
+    async fn replay_on_copies(
+        &self,
+        replay: &WalReplay,
+        mut copies: BTreeMap<VolumeName, Location>,
+    ) -> Result<bool, BackupError> {
+        // The data of a host directory reaches its location only with the commit.
+        for location in copies.values_mut() {
+            if let Location::Host(path) = location {
+                *path = staged_host_directory(path)?.to_string_lossy().into_owned();
+            }
+        }
+
+        let root = match copies.get(&replay.volume) {
+            Some(Location::Host(path)) => PathBuf::from(path),
+            Some(location @ Location::Docker(_)) => self.directory_of(location).await?,
+            None => return Err(BackupError::NotStaged(replay.volume.clone())),
+        };
+        Box::pin(self.replay_wal(replay, &copies, root)).await
     }
 
     async fn stage_in_docker(
@@ -248,11 +280,12 @@ impl Backups<'_> {
         Ok(directory)
     }
 
-    /// Tests a restore of several volumes together, and runs `command` on the restored copies. With `check_repository`,
-    /// it also checks the integrity of the repository.
+    /// Tests a restore of several volumes together, replays WAL on the restored copies, and runs `command` on them. With
+    /// `check_repository`, it also checks the integrity of the repository.
     pub(super) async fn test_restore_of_set(
         &self,
         snapshots: BTreeMap<VolumeName, String>,
+        replay: Option<Box<WalReplay>>,
         command: Option<Box<Check>>,
         check_repository: bool,
     ) -> Result<(), BackupError> {
@@ -273,10 +306,22 @@ impl Backups<'_> {
             drills.push((volume, drill));
         }
 
+        if let Some(replay) = replay
+            && let Some((_, drill)) = drills.iter_mut().find(|(volume, _)| *volume == replay.volume)
+            && drill.reason.is_none()
+        {
+            let started = Instant::now();
+            drill.reason = match self.replay_on_copies(&replay, copies.clone()).await {
+                Ok(ends_at_gap) => ends_at_gap.then(|| format!("{WAL_GAP}; run `orca backup create`")),
+                Err(error) => Some(error_chain(&error)),
+            };
+            drill.took_ms += u64::try_from(started.elapsed().as_millis()).unwrap_or_default();
+        }
+
         let mut check_error = match command {
             Some(command) if copies.len() == drills.len() => {
-                let checked = self.with_heartbeats(Box::pin(self.docker.run_restore_check(&command, &copies))).await;
-                checked.err().map(|error| error_chain(&error))
+                let check = self.docker.run_restore_check(&command, &copies, None);
+                self.with_heartbeats(Box::pin(check)).await.err().map(|error| error_chain(&error))
             }
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,

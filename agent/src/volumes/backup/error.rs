@@ -50,6 +50,8 @@ pub enum BackupError {
     NotEmpty(String),
     #[error("the other files of the volume cannot be kept: {0}")]
     Copy(io::Error),
+    #[error("the WAL cannot be replayed: {0}")]
+    Replay(String),
     #[error(transparent)]
     Rename(#[from] RenameError),
 

@@ -14,11 +14,13 @@ use std::time::Duration;
 
 use orca_backup::{BackupModeRequest, CreateRequest, Outcome, SetMember, WorkerInput};
 use orca_model::backup::VolumeName;
+use orca_model::backup::wal::SegmentName;
 use orca_model::volume::Location;
 use orca_wire::cause::error_chain;
 use tokio::time::sleep;
 use tracing::warn;
 
+pub(super) use self::discovery::list_directories;
 use self::session::Session;
 use crate::docker::{self, Docker};
 use crate::in_span;
@@ -204,6 +206,23 @@ pub async fn find_missing_directory(
     // If Docker is unavailable, the servers are checked like stopped ones.
     let replicas = docker.writing_replicas(locations).await.unwrap_or_default();
     in_span::spawn_blocking(move || completeness::find_missing_directory(&members, &exclude, &replicas)).await.ok()?
+}
+
+/// The data directory of a server that runs in the volume at `root`.
+pub fn find_data_directory(root: &Path) -> Option<PathBuf> {
+    list_directories(root).into_iter().find(|directory| discovery::read_pid_file(directory).is_some())
+}
+
+/// Makes the server in a volume complete its WAL segment. Returns the server's WAL directory and the segment.
+pub async fn switch_segment(docker: &Docker, location: &Location) -> Result<(PathBuf, SegmentName), String> {
+    let root = docker.directory_of(location).await.map_err(|error| error_chain(&error))?;
+    let replicas =
+        docker.writing_replicas(std::slice::from_ref(location)).await.map_err(|error| error_chain(&error))?;
+
+    let found = in_span::spawn_blocking(move || discovery::find_server_in(&root, &replicas)).await;
+    let server = found.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;
+    let segment = session::switch_segment(docker, &server).await.map_err(|error| error_chain(&error))?;
+    Ok((server.directories.wal, segment))
 }
 
 fn free_bytes(path: &Path) -> Option<u64> {

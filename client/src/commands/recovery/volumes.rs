@@ -60,7 +60,8 @@ pub async fn restore_unused(cluster: &Cluster, output: &Output) -> Result<Vec<Fa
         }
 
         let source = BackupSource { volume: name.clone(), snapshot: None, path: None };
-        let request = Request::RestoreVolume(Box::new(VolumeRestore { source, into: name.clone(), target: None }));
+        let request =
+            Request::RestoreVolume(Box::new(VolumeRestore { source, into: name.clone(), target: None, at: None }));
         match Box::pin(follow_restore(cluster, &request, output)).await {
             Ok(()) => {}
             Err(failure) if failure.exit == Exit::NotFound => {

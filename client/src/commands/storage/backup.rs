@@ -204,12 +204,31 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
 
         if output.json {
             output.print_json("backup", &step);
+        } else if let Some(line) = recovery_line(request, &step) {
+            output.print_lines(&[line]);
         } else {
             show(output, &step);
         }
     }
 
     Ok(summary)
+}
+
+/// The result for a volume that was restored to a later moment than its backup.
+fn recovery_line(request: &Request, step: &BackupStep) -> Option<Text> {
+    let BackupStep::Restored(snapshot) = step else { return None };
+    let (volume, at) = match request {
+        Request::RestoreBackup { at, .. } => (&snapshot.volume, snapshot.wal_base().and(*at)?),
+        Request::RestoreVolume(restore) => (&restore.into, restore.at?),
+        _ => return None,
+    };
+
+    let result = format!("  recovered to {}", restore::moment::describe(at));
+    Some(
+        Text::styled(TextStyle::Green, "✔ ")
+            .append(TextStyle::Bold, volume.to_string())
+            .append(TextStyle::Plain, result),
+    )
 }
 
 pub(crate) fn show(output: &Output, step: &BackupStep) {
@@ -229,6 +248,7 @@ pub(crate) fn show(output: &Output, step: &BackupStep) {
         | BackupStep::Deleted(_)
         | BackupStep::StatesListed(_)
         | BackupStep::ImageChecked { .. }
+        | BackupStep::WalReported(_)
         | BackupStep::StagedLocation { .. }
         | BackupStep::KeepAlive => return,
         BackupStep::StateCreated(snapshot) => Text::styled(TextStyle::Green, "✔ ")

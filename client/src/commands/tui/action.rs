@@ -170,7 +170,9 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
     let request = match action {
         BackupAction::Create(service) => Request::CreateBackup { service, exclude: Vec::new() },
         BackupAction::Drill(service) => Request::DrillBackups { service },
-        BackupAction::Restore(service, snapshot) => Request::RestoreBackup { service, snapshot, target: None },
+        BackupAction::Restore(service, snapshot) => {
+            Request::RestoreBackup { service, snapshot, target: None, at: None }
+        }
     };
 
     let result = match connection.session.follow(&request).await {
@@ -241,6 +243,7 @@ fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
         BackupStep::ImageDrilled { image, drill } => vec![drill_step(&format!("image {image}"), drill)],
         BackupStep::KeepAlive
         | BackupStep::ImageChecked { .. }
+        | BackupStep::WalReported(_)
         | BackupStep::Listed(_)
         | BackupStep::Found(_)
         | BackupStep::Deleted(_)

@@ -78,7 +78,7 @@ async fn send_files(core: &Core, caller: &Caller, source: BackupSource, client: 
     version::require(core, VOLUME_RESTORE).await?;
     authorize_host_data(core, caller, &*core.read().await?, &source.volume)?;
 
-    let backup = download::locate(core, caller, &source, None).await?;
+    let backup = download::locate(core, caller, &source, None, None).await?;
     let description = format!("download of backup {} of {}", backup.snapshot.short_id(), source.volume);
     audit::record_backup_request(core, caller, None, &description).await?;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use orca_logs::matcher::Matcher;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::state::PlacementState;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
@@ -135,6 +136,9 @@ impl NodeFeed {
         loop {
             let is_last_read = !follows || !self.expects_lines();
             let result = self.read().await;
+            if follows {
+                self.replicas = self.placed_replicas();
+            }
             self.was_unreachable = matches!(result, Err(ReadError::Unreachable(_)));
             match result {
                 Ok(()) => {}
@@ -164,6 +168,27 @@ impl NodeFeed {
         let mut named = services.iter().flat_map(|scope| &scope.replicas);
         state.nodes.contains_key(&self.node)
             && (!names_replicas || named.any(|replica| state.placements.contains_key(replica)))
+    }
+
+    /// The selected replicas that are on the node now. Those that are being removed count only if there is no other.
+    fn placed_replicas(&self) -> Vec<Location> {
+        let NodeLogSource::Output(services) = &self.search.source else { return Vec::new() };
+        let state = self.search.core.raft.state();
+
+        let mut current = Vec::new();
+        let mut leaving = Vec::new();
+        for scope in services {
+            for (replica, placement) in state.placements_of(&scope.service) {
+                if placement.node != self.node || !(scope.replicas.is_empty() || scope.replicas.contains(&replica)) {
+                    continue;
+                }
+
+                let is_leaving = matches!(placement.state, PlacementState::Drain { .. } | PlacementState::Stop { .. });
+                let list = if is_leaving { &mut leaving } else { &mut current };
+                list.push(Location { node: self.node, service: scope.service.clone(), replica });
+            }
+        }
+        if current.is_empty() { leaving } else { current }
     }
 
     async fn read(&mut self) -> Result<(), ReadError> {

@@ -68,6 +68,13 @@ pub async fn resolve(
         current.extend(existing);
     }
 
+    for scope in &services {
+        let is_removed = !state.services.contains_key(&scope.service);
+        if is_removed && (selection.follow || !Box::pin(has_stored_output(core, state, scope)).await) {
+            return Err(no_service(&scope.service));
+        }
+    }
+
     let nodes = state.nodes.keys().copied().filter(|node| !state.is_witness(*node)).collect();
     let mut locations = Locations { nodes, current, ..Locations::default() };
     if matches!(source, LogSource::Requests(_)) {
@@ -97,6 +104,17 @@ pub async fn resolve(
         locations.nodes = holders;
     }
     Ok(Scope { source: NodeLogSource::Output(services), locations, is_finished })
+}
+
+/// Whether a node has logs of a service that was removed or renamed. The list of replicas has no times, so it must not
+/// reveal the services of an earlier project.
+async fn has_stored_output(core: &Core, state: &State, scope: &ServiceScope) -> bool {
+    if scope.history_start.is_some() {
+        return false;
+    }
+
+    let nodes = core.sessions.workers().await;
+    !past_locations(core, state, &nodes, std::slice::from_ref(scope)).await.is_empty()
 }
 
 /// The only nodes that must be searched, if the search names its replicas and all of them were found.
@@ -141,9 +159,6 @@ fn select_replicas(
                     return Err(not_found(format!("no project `{project}` has services"), hint));
                 }
                 whole_services.extend(services);
-            }
-            LogTarget::Service(service) | LogTarget::Replica(service, _) if !state.services.contains_key(service) => {
-                return Err(no_service(service));
             }
             LogTarget::Service(service) => {
                 whole_services.insert(service);

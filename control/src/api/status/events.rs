@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use orca_model::event::{Event, EventKind};
+use orca_model::event::Event;
 use orca_model::id::Label;
 use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
@@ -26,8 +26,10 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
         let is_selected =
             |event: &&Event| is_visible_in(&core, caller_project.as_ref(), event) && matches_query(&query, event);
         let sending = async {
+            // This applies only to past events, so that a follower receives the removal of its own project.
+            let is_own = |event: &&Event| caller_project.is_none() || !state.is_of_earlier_project(event);
             let past_events: Vec<Event> =
-                state.events.iter().map(|event| &**event).filter(is_selected).cloned().collect();
+                state.events.iter().map(|event| &**event).filter(is_selected).filter(is_own).cloned().collect();
             let limit = query.last.map_or(past_events.len(), |limit| usize::try_from(limit).unwrap_or(usize::MAX));
             let skip = past_events.len().saturating_sub(limit);
             let mut last_index = newest_event_index(&state);
@@ -74,12 +76,7 @@ fn is_visible_in(core: &Core, caller_project: Option<&Label>, event: &Event) -> 
 
     // A preview belongs to the project that it was created from.
     let state = core.raft.state();
-    // A finding can quote the service's log.
-    let history_start = match event.kind {
-        EventKind::ProblemFound => state.log_history_start(&service.project),
-        _ => state.history_start(&service.project),
-    };
-    state.owner(&service.project) == caller_project && history_start <= Some(event.at)
+    state.owner(&service.project) == caller_project && state.history_start(&service.project) <= Some(event.at)
 }
 
 fn matches_query(query: &EventsQuery, event: &Event) -> bool {

@@ -16,17 +16,18 @@ use orca_model::id::NodeId;
 use orca_model::operation::OperationKind;
 use orca_model::state::State;
 use orca_model::volume::Location;
-use orca_wire::message::backup::{BackupTask, StagedCopyRequest};
+use orca_wire::message::backup::{BackupTask, StagedCopyRequest, WalReplay};
 use orca_wire::message::client::Refused;
 use orca_wire::message::restore::VolumeRestore;
 
 use super::refusal;
 use crate::auth::Caller;
 use crate::backup::download::{self, LocatedBackup};
+use crate::backup::recovery::{Recovery, RecoveryQuery, unused_wal_warning};
 use crate::clock::monotonic_now;
 use crate::core::{Core, find_node};
 use crate::operation::OperationRequest;
-use crate::refusal::conflict;
+use crate::refusal::{conflict, invalid_request};
 use crate::volume::node_refusal;
 
 /// A restore whose backup and node have been selected.
@@ -35,20 +36,36 @@ pub struct PreparedRestore {
     pub request: VolumeRestore,
     pub snapshot: Snapshot,
     pub warnings: Vec<String>,
+    pub(super) recovery: Option<Recovery>,
     node: NodeId,
     /// The node of the volume when the restore was requested.
     data_node: Option<NodeId>,
 }
 
 pub async fn prepare(core: &Core, caller: &Caller, request: VolumeRestore) -> Result<PreparedRestore, Refused> {
+    if request.at.is_some() && request.source.path.is_some() {
+        return Err(invalid_request("a part of a database cannot be recovered; omit `--path`".to_owned(), None));
+    }
+
     let nodes = candidate_nodes(core, &request).await?;
     let state = core.read().await?;
     if !core.sessions.workers().await.contains(&nodes[0]) {
         return Err(refusal::disconnected_node(&state, nodes[0], &subject_of(&request).command()));
     }
 
-    let LocatedBackup { snapshot, node, mut warnings } =
-        download::locate(core, caller, &request.source, nodes.first().copied()).await?;
+    let volumes = BTreeSet::from([request.source.volume.clone()]);
+    let is_whole = !request.is_copy() && request.source.path.is_none();
+    let plan = planning::plan(&state, &request.into, nodes[0], false).ok().filter(|_| is_whole);
+    let lost = plan.map(|plan| plan.required).unwrap_or_default();
+    let id = request.source.snapshot.as_deref();
+    let is_cluster_admin = caller.rights().is_cluster_admin();
+    let query = RecoveryQuery { volumes: &volumes, lost: &lost, target: request.at, id, is_cluster_admin };
+
+    let flush_warnings = query.flush(core).await;
+    let LocatedBackup { snapshot, node, mut warnings, recovery } =
+        download::locate(core, caller, &request.source, nodes.first().copied(), Some(query)).await?;
+    warnings.extend(flush_warnings);
+    warnings.extend(unused_wal_warning(&snapshot).filter(|_| is_whole && id.is_none() && recovery.is_none()));
 
     if !nodes.contains(&node) {
         return Err(unreadable_backup(&state, &request, &snapshot, nodes[0], node));
@@ -64,7 +81,7 @@ pub async fn prepare(core: &Core, caller: &Caller, request: VolumeRestore) -> Re
     }
 
     let data_node = state.current_volume(&request.into).map(|record| record.node);
-    let prepared = PreparedRestore { request, snapshot, warnings, node, data_node };
+    let prepared = PreparedRestore { request, snapshot, warnings, recovery, node, data_node };
     prepared.plan(&state)?;
     Ok(prepared)
 }
@@ -145,7 +162,7 @@ impl PreparedRestore {
             .map_err(|blocker| refusal::of_volume(state, &self.request, &blocker))
     }
 
-    pub(super) fn stage_task(&self, state: &State, plan: &Restore) -> BackupTask {
+    pub(super) fn stage_task(&self, state: &State, plan: &Restore, replay: Option<Box<WalReplay>>) -> BackupTask {
         let volume = &self.request.into;
         let record = state.current_volume(volume);
 
@@ -157,7 +174,7 @@ impl PreparedRestore {
             is_recorded_on_other_node: record.is_some_and(|record| record.node != plan.node),
             path: self.request.source.path.clone(),
         };
-        BackupTask::StageCopies { copies: [(volume.clone(), copy)].into() }
+        BackupTask::StageCopies { copies: [(volume.clone(), copy)].into(), replay }
     }
 
     /// The text of the event that records the result.

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use super::{JsonResult, ServicePath, json_response, ndjson_response, optional_json, service_name};
 use crate::api::{backup, volume};
 use crate::auth::Caller;
+use crate::backup::restore::RestorePoint;
 use crate::core::{Core, ItemStream};
 use crate::http::body::{BufferedBody, JsonBody};
 use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
@@ -161,7 +162,8 @@ pub async fn restore(
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewRestore { snapshot, node, force } = optional_json(&body)?;
-    let steps = backup::restore(&core, &caller, service_name(path), snapshot, restore_target(node, force)?)?;
+    let point = RestorePoint { snapshot, at: None };
+    let steps = backup::restore(&core, &caller, service_name(path), point, restore_target(node, force)?)?;
     stream_steps(core, caller, steps, backup_failure).await
 }
 
@@ -177,7 +179,7 @@ pub async fn restore_volume(
     let into = into.unwrap_or_else(|| volume.clone());
 
     let source = BackupSource { volume, snapshot, path };
-    let request = VolumeRestore { source, into, target: restore_target(node, force)? };
+    let request = VolumeRestore { source, into, target: restore_target(node, force)?, at: None };
     let steps = backup::files::restore(&core, &caller, request)?;
     stream_steps(core, caller, steps, backup_failure).await
 }
@@ -313,6 +315,7 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
         | BackupStep::KeepAlive
         | BackupStep::ImageCreated(_)
         | BackupStep::ImageChecked { .. }
+        | BackupStep::WalReported(_)
         | BackupStep::Progress { .. }
         | BackupStep::Created(_)
         | BackupStep::Listed(_)

@@ -1,4 +1,4 @@
-//! The resource use of replicas and nodes. An unreachable node has no samples, because its last report is outdated.
+//! The measurements of replicas and nodes. An unreachable node has no samples, because its last report is outdated.
 
 use orca_cluster::view::View;
 use orca_model::id::NodeId;
@@ -15,6 +15,7 @@ struct Replica<'a> {
     usage: Option<ReplicaUsage>,
     limits: Resources,
     symptoms: Option<&'a ReplicaSymptoms>,
+    error_lines: Option<u64>,
 }
 
 pub(super) fn write_replica_resources(page: &mut MetricsWriter, view: View<'_>) {
@@ -42,6 +43,28 @@ pub(super) fn write_replica_resources(page: &mut MetricsWriter, view: View<'_>) 
     page.header(metric, "counter", "Restarts of a replica after an exit or a failed liveness probe.");
     for (labels, replica) in &replicas {
         page.sample(metric, labels, replica.report.restarts);
+    }
+
+    let metric = "orca_replica_error_lines_total";
+    page.header(metric, "counter", "Log lines of a replica that the diagnosis classifies as errors.");
+    for (labels, replica) in &replicas {
+        if let Some(count) = replica.error_lines {
+            page.sample(metric, labels, count);
+        }
+    }
+}
+
+pub(super) fn write_abandoned_requests(page: &mut MetricsWriter, view: View<'_>) {
+    let reports = view.state.nodes.keys().filter_map(|node| current_report(view, *node));
+    let symptoms: Vec<_> = reports.filter_map(|report| report.symptoms.as_ref()).collect();
+
+    let metric = "orca_requests_abandoned_last_minute";
+    page.header(metric, "gauge", "Requests of the last minute whose client waited, and left before the response.");
+    for name in view.state.services.keys() {
+        let nodes = symptoms.iter().filter_map(|symptoms| symptoms.requests.get(name));
+        let recent = nodes.flat_map(|requests| requests.replicas.values().chain([&requests.unserved]));
+        let count = recent.map(|recent| recent.last_minute.abandoned).fold(0, u64::saturating_add);
+        page.sample(metric, &service_labels(name), count);
     }
 }
 
@@ -98,12 +121,14 @@ fn replicas(view: View<'_>) -> Vec<(Labels, Replica<'_>)> {
 
         let mut labels = service_labels(&placement.service);
         labels.extend([("replica", id.to_string()), ("node", view.state.node_name(placement.node))]);
+        let error_lines = node_report.symptoms.as_ref().and_then(|symptoms| symptoms.error_line_totals.as_ref());
         let replica = Replica {
             report,
             // A container uses no memory only until its first measurement.
             usage: container.map(|_| report.usage).filter(|usage| usage.memory.0 > 0),
             limits: container.map(|spec| spec.resources).unwrap_or_default(),
             symptoms: node_report.symptoms.as_ref().and_then(|symptoms| symptoms.replicas.get(id)),
+            error_lines: error_lines.map(|totals| totals.get(id).copied().unwrap_or(0)),
         };
         replicas.push((labels, replica));
     }

@@ -84,6 +84,7 @@ async fn get(client: &Client, url: String, host: Option<&str>) -> Option<Respons
 
 fn is_node_address(state: &State, address: IpAddr) -> bool {
     state.nodes.values().any(|node| reachability::address(node) == Some(address))
+        || state.floating_address.is_active && state.floating_address.addresses.contains(&address)
 }
 
 #[cfg(test)]

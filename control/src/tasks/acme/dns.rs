@@ -1,4 +1,5 @@
-//! Publishes and removes the TXT records of DNS-01 challenges (RFC 8555, section 8.4).
+//! Publishes and removes the TXT records of DNS-01 challenges (RFC 8555, section 8.4), and reads and replaces
+//! the address records of `[public_dns]`.
 
 mod cloudflare;
 mod exec;
@@ -6,6 +7,10 @@ pub mod propagation;
 mod rfc2136;
 mod transport;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use orca_cluster::public_dns::{RecordSet, Target};
 use orca_model::spec::acme::{DnsProvider, DnsZone};
 use orca_model::spec::template::Template;
 use orca_outbound::Client;
@@ -20,6 +25,8 @@ use super::error::{CredentialError, DnsError};
 /// The TTL for dynamic updates. It is short because a domain and its wildcard are validated in sequence under one record
 /// name, and the CA must not use a cached value.
 const TTL: u32 = 1;
+/// The addresses of a name are stored in the cluster state.
+const ADDRESSES_MAX: usize = 256;
 
 /// A provider with its credentials.
 pub enum Provider {
@@ -44,6 +51,32 @@ impl Provider {
             }
             DnsProvider::Exec { program } => Provider::Exec(program.clone()),
         })
+    }
+
+    pub async fn read_addresses(&self, target: &Target) -> Result<RecordSet, DnsError> {
+        let records = match self {
+            Provider::Cloudflare(api) => Box::pin(api.read_addresses(target)).await?,
+            Provider::Rfc2136(server) => Box::pin(server.read_addresses(target)).await?,
+            Provider::Exec(program) => Box::pin(exec::read_addresses(program, target)).await?,
+        };
+        if records.addresses.len() > ADDRESSES_MAX {
+            return Err(DnsError::TooManyRecords { name: target.name.clone(), max: ADDRESSES_MAX });
+        }
+        Ok(records)
+    }
+
+    /// Replaces the records that were read as `current`. The name has at least one of them at any time.
+    pub async fn replace_addresses(
+        &self,
+        target: &Target,
+        current: &RecordSet,
+        desired: &BTreeSet<IpAddr>,
+    ) -> Result<(), DnsError> {
+        match self {
+            Provider::Cloudflare(api) => Box::pin(api.replace_addresses(target, desired)).await,
+            Provider::Rfc2136(server) => Box::pin(server.replace_addresses(target, current, desired)).await,
+            Provider::Exec(program) => Box::pin(exec::replace_addresses(program, target, desired)).await,
+        }
     }
 
     async fn add(&self, name: &str, value: &str) -> Result<(), DnsError> {

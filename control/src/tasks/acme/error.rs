@@ -1,8 +1,7 @@
-//! Errors of the credentials and DNS providers that a certificate order uses. They are shown to the operator, and contain
-//! no credential.
+//! Errors of the credentials and DNS providers that certificate orders and `[public_dns]` use. They are shown to the
+//! operator, and contain no credential.
 
 use std::io;
-use std::process::ExitStatus;
 
 use hickory_proto::ProtoError;
 use hickory_proto::op::ResponseCode;
@@ -11,6 +10,7 @@ use hyper::StatusCode;
 use orca_outbound::RequestError;
 
 use crate::pki::vault::VaultError;
+use crate::program::ProgramError;
 
 /// The reason that a credential in the settings cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum CredentialError {
     InvalidCloudflareToken,
 }
 
-/// The reason that the TXT record of a DNS-01 challenge cannot be changed, or does not appear.
+/// The reason that a DNS record cannot be read or changed, or does not appear.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     #[error(transparent)]
@@ -59,6 +59,8 @@ pub enum DnsError {
     },
     #[error("Cloudflare has no zone {zone} that the token can read; `zone` must be the name in its dashboard")]
     CloudflareZoneNotFound { zone: String },
+    #[error("cannot decode the response of Cloudflare: {0}")]
+    CloudflareResponse(serde_json::Error),
 
     #[error("{0}")]
     InvalidText(Box<ParseError>),
@@ -68,15 +70,18 @@ pub enum DnsError {
     UpdateExchange { server: String, error: io::Error },
     #[error("{server} refused the update ({code}); {hint}")]
     UpdateRefused { server: String, code: ResponseCode, hint: &'static str },
+    #[error("{server} is not authoritative for {name} ({code}); check `server` and `zone`")]
+    NotAuthoritative { server: String, name: String, code: ResponseCode },
 
-    #[error("cannot run {program} on the leader: {error}")]
-    ProgramSpawn { program: String, error: io::Error },
-    #[error("{program} did not finish within {seconds} s")]
-    ProgramTimeout { program: String, seconds: u64 },
-    #[error("cannot wait for {program}: {error}")]
-    ProgramWait { program: String, error: io::Error },
-    #[error("{program} failed ({status}): {last_line}")]
-    ProgramFailed { program: String, status: ExitStatus, last_line: String },
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error("{program} printed `{line}` for get-addresses; expected an address of that type and an optional TTL")]
+    ProgramOutput { program: String, line: String },
+
+    #[error("{name} has a CNAME record, which excludes address records; delete it, or list its target instead")]
+    Alias { name: String },
+    #[error("{name} has more than {max} records; delete those that are not needed")]
+    TooManyRecords { name: String, max: usize },
 
     #[error("{server} did not return the TXT record within {seconds} s")]
     NotPropagated { server: String, seconds: u64 },

@@ -186,9 +186,9 @@ fn samples() -> Vec<(Role, Request)> {
         Request::CreateBackup { .. } =>
             (Deployer, Request::CreateBackup { service: Some(service()), exclude: Vec::new() }),
         Request::RestoreBackup { .. } =>
-            (Deployer, Request::RestoreBackup { service: service(), snapshot: None, target: None }),
+            (Deployer, Request::RestoreBackup { service: service(), snapshot: None, target: None, at: None }),
         Request::RestoreVolume(_) =>
-            (Deployer, Request::RestoreVolume(Box::new(VolumeRestore { source: backup_source(), into: volume(), target: None }))),
+            (Deployer, Request::RestoreVolume(Box::new(VolumeRestore { source: backup_source(), into: volume(), target: None, at: None }))),
         Request::DownloadBackup(_) => (Deployer, Request::DownloadBackup(Box::new(backup_source()))),
         Request::DrillBackups { .. } => (Deployer, Request::DrillBackups { service: Some(service()) }),
         Request::RepairBackups => (Admin, Request::RepairBackups),

@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use orca_model::backup::wal::SegmentName;
 use serde::{Deserialize, Serialize};
 
 use super::open_server_file;
@@ -100,6 +101,10 @@ impl WalRange {
         segments.collect()
     }
 
+    pub fn last_segment(&self, end: &WalEnd) -> SegmentName {
+        self.segment_at(end.page_position)
+    }
+
     fn is_valid(&self) -> bool {
         SEGMENT_BYTES.contains(&self.segment_bytes)
             && PAGE_BYTES.contains(&self.page_bytes)
@@ -114,10 +119,13 @@ impl WalRange {
         position - position % self.segment_bytes
     }
 
+    fn segment_at(&self, position: u64) -> SegmentName {
+        let low = position & u64::from(u32::MAX);
+        SegmentName { timeline: self.timeline, number: position - low + low / self.segment_bytes }
+    }
+
     fn segment_name(&self, position: u64) -> String {
-        let high = position >> 32;
-        let low = (position & u64::from(u32::MAX)) / self.segment_bytes;
-        format!("{:08X}{high:08X}{low:08X}", self.timeline)
+        self.segment_at(position).to_string()
     }
 
     fn open_segment(&self, directory: &Path, position: u64) -> io::Result<Option<File>> {

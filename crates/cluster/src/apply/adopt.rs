@@ -104,6 +104,13 @@ impl StateChange<'_> {
                 self.state.record_node_labels(node, labels);
                 Some(())
             }
+            Step::SetFloatingAddress { record, event } => {
+                self.state.floating_address = *record;
+                if let Some(text) = event {
+                    self.emit(EventKind::PublicAddressChanged, None, text);
+                }
+                Some(())
+            }
             Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
         }
     }

@@ -1,6 +1,7 @@
 //! Records the results of backup operations.
 
 mod image;
+mod wal;
 
 use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, ScheduledOperation};
 use orca_model::command::{CommandDetail, Refusal};
@@ -35,6 +36,7 @@ impl StateChange<'_> {
             BackupUpdate::Written { node, repository } => _ = backups.written_repositories.insert(node, repository),
             BackupUpdate::Stopping(services) => backups.stopped = services,
             BackupUpdate::Image(update) => self.update_image_backup(update),
+            BackupUpdate::Wal { volume, update } => self.update_wal_record(&volume, update),
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             BackupUpdate::Key(key) => backups.key = Some(key),
             BackupUpdate::MarkHandled { operation: task, at } => _ = backups.handled_until.insert(task, at),
@@ -47,6 +49,9 @@ impl StateChange<'_> {
                     snapshot.describe_consistency()
                 );
                 let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
+                if let Some(base) = snapshot.wal_base() {
+                    record.wal.get_or_insert_default().base = Some(*base);
+                }
                 record.last = Some(snapshot);
                 record.failure = None;
                 record.lost = false;
@@ -136,7 +141,9 @@ impl StateChange<'_> {
             let backups = &mut self.state.backups;
             backups.written_repositories.clear();
             for volume in Vec::from_iter(backups.volumes.keys().cloned()) {
-                backups.volumes.entry(volume).or_default().readers.clear();
+                let record = backups.volumes.entry(volume).or_default();
+                record.readers.clear();
+                record.wal = None;
             }
         }
     }

@@ -229,7 +229,7 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
         resized_files: Vec::new(),
         consistency: CopyConsistency::Frozen,
         reason: None,
-        origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1) }),
+        origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1), wal: None }),
     }
 }
 

@@ -283,6 +283,9 @@ impl Leader {
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
+            if attempt.is_none() {
+                container.wal = self.state.wal_archiving(&placement.service, &template.spec).map(Box::new);
+            }
         }
 
         match purpose {

@@ -17,6 +17,9 @@ use super::series::{Point, Series, Values};
 const REMOVED_INTERVALS_MAX: u32 = 24 * SAMPLES_MAX as u32;
 /// Bounds the memory of removed subjects, such as previews, to less than 2 MB.
 const REMOVED_SERIES_MAX: usize = 50;
+/// A series that was measured within this many intervals is in use, even if this server's state lacks its subject. A new
+/// server copies the history while it still applies the Raft log.
+const IN_USE_INTERVALS_MAX: u32 = 30;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SeriesKey {
@@ -87,6 +90,7 @@ impl MetricStore {
         let now = interval_at(wall_time);
         let removed = self.series.iter().filter(|(key, _)| !key.exists_in(state));
         let mut removed: Vec<_> = removed.map(|(key, series)| (series.distance_from(now), key.clone())).collect();
+        removed.retain(|(age, _)| *age > IN_USE_INTERVALS_MAX);
         removed.sort();
 
         for (rank, (age, key)) in removed.into_iter().enumerate() {

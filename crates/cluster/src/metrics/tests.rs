@@ -112,7 +112,7 @@ impl Fixture {
     }
 
     fn service_for(&self, period: MetricPeriod) -> MetricHistory {
-        self.query(|recorder, view| recorder.service(view, &web(), period)).unwrap()
+        self.query(|recorder, view| recorder.service(view, &web(), period, Audience::Cluster)).unwrap()
     }
 
     /// Records one sample of these requests, which ends two steps after `pause`.
@@ -343,6 +343,9 @@ fn a_removed_service_expires_after_a_day_and_their_number_is_bounded() {
         store.merge([SeriesRecord { key, period: Hour, points: vec![point] }], fixture.now);
     }
 
+    // The state of a server can be older than its samples.
+    store.expire(&fixture.state, fixture.now + STEP);
+    assert_eq!(service_count(&store), 81);
     store.expire(&fixture.state, fixture.now + Day.duration());
     assert_eq!(service_count(&store), 51);
     store.expire(&fixture.state, fixture.now + Day.duration() + STEP);
@@ -421,4 +424,19 @@ fn a_project_does_not_see_the_samples_of_an_earlier_preview_of_its_name() {
     (0..4).for_each(|_| fixture.step(&[N1, N2]));
     fixture.state.ended_previews.insert(web().project, fixture.now - STEP);
     assert_eq!(fixture.service().samples.len(), 1);
+}
+
+#[test]
+fn only_readers_of_the_cluster_see_the_samples_of_a_removed_project() {
+    let mut fixture = Fixture::new();
+    (0..4).for_each(|_| fixture.step(&[N1, N2]));
+    let all = fixture.service().samples.len();
+    fixture.state.removed_projects.insert(web().project, fixture.now - STEP);
+
+    for (audience, period, expected) in
+        [(Audience::Cluster, Hour, all), (Audience::Project, Hour, 1), (Audience::Project, Week, 0)]
+    {
+        let history = fixture.query(|recorder, view| recorder.service(view, &web(), period, audience)).unwrap();
+        assert_eq!(history.samples.len(), expected, "{audience:?} {period:?}");
+    }
 }

@@ -4,6 +4,7 @@ pub mod drill_node;
 pub mod image;
 pub mod readers;
 pub mod restore;
+pub mod wal;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -325,7 +325,8 @@ pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
         format!("cluster.toml: [acme] needs the secret {name}, which is not set: `orca secrets set {name} --settings`")
     });
     let unused = "cluster.toml: [acme] has no effect: no certificate is ordered without `acme_email`";
-    missing.chain(settings.acme_email.is_none().then(|| unused.to_owned())).collect()
+    let is_unused = settings.acme_email.is_none() && settings.public_dns.is_none();
+    missing.chain(is_unused.then(|| unused.to_owned())).collect()
 }
 
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only

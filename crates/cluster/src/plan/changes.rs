@@ -110,11 +110,13 @@ impl Changes {
 
             // Table entries, desired replicas and the plans of steady services do not depend on these.
             generation: _,
+            floating_address: _,
             spread_records: _,
             data_keys: _,
             tokens: _,
             join_tokens: _,
             certificates: _,
+            public_dns: _,
             webhooks: _,
             projects_with_kept_volumes: _,
             removed_projects: _,

@@ -90,7 +90,7 @@ fn cluster_fields(view: View<'_>, services: &ServiceList<'_>, chains: CowMap<Str
 fn ingress(view: View<'_>, services: &ServiceList<'_>) -> Option<Arc<Ingress>> {
     let settings = view.state.settings.proxy.as_deref().cloned().unwrap_or_default();
     let has_three_voters = view.state.version >= ClusterVersion::V3
-        && settings.health_path.is_some()
+        && (settings.health_path.is_some() || view.state.floating_settings().is_some())
         && view.inventory.voter_count() >= REDUNDANT_VOTERS_MIN;
 
     let in_maintenance = services.iter().copied().filter(|(_, deployed)| deployed.maintenance);
@@ -211,6 +211,9 @@ pub fn node_fields(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
             || view.inventory.is_shutting_down(node))
     {
         Arc::make_mut(ingress).is_draining = true;
+    }
+    if let Some(assignment) = view.state.floating_assignment(node) {
+        Arc::make_mut(node_tables.ingress.get_or_insert_default()).floating_address = Some(assignment);
     }
 
     node_tables

@@ -11,15 +11,18 @@ use super::Reachability;
 
 /// Whether the node with these tables must fail its health path. `has_leader` is whether it has a session with the leader.
 pub fn fails_health_path(tables: &Tables, reachability: &Reachability, has_leader: bool) -> bool {
-    let Some(ingress) = tables.ingress.as_ref().filter(|ingress| ingress.settings.health_path.is_some()) else {
-        return false;
-    };
+    let has_health_path = tables.ingress.as_ref().is_some_and(|ingress| ingress.settings.health_path.is_some());
+    has_health_path && is_isolated_from_routes(tables, reachability, has_leader)
+}
+
+/// Whether the node is isolated and its clients are better served by another node.
+pub fn is_isolated_from_routes(tables: &Tables, reachability: &Reachability, has_leader: bool) -> bool {
     if tables.mesh_peers.is_empty() || !tables.mesh_peers.keys().all(|node| reachability.peer(*node).is_down()) {
         return false;
     }
 
     let mut services = tables.routes.values();
-    if ingress.has_three_voters {
+    if tables.ingress.as_ref().is_some_and(|ingress| ingress.has_three_voters) {
         // A firewall that blocks only the mesh would otherwise fail the check on all nodes.
         !has_leader && services.any(|service| is_only_remote(tables, service))
     } else {

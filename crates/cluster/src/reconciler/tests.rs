@@ -40,6 +40,7 @@ pub(super) fn container() -> DesiredReplica {
         init: None,
         options: Default::default(),
         gpus: Vec::new(),
+        wal: None,
     });
 
     DesiredReplica { workload, ..module_replica(&[]) }

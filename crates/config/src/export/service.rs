@@ -374,12 +374,22 @@ fn volume_table(Volume { source, path, subpath, backup, read_only, shared }: &Vo
 }
 
 fn backup_table(backup: &ServiceBackup) -> Section {
-    let ServiceBackup { pre_backup_command: before, pause, check, check_timeout, is_disabled } = backup;
+    let ServiceBackup {
+        pre_backup_command: before,
+        pause,
+        check,
+        check_timeout,
+        is_disabled,
+        archives_wal,
+        wal_spool_max,
+    } = backup;
     let mut table = Section::default();
     table.set_unless_default("enabled", !is_disabled, true);
     table.set_strings("before", before);
     table.set_optional("pause_secs", pause.map(seconds));
     table.set_strings("check", check);
     table.set_optional("check_timeout_secs", check_timeout.map(seconds));
+    table.set_unless_default("archive_wal", *archives_wal, false);
+    table.set_optional("wal_spool_max", wal_spool_max.map(size));
     table
 }

@@ -6,7 +6,7 @@ use orca_model::spec::template::Template;
 
 use super::table::{Item, Table};
 use super::timezone;
-use super::value::arguments;
+use super::value::{arguments, memory_size};
 
 const REPOSITORY_HINT: &str = "for example \"/mnt/backups\" or \"s3:https://s3.example.com/BUCKET/orca\"";
 const PERIOD_HINT: &str = "for example \"12h\", \"7d\" or \"1y6m\"";
@@ -88,7 +88,8 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
         if !backup.is_present() {
             return None;
         }
-        if ["before", "check", "pause_secs", "enabled"].map(|key| backup.get(key).is_none()) == [true; 4] {
+        let keys = ["before", "check", "pause_secs", "enabled", "archive_wal", "wal_spool_max"];
+        if keys.map(|key| backup.get(key).is_none()) == [true; 6] {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
             backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
@@ -98,6 +99,8 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
             check: arguments(backup, "check"),
             check_timeout: backup.seconds("check_timeout_secs"),
             is_disabled: backup.flag("enabled") == Some(false),
+            archives_wal: backup.flag("archive_wal").unwrap_or_default(),
+            wal_spool_max: backup.get("wal_spool_max").and_then(|item| memory_size(&item)),
         };
         (service_backup != ServiceBackup::default()).then_some(service_backup)
     })

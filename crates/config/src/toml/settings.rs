@@ -37,8 +37,10 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
 
     settings.grants = root.table("project", super::grant::read);
     settings.proxy = root.table("proxy", proxy);
+    settings.floating_address = root.table("floating_address", super::floating_address::read);
     settings.gitops = root.table("gitops", gitops);
     settings.acme = super::acme::read(root);
+    settings.public_dns = root.table("public_dns", super::public_dns::read);
     settings.ai = super::ai::read(root);
 
     settings.update = root.table("update", |update| {

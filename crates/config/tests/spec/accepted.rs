@@ -212,6 +212,7 @@ fn settings_are_read() {
                 "https://ca.example.com:14000/dir",
             ),
             acme: None,
+            public_dns: None,
             allow_host: {
                 "/srv/media",
                 "network",
@@ -227,6 +228,7 @@ fn settings_are_read() {
             tunnel_port: None,
             connections_per_second: None,
             proxy: None,
+            floating_address: None,
             gitops: None,
             ai: Some(
                 Ai {

@@ -10,8 +10,10 @@ mod mistakes;
 mod network;
 mod properties;
 mod proxy;
+mod public_dns;
 mod scheduling;
 mod templates;
+mod wal;
 
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};

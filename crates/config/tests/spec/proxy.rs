@@ -36,6 +36,34 @@ fn the_proxy_table_is_read() {
 }
 
 #[test]
+fn the_floating_address_is_read() {
+    let text =
+        "[floating_address]\naddresses = ['2001:db8::10', '192.0.2.10']\ninterface = 'eth1'\nprogram = '/assign'";
+    let floating = toml::settings(&file(text)).unwrap().floating_address.unwrap();
+
+    assert_eq!(floating.to_string(), "192.0.2.10 and 2001:db8::10 on eth1 through /assign");
+}
+
+#[test]
+fn an_invalid_floating_address_is_reported_at_its_line() {
+    for (lines, cause) in [
+        ("addresses = []", "list one IPv4 address"),
+        ("addresses = ['192.0.2.10', '192.0.2.11']", "list one IPv4 address"),
+        ("addresses = ['192.0.2.10/24']", "is not an IP address"),
+        ("addresses = ['127.0.0.2']", "not a unicast address"),
+        ("addresses = ['0.0.0.0']", "not a unicast address"),
+        ("addresses = ['fe80::10']", "not a unicast address"),
+        ("addresses = ['::ffff:192.0.2.10']", "not a unicast address"),
+        ("addresses = ['10.224.0.10']", "is in `container_cidr`"),
+        ("addresses = ['192.0.2.10']\ninterface = 'eth0:1'", "not the name of a network interface"),
+        ("addresses = ['192.0.2.10']\nprogram = 'assign'", "not an absolute path"),
+    ] {
+        let text = format!("[floating_address]\n{lines}");
+        assert_reported(&text, &toml::settings(&file(&text)).unwrap_err(), cause);
+    }
+}
+
+#[test]
 fn invalid_proxy_settings_are_reported_at_their_line() {
     for (line, cause) in [
         ("trusted_proxies = [\"cdn\"]", "not a network"),

@@ -41,7 +41,7 @@ pub(super) fn database(view: View<'_>, name: &ServiceName) -> Option<ServiceName
 }
 
 /// The services in `depends_on`, and those with a port that a variable names as a host.
-fn configured(state: &State, name: &ServiceName) -> BTreeSet<ServiceName> {
+pub(super) fn configured(state: &State, name: &ServiceName) -> BTreeSet<ServiceName> {
     let Some(spec) = state.services.get(name).map(|deployed| deployed.spec()) else { return BTreeSet::new() };
     let mut dependencies: BTreeSet<ServiceName> =
         spec.depends_on.iter().map(|label| ServiceName::new(name.project.clone(), label.clone())).collect();

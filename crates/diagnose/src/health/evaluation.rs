@@ -41,6 +41,10 @@ impl Evaluation {
         affecting.values_mut().for_each(|findings| findings.sort_by_key(|finding| finding.severity));
 
         let mut ranking = Ranking::new(inputs);
+        // A status has no logs, so its codes do not include the suspicions.
+        let own_codes = problems.iter().map(|(name, problem)| (name.clone(), problem.status_code)).collect();
+        let problems = &with_confirmed_suspicions(inputs, &mut ranking, problems.clone());
+
         let mut ranked = BTreeMap::new();
         for name in problems.keys().chain(affecting.keys().copied()).collect::<BTreeSet<_>>() {
             let others = affecting.get(name).map_or(&[][..], Vec::as_slice);
@@ -52,7 +56,6 @@ impl Evaluation {
         link_effects(&mut health, &ranked);
         health.findings.sort_by_key(|finding| (finding.severity, finding.caused_by.is_some()));
 
-        let own_codes = problems.iter().map(|(name, problem)| (name.clone(), problem.status_code)).collect();
         Evaluation { health, services: ranked, log_sources: ranking.log_sources, own_codes }
     }
 
@@ -81,6 +84,19 @@ impl Evaluation {
             service.diagnosis = Some(diagnosis);
         }
     }
+}
+
+fn with_confirmed_suspicions(
+    inputs: &Inputs<'_>,
+    ranking: &mut Ranking<'_>,
+    mut problems: BTreeMap<ServiceName, OwnProblem>,
+) -> BTreeMap<ServiceName, OwnProblem> {
+    for (name, _) in inputs.services() {
+        if let Some(problem) = ranking.confirmed_problem(name, problems.get(name)) {
+            problems.insert(name.clone(), problem);
+        }
+    }
+    problems
 }
 
 fn record_failed_checks(

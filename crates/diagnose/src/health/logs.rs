@@ -1,5 +1,5 @@
 //! Selects the log lines that count as evidence: those that a current replica wrote while it had the symptom. A line of
-//! an earlier revision, or one from a start that succeeded, explains nothing.
+//! an earlier revision explains nothing, and one from the start only if the affected requests have never worked.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use orca_model::state::{Placement, PlacementState};
 use orca_model::time::Timestamp;
 
 use super::check::{Inputs, TimedLine};
+use crate::why::symptom::Confirmation;
 use crate::why::{self, Candidate};
 
 /// Replicas of one service usually fail in the same way.
@@ -27,6 +28,8 @@ pub struct LogSource {
     pub node: NodeId,
     /// Whether the replica is still within its start timeout, so that the symptom is no problem yet.
     pub is_starting: bool,
+    /// Whether the log is needed only to confirm a suspicion, which a healthy service can have for good.
+    pub is_suspicion: bool,
 }
 
 /// The replicas whose logs may explain the candidate. Those on unreachable nodes are omitted.
@@ -46,6 +49,28 @@ pub(super) fn sources(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candi
 
 /// The fetched lines that coincide with the candidate, oldest first for each replica.
 pub(super) fn coinciding_lines(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<String> {
+    select_lines(inputs, name, candidate, |placement, report| {
+        (symptom_start(inputs.view, candidate, placement, report), None)
+    })
+}
+
+/// The lines from the start of the current processes, if they have had the symptom since then.
+pub(super) fn startup_lines(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<String> {
+    if !candidate.symptom.as_ref().is_some_and(|symptom| symptom.has_never_worked) {
+        return Vec::new();
+    }
+    select_lines(inputs, name, candidate, |placement, report| {
+        (process_start(placement, report), Some(report.since + TOLERANCE))
+    })
+}
+
+/// `period` returns the start and the optional end for a replica.
+fn select_lines(
+    inputs: &Inputs<'_>,
+    name: &ServiceName,
+    candidate: &Candidate,
+    period: impl Fn(&Placement, &ReplicaReport) -> (Timestamp, Option<Timestamp>),
+) -> Vec<String> {
     let view = inputs.view;
     let mut lines = Vec::new();
 
@@ -54,8 +79,11 @@ pub(super) fn coinciding_lines(inputs: &Inputs<'_>, name: &ServiceName, candidat
         let Some(placement) = view.state.placements.get(&id) else { continue };
         let Some(report) = view.inventory.replica(node, id) else { continue };
 
-        let since = view.inventory.clock().at(symptom_start(view, candidate, placement, report));
-        lines.extend(fetched.iter().filter(|line| line.at >= since).map(|line| line.text.clone()));
+        let (start, end) = period(placement, report);
+        let start = view.inventory.clock().at(start);
+        let end = end.map(|end| view.inventory.clock().at(end));
+        let selected = fetched.iter().filter(|line| line.at >= start && end.is_none_or(|end| line.at <= end));
+        lines.extend(selected.map(|line| line.text.clone()));
     }
 
     lines
@@ -64,16 +92,22 @@ pub(super) fn coinciding_lines(inputs: &Inputs<'_>, name: &ServiceName, candidat
 fn symptom_start(view: View<'_>, candidate: &Candidate, placement: &Placement, report: &ReplicaReport) -> Timestamp {
     if report.phase == Phase::Ready {
         let start = candidate.symptom.as_ref().map_or(view.now - DEFAULT_PERIOD, |symptom| symptom.since - TOLERANCE);
-        return start.max(report.since);
+        // A worker can halt before it is reported as ready.
+        let has_halted = candidate.confirmation() == Some(Confirmation::Halt);
+        return start.max(if has_halted { process_start(placement, report) } else { report.since });
     }
 
-    let process_start = report.last_exit.as_ref().map_or(placement.since - TOLERANCE, |exit| exit.at);
+    let process_start = process_start(placement, report);
     match report.current_error.as_ref().map(|error| (error.at, &error.cause)) {
         Some((at, Cause::ProbeFailing { for_ms, .. })) if report.phase == Phase::Unready => {
             process_start.max(at - Duration::from_millis(*for_ms) - TOLERANCE)
         }
         Some(_) | None => process_start,
     }
+}
+
+fn process_start(placement: &Placement, report: &ReplicaReport) -> Timestamp {
+    report.last_exit.as_ref().map_or(placement.since - TOLERANCE, |exit| exit.at)
 }
 
 /// Keeps only the lines that can become evidence, so that later evaluations are cheap.

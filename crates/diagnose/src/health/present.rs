@@ -4,7 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::{
     BACKUP_FAILED, BACKUP_OVERDUE, CLOCK_SKEW, CheckOutcome, HOST, HOST_UNWRITABLE, Health, HealthFinding,
-    HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE, REPLICATION,
+    HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE, REPLICATION, WAL_ARCHIVE_INCOMPLETE, WAL_ARCHIVE_STALLED,
 };
 
 use super::{hosts, replication};
@@ -42,5 +42,6 @@ fn subject(finding: &HealthFinding) -> String {
 fn fails_doctor(finding: &HealthFinding) -> bool {
     finding.severity == HealthSeverity::Critical
         || [NODE_UNREACHABLE, NODE_CUT_OFF, CLOCK_SKEW, BACKUP_FAILED, BACKUP_OVERDUE].contains(&finding.code.as_str())
+        || [WAL_ARCHIVE_STALLED, WAL_ARCHIVE_INCOMPLETE].contains(&finding.code.as_str())
         || matches!(finding.diagnosis_code(), Some(Code::LinkBlocked | Code::DnsFailing))
 }

@@ -1,9 +1,11 @@
 //! Selects the one finding of a service. Its own problem competes with the findings of the other checks that affect it.
 //! If the result is an effect, such as failing requests, its cause is sought in this order: a fault of the network or a
-//! limit, a dependency, the log, the last deploy, and an overloaded node.
+//! limit, a dependency, the log, a dependency's log, the last deploy, and an overloaded node.
 //!
 //! The text names only services of the same project and `internal` ones, because it is also stored in the project's
 //! events.
+
+use std::time::Duration;
 
 use orca_model::diagnosis::cause::{CauseSentence, ServiceCause};
 use orca_model::diagnosis::health::{
@@ -18,14 +20,18 @@ use super::check::Inputs;
 use super::logs::{self, LogSource};
 use super::revision::Regression;
 use super::services::{Impact, OwnProblem, minor_problem, own_problem};
-use super::{credentials, dependency};
-use crate::line::{LineError, is_harmless};
+use super::{credentials, dependency, resources};
+use crate::line::{LineError, is_optional};
 use crate::overload::node_overload;
-use crate::why::symptom::SymptomKind;
+use crate::why::symptom::{Confirmation, SymptomKind, suspicions};
 use crate::why::{self, Candidate, DecisiveLine};
 
 /// The longest chain of dependencies that is followed.
 const DEPTH_MAX: usize = 3;
+/// The number of dependencies whose logs are read for one service.
+const DEPENDENCY_LOGS_MAX: usize = 3;
+/// How long before a symptom the line of a dependency counts.
+const DEPENDENCY_LEAD: Duration = Duration::from_secs(30);
 
 /// The finding of one service, which every command shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +76,7 @@ impl<'a> Ranking<'a> {
         others: &[&HealthFinding],
     ) -> Option<ServiceFinding> {
         let line = own.and_then(|own| self.decisive_line(name, own));
-        if own.is_some_and(|own| line.is_none() && self.logs_only_harmless_errors(name, &own.candidate)) {
+        if own.is_some_and(|own| self.logs_only_harmless_errors(name, &own.candidate)) {
             return self.rank(name, minor_problem(self.inputs, name).as_ref(), others);
         }
 
@@ -93,22 +99,54 @@ impl<'a> Ranking<'a> {
         Some(finding)
     }
 
-    fn decisive_line(&mut self, name: &ServiceName, own: &OwnProblem) -> Option<DecisiveLine> {
+    /// The first suspicion that the service's log confirms, unless `own` is a current problem.
+    pub fn confirmed_problem(&mut self, name: &ServiceName, own: Option<&OwnProblem>) -> Option<OwnProblem> {
+        if own.is_some_and(|own| own.impact != Impact::Recovered && !is_past_or_latent(own.candidate.diagnosis.code)) {
+            return None;
+        }
+
+        let mut problems = suspicions(self.inputs.view, name).into_iter().map(|symptom| {
+            let impact = Impact::Problem(symptom.severity);
+            let candidate = Candidate::from(symptom);
+            OwnProblem { status_code: candidate.diagnosis.code, candidate, impact }
+        });
+        problems.find(|problem| self.decisive_line(name, problem).is_some())
+    }
+
+    /// Requests the logs of a service, and returns the lines that have been read and coincide with the problem.
+    fn read_lines(&mut self, name: &ServiceName, own: &OwnProblem) -> Vec<String> {
         let is_starting = own.impact == Impact::InProgress;
+        let is_suspicion = own.candidate.confirmation().is_some();
         for (replica, node) in logs::sources(self.inputs, name, &own.candidate) {
             if self.log_sources.iter().all(|source| source.replica != replica) {
-                self.log_sources.push(LogSource { service: name.clone(), replica, node, is_starting });
+                self.log_sources.push(LogSource { service: name.clone(), replica, node, is_starting, is_suspicion });
             }
         }
 
-        let lines = logs::coinciding_lines(self.inputs, name, &own.candidate);
-        why::decisive_line_of(&own.candidate.diagnosis, &lines)
+        logs::coinciding_lines(self.inputs, name, &own.candidate)
     }
 
-    /// Nodes count error lines without interpreting them. The caller has found no other error in the log.
+    fn decisive_line(&mut self, name: &ServiceName, own: &OwnProblem) -> Option<DecisiveLine> {
+        let lines = self.read_lines(name, own);
+        match own.candidate.confirmation() {
+            Some(confirmation) => {
+                why::confirming_line(confirmation, &lines, &why::reachable_services(self.inputs.view, name))
+            }
+            None => why::decisive_line_of(&own.candidate.diagnosis, &lines),
+        }
+    }
+
+    /// Nodes count error lines without interpreting them.
     fn logs_only_harmless_errors(&self, name: &ServiceName, candidate: &Candidate) -> bool {
-        candidate.kind() == Some(SymptomKind::ErrorLines)
-            && logs::coinciding_lines(self.inputs, name, candidate).iter().any(|text| is_harmless(text))
+        if candidate.kind() != Some(SymptomKind::ErrorLines) || candidate.confirmation().is_some() {
+            return false;
+        }
+
+        let lines = logs::coinciding_lines(self.inputs, name, candidate);
+        let (optional, others): (Vec<String>, Vec<String>) = lines.into_iter().partition(|text| is_optional(text));
+        !optional.is_empty()
+            && why::decisive_line_of(&candidate.diagnosis, &others)
+                .is_none_or(|line| !line.is_error() && !line.is_recognized())
     }
 
     /// Adds the cause to the service's own problem.
@@ -143,9 +181,12 @@ impl<'a> Ranking<'a> {
             && let Some(other) = dependency::find_unavailable(self.inputs, name, peer, &self.path)
         {
             // An error that has nothing to do with another server would remain after the dependency has returned.
-            if line.is_none_or(DecisiveLine::is_about_server) && candidate.kind() != Some(SymptomKind::ClientErrors) {
+            let error_line = line.filter(|line| line.is_error() || line.is_about_server());
+            if error_line.is_none_or(DecisiveLine::is_about_server)
+                && candidate.kind() != Some(SymptomKind::ClientErrors)
+            {
                 finding.origin = self.blame_dependency(name, &other, &mut finding.diagnosis);
-                if let Some(line) = line {
+                if let Some(line) = error_line {
                     line.add_as_evidence(view, name, &mut finding.diagnosis);
                 }
                 return finding;
@@ -153,14 +194,24 @@ impl<'a> Ranking<'a> {
             add_secondary(&mut finding.diagnosis, &format!("its dependency {other} is unavailable"));
         }
 
-        if let Some(unrelated) = line.filter(|line| !can_cause(line, candidate)) {
-            unrelated.add_as_evidence(view, name, &mut finding.diagnosis);
+        if line.is_none_or(|line| !can_cause(line, candidate)) {
+            self.add_hint(name, candidate, line, &mut finding.diagnosis);
         }
         let line = line.filter(|line| can_cause(line, candidate));
         if let Some(line) = line
             && self.explain_by_log(name, line, &mut finding.diagnosis)
         {
             return finding;
+        }
+
+        let mut is_explained = line.is_some_and(DecisiveLine::is_recognized);
+        if !is_explained && line.is_none_or(DecisiveLine::is_about_server) {
+            is_explained = self.explain_by_dependency_log(name, own, &mut finding.diagnosis);
+        }
+
+        if candidate.confirmation() == Some(Confirmation::Halt) {
+            let then = finding.diagnosis.fix.take().map(|fix| format!("{fix}; then ")).unwrap_or_default();
+            finding.diagnosis.fix = Some(format!("{then}run `orca restart {name}`"));
         }
 
         let can_regress = why::is_effect(code) || candidate.diagnosis.replica.is_some() && is_own_exit(code);
@@ -170,10 +221,67 @@ impl<'a> Ranking<'a> {
         }
 
         if candidate.is_slowness() {
-            let is_explained = regression.is_some() || line.is_some_and(DecisiveLine::is_recognized);
-            self.add_overload(name, candidate, is_explained, &mut finding);
+            let is_limited = resources::annotate_slowness(self.inputs, name, &mut finding.diagnosis);
+            if !is_explained
+                && !is_limited
+                && regression.is_none()
+                && candidate.symptom.is_some()
+                && let Some(database) = dependency::database(view, name)
+                && let Some(fix) = &mut finding.diagnosis.fix
+            {
+                *fix = format!(
+                    "check whether its connection pool for {database} is exhausted, or its queries wait; {fix}"
+                );
+            }
+            self.add_overload(name, candidate, is_explained || is_limited || regression.is_some(), &mut finding);
         }
         finding
+    }
+
+    /// Adds a line that a ready dependency has logged while requests failed or waited. Returns whether it is the cause.
+    fn explain_by_dependency_log(&mut self, name: &ServiceName, own: &OwnProblem, diagnosis: &mut Diagnosis) -> bool {
+        let view = self.inputs.view;
+        let is_rejection = matches!(own.candidate.kind(), Some(SymptomKind::ClientErrors | SymptomKind::RedirectLoop));
+        if !own.candidate.affects_requests() || is_rejection {
+            return false;
+        }
+
+        // A limit is reached before the requests that wait because of it have ended.
+        let mut problem = own.clone();
+        problem.candidate.diagnosis.replica = None;
+        if let Some(symptom) = &mut problem.candidate.symptom {
+            symptom.since = symptom.since - DEPENDENCY_LEAD;
+        }
+
+        let others = dependency::configured(view.state, name).into_iter().filter(|other| other.project == name.project);
+        let lines = others.take(DEPENDENCY_LOGS_MAX).filter_map(|other| {
+            let line = why::dependency_line(&self.read_lines(&other, &problem))?;
+            Some((other, line))
+        });
+        let Some((other, line)) = lines.max_by_key(|(_, line)| line.shows_limit()) else { return false };
+
+        line.annotate_client(view, &other, diagnosis);
+        line.shows_limit()
+    }
+
+    /// Quotes a line that may be related to a symptom for which the log names no cause.
+    fn add_hint(
+        &self,
+        name: &ServiceName,
+        candidate: &Candidate,
+        line: Option<&DecisiveLine>,
+        diagnosis: &mut Diagnosis,
+    ) {
+        let view = self.inputs.view;
+        if let Some(line) = line.filter(|line| line.is_repeated() && !line.is_optional()) {
+            return line.mention(view, name, "meanwhile its log repeats", diagnosis);
+        }
+
+        match (why::startup_line(&logs::startup_lines(self.inputs, name, candidate)), line) {
+            (Some(line), _) => line.mention(view, name, "when it started, it logged", diagnosis),
+            (None, Some(line)) => line.add_as_evidence(view, name, diagnosis),
+            (None, None) => {}
+        }
     }
 
     /// Adds the cause in a log line. Returns whether that cause is outside the service's configuration.
@@ -245,7 +353,7 @@ impl<'a> Ranking<'a> {
 
         diagnosis.cause += &format!("; {}", overload.cause);
         diagnosis.evidence.extend(overload.evidence.into_iter().map(Evidence::Observation));
-        let otherwise = diagnosis.fix.take().map(|fix| format!("; if it stays slow, {fix}")).unwrap_or_default();
+        let otherwise = diagnosis.fix.take().map(|fix| format!("; otherwise, {fix}")).unwrap_or_default();
         diagnosis.fix = Some(format!("{}{otherwise}", overload.fix));
         if overload.is_sustained {
             finding.origin = Origin::Overload(format!("{NODE_OVERLOADED}:{}", view.state.node_name(node)));
@@ -293,13 +401,15 @@ fn outranks(other: &HealthFinding, name: &ServiceName, own: Option<&OwnProblem>,
 /// one or change its status.
 fn can_cause(line: &DecisiveLine, candidate: &Candidate) -> bool {
     match (candidate.kind(), line.error()) {
+        _ if candidate.confirmation().is_some() => true,
+        // A handler that throws may never respond.
+        (Some(SymptomKind::Timeouts | SymptomKind::Abandoned), _) if line.is_repeated() && line.is_bug() => true,
         (Some(SymptomKind::Timeouts | SymptomKind::Slow | SymptomKind::Abandoned), error) => {
             line.is_about_server() || error.is_some_and(|error| !error.is_vague() && *error != LineError::LoginRefused)
         }
-        (Some(SymptomKind::ClientErrors | SymptomKind::RedirectLoop), error) => {
-            error.is_some() && line.peer().is_none()
-        }
-        (Some(_) | None, _) => true,
+        (Some(SymptomKind::ClientErrors), error) => error.is_some() && line.peer().is_none(),
+        (Some(SymptomKind::RedirectLoop), _) => false,
+        (Some(_) | None, error) => error.is_some() || line.is_error(),
     }
 }
 

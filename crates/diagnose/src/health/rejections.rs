@@ -9,8 +9,8 @@ use super::check::{Check, Inputs, service_cause, warning};
 /// The reason, its status, its setting, and the least count per minute and percentage that are reported.
 const RULES: [(Rejection, u16, &str, u64, u64); 4] = [
     (Rejection::RateLimited, 429, "`rate_limit`", 20, 25),
-    (Rejection::BodyTooLarge, 413, "`max_body`", 5, 25),
-    (Rejection::AddressDenied, 403, "`allow` or `deny`", 20, 90),
+    (Rejection::BodyTooLarge, 413, "`max_body`", 5, 5),
+    (Rejection::AddressDenied, 403, "`allow` or `deny`", 10, 90),
     // A browser's first request has no credentials.
     (Rejection::LoginRequired, 401, "`basic_auth`", 20, 90),
 ];

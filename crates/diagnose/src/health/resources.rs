@@ -1,13 +1,17 @@
 //! Running containers that reach their CPU or memory limit.
 
-use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
-use orca_model::state::PlacementState;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::ServiceName;
+use orca_model::state::{Evidence, PlacementState};
 
 use super::check::{Check, Inputs, service_cause, warning};
+use crate::why::symptom::delays_requests;
 
 /// Thirty seconds of 100 ms scheduler periods, so that a burst at startup is not reported.
 const THROTTLED_PERIODS_MIN: u64 = 300;
+/// From this share of its memory limit, a process may spend its time collecting garbage or reading pages again.
+const MEMORY_PERCENT_MIN: u64 = 90;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
@@ -51,4 +55,35 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         }
     }
     check
+}
+
+/// Adds the limit that a slow replica has reached. Returns whether that limit is the cause.
+pub(super) fn annotate_slowness(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) -> bool {
+    let view = inputs.view;
+    let memory_limit = view.state.services.get(name).and_then(|deployed| deployed.spec().resources.memory);
+    let slow_replica = diagnosis.replica;
+
+    for (id, placement) in view.state.placements_of(name).filter(|(id, _)| slow_replica.is_none_or(|slow| slow == *id))
+    {
+        let symptoms = inputs.symptoms_of(placement.node).and_then(|symptoms| symptoms.replicas.get(&id));
+        let cpu = symptoms.and_then(|symptoms| symptoms.throttling).unwrap_or_default();
+        let (throttled, periods) = (cpu.throttled.last_minute, cpu.periods.last_minute);
+        if delays_requests(cpu) {
+            let evidence = format!("{id} was throttled in {throttled} of {periods} periods in the last minute");
+            diagnosis.cause += "; it is slowed down by its CPU limit";
+            diagnosis.evidence.push(Evidence::Observation(evidence));
+            diagnosis.fix = Some("raise `cpu` in [service.resources], and deploy".to_owned());
+            crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+            return true;
+        }
+
+        let used = view.inventory.replica(placement.node, id).map(|report| report.usage.memory);
+        if let (Some(used), Some(limit)) = (used, memory_limit)
+            && used.0 >= limit.0 / 100 * MEMORY_PERCENT_MIN
+        {
+            diagnosis.cause += &format!("; {id} uses {used} of its memory limit of {limit}");
+            return false;
+        }
+    }
+    false
 }

@@ -9,8 +9,9 @@ use orca_cluster::inventory::Inventory;
 use orca_cluster::notify::targets;
 use orca_cluster::view::View;
 use orca_config::toml::{self, SourceFile};
-use orca_model::backup::BackupFailure;
 use orca_model::backup::state::StateBackup;
+use orca_model::backup::wal::{WalProblemKind, WalUpdate};
+use orca_model::backup::{BackupFailure, BackupUpdate};
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthSeverity};
@@ -406,8 +407,8 @@ fn error_lines_are_a_finding_unless_the_log_shows_that_they_are_harmless() {
         ("error: statsd: connect ECONNREFUSED 127.0.0.1:8125", None),
     ] {
         let mut cluster = TestCluster::new();
-        let counts = LineCounts { lines: 30, errors: 30, system_errors: 30 };
-        let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, clean_secs: 0 };
+        let counts = LineCounts { lines: 30, errors: 30, system_errors: 30, ..LineCounts::default() };
+        let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, ..ErrorLines::default() };
         cluster.symptoms(N2).error_lines.insert(DB, series);
         cluster.assert_findings(&["service:shop/db"]);
 
@@ -416,6 +417,21 @@ fn error_lines_are_a_finding_unless_the_log_shows_that_they_are_harmless() {
             Some(cause) => assert!(cluster.why().cause.contains(cause), "{:?}", cluster.why()),
             None => assert_eq!((cluster.health().findings, cluster.evaluate(Scope::Cluster).1), (Vec::new(), None)),
         }
+    }
+}
+
+#[test]
+fn warnings_are_a_finding_only_if_the_log_confirms_them() {
+    for (text, expected) in [("WARN accept: too many open files", &["service:shop/db"][..]), ("WARN slow client", &[])]
+    {
+        let mut cluster = TestCluster::new();
+        let counts = LineCounts { lines: 900, errors: 30, warnings: 30, ..LineCounts::default() };
+        let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, ..ErrorLines::default() };
+        cluster.symptoms(N2).warning_lines.insert(DB, series);
+        cluster.assert_findings(&[]);
+
+        cluster.logs.insert(DB, condense(vec![TimedLine { at: NOW, text: text.to_owned() }; 30]).into());
+        cluster.assert_findings(expected);
     }
 }
 
@@ -706,6 +722,35 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     cluster.assert_findings(&["backup-overdue:the cluster's state"]);
     cluster.state.backups.state.failure = Some(BackupFailure { at: NOW, reason: "no space".to_owned() });
     cluster.assert_findings(&["backup-failed:the cluster's state"]);
+}
+
+#[test]
+fn a_problem_of_a_wal_archive_is_reported_until_it_ends_and_notified_once() {
+    let mut cluster = TestCluster::new();
+    let keys = "volume = { name = \"wal\", path = \"/data\" }\nbackup.archive_wal = true";
+    cluster.deploy_with(&name("ledger/db"), ReplicaId(90), NodeId(1), keys);
+    assert_eq!(wal_findings(&cluster), ["wal-archive-stalled:ledger/wal"], "there is no repository");
+
+    cluster.configure("[backup]\nrepository = \"/backups\"\n");
+    let event_count = cluster.state.events.len();
+    for (update, expected) in [
+        (wal_problem(WalProblemKind::Stalled, "refused"), vec!["wal-archive-stalled:ledger/wal"]),
+        (wal_problem(WalProblemKind::Stalled, "timed out"), vec!["wal-archive-stalled:ledger/wal"]),
+        (wal_problem(WalProblemKind::Gap, "discarded"), vec!["wal-archive-incomplete:ledger/wal"]),
+        (WalUpdate::Healthy, vec![]),
+    ] {
+        cluster.apply(Command::Backup(Box::new(BackupUpdate::Wal { volume: "ledger/wal".parse().unwrap(), update })));
+        assert_eq!(wal_findings(&cluster), expected);
+    }
+    assert_eq!(cluster.state.events.len() - event_count, 2);
+}
+
+fn wal_problem(kind: WalProblemKind, reason: &str) -> WalUpdate {
+    WalUpdate::Problem { kind, reason: reason.to_owned() }
+}
+
+fn wal_findings(cluster: &TestCluster) -> Vec<String> {
+    cluster.health().findings.into_iter().map(|finding| finding.key).filter(|key| key.starts_with("wal-")).collect()
 }
 
 fn state_backup_at(at: Timestamp) -> Option<StateBackup> {

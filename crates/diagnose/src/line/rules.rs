@@ -8,18 +8,36 @@ pub struct Rule {
     patterns: &'static str,
     /// A diagnosis code that replaces the generic one for the process's exit.
     pub code: Option<Code>,
+    pub category: Category,
     pub cause: &'static str,
     /// `{name}` is replaced by the name of the service, and `{project}` by that of its project.
     pub fix: &'static str,
 }
 
+/// What an error shows about a service whose requests seem to succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Category {
+    /// An exhausted resource, which is a problem at any log level.
+    Limit,
+    /// A fault of the service, its settings or its dependencies.
+    Fault,
+    /// A setting that makes it reject valid requests.
+    Rejection,
+    /// An error that clients can cause, or one that is part of normal operation.
+    Ambiguous,
+}
+
 impl Rule {
     const fn new(patterns: &'static str, cause: &'static str, fix: &'static str) -> Rule {
-        Rule { patterns, code: None, cause, fix }
+        Rule { patterns, code: None, category: Category::Fault, cause, fix }
     }
 
     const fn with_code(self, code: Code) -> Rule {
         Rule { code: Some(code), ..self }
+    }
+
+    const fn with_category(self, category: Category) -> Rule {
+        Rule { category, ..self }
     }
 }
 
@@ -50,7 +68,8 @@ pub const SQLITE_LOCKED: Rule = Rule::new(
     "a transaction of another connection holds the lock of its SQLite database",
     "keep write transactions short, and make connections wait for the lock (PRAGMA busy_timeout=5000); in WAL mode \
      (PRAGMA journal_mode=WAL), readers do not block writers",
-);
+)
+.with_category(Category::Limit);
 
 /// Rules that take precedence over the parsers of hosts, names and variables.
 pub const SPECIFIC: &[Rule] = &[
@@ -144,7 +163,84 @@ pub const SPECIFIC: &[Rule] = &[
         "it rejects the Host header of requests",
         "add the host to its allowed hosts (Django: ALLOWED_HOSTS; Rails: config.hosts; Vite: server.allowedHosts), \
          or set `host` in [service.readiness] and [service.liveness] if only the probes are rejected",
+    )
+    .with_category(Category::Rejection),
+    Rule::new(
+        "origin checking failed|referer checking failed|origin header*didn't match|origin*not an accepted origin|\
+         request origin not allowed|origin not allowed|cross-site post form submissions|does not match*origin|\
+         referrer does not match the host|invalid cors request|not allowed by cors|could not check origin",
+        "it rejects the origin of requests, because it does not know its public URL or scheme",
+        "add its public URL to the trusted origins (Django: CSRF_TRUSTED_ORIGINS), and make it trust X-Forwarded-Proto",
+    )
+    .with_category(Category::Rejection),
+    Rule::new(
+        "intended to send too large body|entity too large|payloadtoolarge|requestdatatoobig|body too large|\
+         content-length of*exceeds the limit|maxuploadsizeexceeded",
+        "it rejects request bodies above its own size limit",
+        "raise the application's limit (nginx: client_max_body_size; PHP: post_max_size and upload_max_filesize)",
+    )
+    .with_category(Category::Rejection),
+    Rule::new(
+        "directory index of*is forbidden|no matching directoryindex|primary script unknown",
+        "its document root lacks the index file or the script",
+        "correct the document root in the web server's configuration, and check that no volume hides the files",
+    )
+    .with_category(Category::Ambiguous),
+    Rule::new(
+        "upstream sent too big header",
+        "its web server's buffer is too small for the application's response headers",
+        "raise proxy_buffer_size or fastcgi_buffer_size in its nginx configuration, or send smaller cookies",
+    )
+    .with_category(Category::Limit),
+    Rule::new(
+        "queuepool limit|pool exhausted|pool is exhausted|pooltimeout|connection is not available, request timed out|\
+         could not obtain a connection from the pool|timeout acquiring a connection|timed out fetching a new connection|\
+         timeout exceeded when trying to connect|pool timed out|connection pool timeout",
+        "all connections of its own connection pool are in use",
+        "return each connection to the pool, also after an error; if none leaks, enlarge the pool",
+    )
+    .with_category(Category::Limit),
+    Rule::new(
+        "reached*max_children|worker_connections are not enough|reached maxrequestworkers|exceeded concurrency limit",
+        "all of its workers or connection slots are in use",
+        "raise the limit that the message names, or add replicas",
+    )
+    .with_category(Category::Limit),
+    Rule::new(
+        "can't start new thread|unable to create*native thread|fork*resource temporarily unavailable|\
+         pthread_create*failed|failed to create new os thread|spawn*eagain|can't fork",
+        "it cannot start another process or thread",
+        "find the processes or threads that it does not end; if it needs that many, raise its limit on processes",
+    )
+    .with_category(Category::Limit),
+    Rule::new(
+        "command not allowed when used memory",
+        "its Redis server has reached its memory limit, and refuses writes",
+        "raise maxmemory on that server, or set a maxmemory-policy that evicts keys",
+    )
+    .with_category(Category::Limit),
+    Rule::new(
+        "misconf redis|misconf errors writing|misconf valkey",
+        "its Redis server cannot save its data, and refuses writes",
+        "give that server a writable data directory with free space; its log names the error",
     ),
+    Rule::new(
+        "write against a read only|in a read-only transaction|running with the --read-only|notwritableprimary",
+        "it writes to a database server that is read-only",
+        "connect to the primary server, or make that server writable",
+    ),
+    Rule::new(
+        "connection already closed|the connection is closed|connection has been closed|is not queryable|\
+         connection is in closed state|after connection closed|reconnect until invalid transaction",
+        "it keeps using a connection that has been closed, as after a restart of its database",
+        "run `orca restart {name}`; to prevent this, make it reconnect, or let its pool test connections before use",
+    ),
+    Rule::new(
+        "deadlock detected|deadlock found when|lock wait timeout|due to lock timeout",
+        "its database transactions wait for each other's locks",
+        "find the transaction that stays open, keep transactions short, and lock rows in the same order",
+    )
+    .with_category(Category::Ambiguous),
     Rule::new(
         "server does not support ssl|ssl is not enabled on the server|server refused tls|wrong version number|\
          wrong_version_number|http response to https client|not look like a tls handshake|packet length too long|\
@@ -247,7 +343,8 @@ pub const SPECIFIC: &[Rule] = &[
         "allowed memory size of",
         "it reached PHP's `memory_limit`",
         "raise `memory_limit` in php.ini together with `memory` in [service.resources]",
-    ),
+    )
+    .with_category(Category::Limit),
     Rule::new(
         "vm.max_map_count*too low",
         "the node's vm.max_map_count is too low",
@@ -262,7 +359,8 @@ pub const SPECIFIC: &[Rule] = &[
         "worker timeout",
         "a worker exceeded the application server's timeout",
         "find the slow request or startup step, or raise the timeout (Gunicorn: --timeout)",
-    ),
+    )
+    .with_category(Category::Limit),
     Rule::new(
         "no application encryption key|missing*secret_key_base|missing encryption key|messageencryptor::invalidmessage",
         "its application key is missing or wrong",
@@ -274,7 +372,8 @@ pub const SPECIFIC: &[Rule] = &[
          invalid token|401*unauthorized",
         "an API key or token is missing, or was rejected",
         "store a valid key with `orca secrets set NAME --project {project} --restart`, and pass it in [service.env]",
-    ),
+    )
+    .with_category(Category::Ambiguous),
 ];
 
 /// Rules for wording that also accompanies more specific errors.

@@ -43,6 +43,14 @@ fn specific_fix(rule: &Rule, spec: &Service, line: &str) -> Option<String> {
         let size = spec.container.shm_size.map_or(DEFAULT_SHM_MEBIBYTES, |size| size.0.div_ceil(1 << 20));
         return Some(format!("set `shm_size = \"{}Mi\"` or more; it is {size}Mi now", size * 2));
     }
+    if rule.code == Some(Code::DiskFull) && !spec.container.tmpfs.is_empty() && absolute_paths(line).next().is_none() {
+        let directories: Vec<&str> = spec.container.tmpfs.keys().map(String::as_str).collect();
+        return Some(format!(
+            "if it writes to {}, raise that size in `tmpfs`; otherwise {}",
+            directories.join(" or "),
+            rule.fix
+        ));
+    }
     if *rule == SQLITE_LOCKED && spec.replicas > 1 {
         return Some(format!("{}; if its replicas share the file, set `replicas = 1`", rule.fix));
     }
@@ -135,6 +143,7 @@ mod tests {
             ("shm_size = '1Gi'", "ENOSPC: no space left on device, open '/dev/shm/x'", "`shm_size = \"2048Mi\"`"),
             ("tmpfs = ['/tmp:size=1m']", "write /tmp/x: no space left on device", "size of /tmp in `tmpfs`"),
             ("tmpfs = ['/tmp:size=1m']", "write /data/x: no space left on device", "docker system df"),
+            ("tmpfs = ['/spool:size=1m']", "OSError: [Errno 28] No space left on device", "if it writes to /spool"),
             ("replicas = 2", "sqlite3.OperationalError: database is locked", "`replicas = 1`"),
             ("cap_drop = ['ALL']", "chown: /data: Operation not permitted", "`cap_add = "),
             ("ulimits = { nofile = 64 }", "accept: too many open files", "`ulimits` (now 64)"),

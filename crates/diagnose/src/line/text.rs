@@ -31,7 +31,7 @@ pub fn error_score(line: &str) -> u8 {
     match () {
         () if line.trim().is_empty() || is_noise(line) => 0,
         () if is_exit_summary(&lowercase) || is_advisory(line) => 1,
-        () if EXCEPTION.iter().any(|marker| line.contains(marker)) => 4,
+        () if EXCEPTION.iter().any(|marker| line.contains(marker)) || starts_with_class(line) => 4,
         () if contains_any(&lowercase, &FATAL) => 3,
         () if contains_any(&lowercase, &FAILURE) => ERROR_SCORE_MIN,
         () => 1,
@@ -50,12 +50,73 @@ pub fn is_noise(line: &str) -> bool {
 
 /// A warning or an informational message, after which a process usually continues.
 pub fn is_advisory(line: &str) -> bool {
+    advisory_level(&line.to_lowercase()).is_some()
+}
+
+fn advisory_level(lowercase: &str) -> Option<&str> {
     const LEVELS: [&str; 7] = ["warn", "warning", "deprecationwarning", "info", "notice", "note", "debug"];
-    let lowercase = line.to_lowercase();
     let words = lowercase.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
     let mut levels = words.take(4).filter(|word| LEVELS.contains(word) || matches!(*word, "error" | "fatal"));
     // PHP reports a failed call as a warning, and PHP-FPM forwards errors as notices.
-    levels.next().is_some_and(|level| LEVELS.contains(&level)) && !lowercase.contains("php")
+    levels.next().filter(|level| LEVELS.contains(level) && !lowercase.contains("php"))
+}
+
+/// A line at level WARN, or one without a level whose words suggest a problem. It may be the only sign of one that does
+/// not end the process.
+pub fn is_warning(line: &str) -> bool {
+    const PROBLEMS: &str = "timed out|timeout|deadlock|exceeded|exhausted|forbidden|unauthorized|rejected|too large|\
+                            too many|unavailable|expired|killed|segfault|mismatch|not allowed|unsupported|slow query|\
+                            retrying|reconnecting|dropping|warning|connection lost|lost connection";
+
+    let lowercase = line.to_lowercase();
+    let is_problem = match advisory_level(&lowercase) {
+        Some(level) => level.starts_with("warn"),
+        None => PROBLEMS.split('|').any(|words| lowercase.contains(words)),
+    };
+    is_problem && !is_noise(line) && !contains_any(&lowercase, &["deprecat", "development server", "experimental"])
+}
+
+/// Whether the line is about something without which the application does its work.
+pub fn is_optional(line: &str) -> bool {
+    const WORDS: &str = "fallback|fall back|optional|best effort|best-effort|non-critical|telemetry|sentry|otlp|\
+                         update check|check for update|checking for update|without cache|serving stale|\
+                         broken pipe|brokenpipe|epipe|client disconnect|client closed|clientabort|client abort|\
+                         premature close|client went away";
+
+    let lowercase = line.to_lowercase();
+    is_harmless(line) || WORDS.split('|').any(|words| lowercase.contains(words))
+}
+
+/// Whether the line reports an exception that no valid program raises, or one that nothing has caught.
+pub fn is_bug(line: &str) -> bool {
+    const MARKERS: &str = "TypeError|AttributeError|NameError|KeyError|IndexError|ImportError|UnboundLocalError|\
+                           ZeroDivisionError|UnicodeEncodeError|RuntimeError|RecursionError|ReferenceError|\
+                           NoMethodError|NullPointerException|ClassCastException|NullReferenceException|nil pointer|\
+                           panic: |panicked at |Uncaught |Unhandled|unhandledRejection|Fatal error|\
+                           Exception in thread|never retrieved|Segmentation fault|SIGSEGV|headers already sent";
+    MARKERS.split('|').any(|marker| line.contains(marker))
+}
+
+/// Whether the line reports that a task has succeeded.
+pub fn is_finished_work(line: &str) -> bool {
+    const WORDS: [&str; 11] = [
+        "succeeded",
+        "success",
+        "successfully",
+        "done",
+        "processed",
+        "completed",
+        "finished",
+        "sent",
+        "delivered",
+        "ok",
+        "acked",
+    ];
+
+    let lowercase = line.to_lowercase();
+    lowercase.split(|c: char| !c.is_ascii_alphabetic()).any(|word| WORDS.contains(&word))
+        && !contains_any(&lowercase, &["fail", "error", "not ", "processed 0", "sent 0"])
+        && !is_warning(line)
 }
 
 /// An error that does not affect the application: a failure to send telemetry, a file that only crawlers request, or
@@ -110,7 +171,19 @@ pub fn is_exception(line: &str) -> bool {
     let is_class = ["Error:", "Exception:"].iter().any(|suffix| first.len() > suffix.len() && first.ends_with(suffix));
 
     is_class
+        || starts_with_class(line)
         || contains_any(line, &["panic: ", "panicked at ", "panic serving ", "Caused by: ", "Uncaught ", "Unhandled "])
+}
+
+/// Whether the line starts like `jinja2.exceptions.TemplateNotFound: ` or `Net::ReadTimeout: `.
+fn starts_with_class(line: &str) -> bool {
+    let Some((name, _)) = line.split_once(": ") else { return false };
+    let Some((module, class)) = name.rsplit_once(['.', ':']) else { return false };
+
+    module.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '_'))
+        && class.starts_with(|c: char| c.is_ascii_uppercase())
+        && contains_any(&name.to_lowercase(), &["error", "exception", ".exc.", "timeout", "notfound", "invalid"])
 }
 
 /// Whether the line has a level after which a process or a connection ends.

@@ -67,7 +67,7 @@ fn back_up(state: &mut State, readers: &[NodeId]) {
         resized_files: Vec::new(),
         consistency: CopyConsistency::Frozen,
         reason: None,
-        origin: Some(Origin { cluster: "n1".to_owned(), lineage, volumes: Some(1) }),
+        origin: Some(Origin { cluster: "n1".to_owned(), lineage, volumes: Some(1), wal: None }),
     };
     let repository = state.settings.backup.as_ref().unwrap().repository.clone();
 

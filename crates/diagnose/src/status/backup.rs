@@ -75,12 +75,13 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
 
     let statuses = by_volume.into_iter().map(|(volume, mut snapshots)| {
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
-        snapshots.dedup();
+        snapshots.dedup_by(|snapshot, other| snapshot.id == other.id);
         VolumeBackups {
             backup: volume_backup(state, volume.clone()),
             services: owners(state, &volume).map(|(name, _)| name.clone()).collect(),
             node: state.node_of_volume(&volume.project, &volume.volume).map(|node| state.node_name(node)),
             snapshots,
+            recoverable: Vec::new(),
         }
     });
     statuses.collect()

@@ -3,7 +3,7 @@
 
 use orca_model::diagnosis::{Code, Diagnosis};
 
-use super::symptom::{Symptom, SymptomKind};
+use super::symptom::{Confirmation, Symptom, SymptomKind};
 
 #[derive(Debug, Clone)]
 pub struct Candidate {
@@ -15,6 +15,11 @@ pub struct Candidate {
 impl Candidate {
     pub fn kind(&self) -> Option<SymptomKind> {
         self.symptom.as_ref().map(|symptom| symptom.kind)
+    }
+
+    /// The kind of log line without which the problem is only a suspicion.
+    pub fn confirmation(&self) -> Option<Confirmation> {
+        self.symptom.as_ref()?.confirmation
     }
 
     /// Whether the service responds late or not at all, which a lack of resources can explain.

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis};
@@ -14,10 +14,15 @@ use orca_model::report::replica::Phase;
 use orca_model::spec::{Service, Source};
 use orca_model::state::Evidence;
 
-use crate::line::{self, Advice, ERROR_SCORE_MIN, LineError, Peer, ReachableService};
+use super::symptom::Confirmation;
+use crate::line::{self, Advice, Category, ERROR_SCORE_MIN, LineError, Peer, ReachableService};
 
 /// The number of distinct messages that are kept of a replica's log.
 const RELEVANT_MESSAGES_MAX: usize = 30;
+/// The number of further messages that are only warnings or report finished work.
+const MINOR_MESSAGES_MAX: usize = 10;
+/// A message that occurs this often is repeated. No more occurrences are kept.
+const REPETITIONS_MIN: usize = 3;
 
 /// The line that best explains a failure.
 #[derive(Debug)]
@@ -27,12 +32,15 @@ pub struct DecisiveLine {
     text: String,
     /// `None` for an error that no rule recognizes.
     error: Option<LineError>,
+    is_repeated: bool,
 }
 
 /// How much a line explains, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// A failed connection that the client will retry.
+    /// A warning that no rule recognizes, or a file that a client has requested in vain.
+    Hint,
+    /// A recognized error at level WARN, such as a failed connection that the client will retry.
     Warning,
     /// An error that no rule recognizes, with its [score](line::error_score).
     Unrecognized(u8),
@@ -74,7 +82,50 @@ pub fn decisive_line_of(diagnosis: &Diagnosis, lines: &[String]) -> Option<Decis
     }
 
     // A process that serves also logs successes between its errors.
-    if is_serving(diagnosis.code) { select_line(&messages(lines), lines) } else { find_decisive_line(lines) }
+    if is_serving(diagnosis.code) { select_best(rank_serving_lines(lines)) } else { find_decisive_line(lines) }
+}
+
+/// The most notable error or warning of a start, apart from failed attempts to connect that were followed by a success.
+pub fn startup_line(lines: &[String]) -> Option<DecisiveLine> {
+    let connected = lines.iter().rposition(|text| is_success(text) && text.to_lowercase().contains("connect"));
+    let mut ranked = rank_serving_lines(lines);
+    ranked.retain(|(_, line)| !line.is_about_server() || Some(line.index) > connected);
+    select_best(ranked)
+}
+
+/// The line of a dependency that may explain the symptom of its client: an exhausted limit, or else a repeated error.
+pub fn dependency_line(lines: &[String]) -> Option<DecisiveLine> {
+    let mut ranked = rank_serving_lines(lines);
+    let has_limit = ranked.iter().any(|(_, line)| line.shows_limit());
+    ranked.retain(|(_, line)| match has_limit {
+        true => line.shows_limit(),
+        false => line.is_repeated && line.is_error() && !line.is_optional(),
+    });
+    select_best(ranked)
+}
+
+/// The line that confirms a suspicion. `others` are the services that its writer can reach.
+pub fn confirming_line(
+    confirmation: Confirmation,
+    lines: &[String],
+    others: &[ReachableService],
+) -> Option<DecisiveLine> {
+    let finishes_work = lines.iter().filter(|text| line::is_finished_work(text)).count() >= REPETITIONS_MIN;
+
+    let mut ranked = rank_serving_lines(lines);
+    ranked.retain(|(_, line)| (line.is_repeated || confirmation == Confirmation::Halt) && !line.is_optional());
+
+    // The cause of a halt follows the line that announces it.
+    let has_halted = ranked.iter().any(|(_, line)| line.shows_halt());
+    ranked.retain(|(_, line)| match confirmation {
+        Confirmation::Halt => has_halted,
+        Confirmation::Rejection => line.shows_wrong_rejection(),
+        Confirmation::AnyFailure if !finishes_work => true,
+        Confirmation::Limit | Confirmation::Fault | Confirmation::Bug | Confirmation::AnyFailure => {
+            line.confirms(others, finishes_work).is_some_and(|confirmed| confirmed <= confirmation)
+        }
+    });
+    select_best(ranked)
 }
 
 fn printed_lines(diagnosis: &Diagnosis) -> Vec<String> {
@@ -90,25 +141,65 @@ pub fn find_decisive_line(lines: &[String]) -> Option<DecisiveLine> {
     let messages = messages(lines);
     // Errors before a successful start did not stop the process.
     let started = messages.iter().rposition(|(_, text)| is_success(text)).unwrap_or(0);
-    select_line(&messages[started..], lines)
+    select_best(rank_lines(&messages[started..], lines, rank))
 }
 
-/// The latest message of the highest rank.
-fn select_line(messages: &[(usize, String)], lines: &[String]) -> Option<DecisiveLine> {
+/// The lines of a process that keeps running, of which a warning may be the most informative.
+fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
+    let messages: Vec<_> = messages(lines).into_iter().map(|(index, text)| (index, line::simplify(&text))).collect();
+    let mut ranked = rank_lines(&messages, lines, serving_rank);
+
+    let keys: Vec<String> = ranked.iter().map(|(_, line)| message_key(&line.text)).collect();
+    for ((_, line), key) in ranked.iter_mut().zip(&keys) {
+        line.is_repeated = keys.iter().filter(|other| *other == key).count() >= REPETITIONS_MIN;
+    }
+
+    // A vague error that did not recur describes the past, and the one that has been repeated since then the present.
+    let last_repeated = ranked.iter().rfind(|(rank, line)| line.is_repeated && *rank >= Rank::Vague);
+    let last_repeated = last_repeated.map(|(_, line)| line.index);
+    ranked.retain(|(rank, line)| {
+        line.is_repeated || !matches!(rank, Rank::Vague | Rank::VagueFatal) || Some(line.index) > last_repeated
+    });
+    ranked
+}
+
+fn rank_lines(
+    messages: &[(usize, String)],
+    lines: &[String],
+    rank: fn(&str, Option<&LineError>, bool) -> Option<Rank>,
+) -> Vec<(Rank, DecisiveLine)> {
     let mut ranked = Vec::new();
     for (index, text) in messages.iter().filter(|(_, text)| !line::is_harmless(text)) {
         let error = line::classify(text);
         let has_trace = lines.get(index + 1).is_some_and(|next| is_frame(next));
         if let Some(rank) = rank(text, error.as_ref(), has_trace) {
-            ranked.push((rank, DecisiveLine { index: *index, text: text.clone(), error }));
+            ranked.push((rank, DecisiveLine { index: *index, text: text.clone(), error, is_repeated: false }));
         }
     }
+    ranked
+}
 
-    let best = (0..ranked.len()).max_by_key(|index| ranked[*index].0)?;
+/// The latest message of the highest rank, and a repeated one before others.
+fn select_best(mut ranked: Vec<(Rank, DecisiveLine)>) -> Option<DecisiveLine> {
+    let best = (0..ranked.len()).max_by_key(|index| (ranked[*index].0, ranked[*index].1.is_repeated))?;
     // An exception about a server often omits the details that the driver has logged.
     let specific = ranked.iter().rposition(|(rank, _)| *rank == Rank::Specific);
     let lacks_details = ranked[best].0 == Rank::VagueFatal && ranked[best].1.peer().is_some();
     Some(ranked.swap_remove(specific.filter(|_| lacks_details).unwrap_or(best)).1)
+}
+
+fn serving_rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> {
+    if text.contains("open() \"") && text.contains("(2: ") {
+        return Some(Rank::Hint);
+    }
+
+    rank(text, error, has_trace).or_else(|| {
+        line::is_warning(text).then_some(match error.map(LineError::category) {
+            Some(Category::Limit | Category::Rejection) => Rank::Specific,
+            Some(Category::Fault | Category::Ambiguous) => Rank::Warning,
+            None => Rank::Hint,
+        })
+    })
 }
 
 fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> {
@@ -135,41 +226,92 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
     })
 }
 
-/// The indexes of the lines that can affect [`decisive_line_of`]: the latest occurrence of each error or success, and
-/// the line after it.
+/// The indexes of the lines that can affect [`decisive_line_of`]: the latest occurrences of each error, warning or success,
+/// and the line after them.
 pub fn relevant_lines(lines: &[&str]) -> BTreeSet<usize> {
-    let mut seen = BTreeSet::new();
+    // The number of occurrences of each message that are still wanted.
+    let mut wanted: BTreeMap<String, usize> = BTreeMap::new();
     let mut relevant = BTreeSet::new();
     let mut last_harmless = None;
+    let (mut errors, mut minor_messages) = (0, 0);
+    let optional = optional_exceptions(lines);
 
-    for (index, text) in lines.iter().enumerate().rev() {
-        // Times, process IDs and counters differ between the occurrences of a message.
-        let message: String = text.chars().filter(|c| !c.is_ascii_digit()).collect();
-        if seen.contains(&message) || line::is_noise(text) {
-            continue;
-        }
+    for index in (0..lines.len()).rev().filter(|index| !is_trace(lines, *index) && !optional.contains(index)) {
+        let text = line::simplify(lines[index]);
         // One harmless error shows that the log was read, and the others must not displace a real one.
-        if line::is_harmless(text) {
-            last_harmless = last_harmless.or(Some(index).filter(|_| line::error_score(text) >= ERROR_SCORE_MIN));
+        if line::is_harmless(&text) {
+            let is_problem = line::error_score(&text) >= ERROR_SCORE_MIN || line::is_warning(&text);
+            last_harmless = last_harmless.or(is_problem.then_some(index));
             continue;
         }
 
-        let is_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
-        if is_setting
-            || line::error_score(text) >= ERROR_SCORE_MIN
-            || is_success(text)
-            || line::classify(text).is_some()
-        {
+        let remaining = wanted.entry(message_key(&text)).or_insert_with(|| {
+            let is_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
+            let (count, count_max) = if is_setting || is_error_or_start(&text) {
+                (&mut errors, RELEVANT_MESSAGES_MAX)
+            } else if line::is_warning(&text) || line::is_finished_work(&text) {
+                (&mut minor_messages, MINOR_MESSAGES_MAX)
+            } else {
+                return 0;
+            };
+
+            *count += 1;
+            if *count <= count_max { REPETITIONS_MIN } else { 0 }
+        });
+        if *remaining > 0 {
+            *remaining -= 1;
             relevant.extend([index, index + 1]);
-            seen.insert(message);
-        }
-        if seen.len() == RELEVANT_MESSAGES_MAX {
-            break;
         }
     }
 
     relevant.extend(last_harmless);
-    relevant
+    &relevant - &optional
+}
+
+/// The failed connections and the fields of errors in the stack traces of messages about optional work, such as telemetry.
+fn optional_exceptions(lines: &[&str]) -> BTreeSet<usize> {
+    let mut exceptions = BTreeSet::new();
+    let mut header: Option<&str> = None;
+
+    for (index, text) in lines.iter().copied().enumerate() {
+        if line::is_exception(text) {
+            if line::mentions_server(text) && header.is_some_and(is_optional_failure) {
+                exceptions.insert(index);
+            }
+        } else if !continues_trace(text) {
+            header = Some(text);
+        } else if text.starts_with(' ') && !line::is_noise(text) && header.is_some_and(is_optional_failure) {
+            exceptions.insert(index);
+        }
+    }
+    exceptions
+}
+
+fn is_optional_failure(text: &str) -> bool {
+    line::is_optional(text) && (line::error_score(text) >= ERROR_SCORE_MIN || line::is_warning(text))
+}
+
+fn continues_trace(text: &str) -> bool {
+    text.is_empty()
+        || text.starts_with(char::is_whitespace)
+        || ["Traceback (", "During handling of", "The above exception"].iter().any(|start| text.starts_with(start))
+}
+
+/// Whether the line is noise, or the source code that Python prints below a frame.
+fn is_trace(lines: &[&str], index: usize) -> bool {
+    let follows_frame =
+        index.checked_sub(1).is_some_and(|previous| lines[previous].trim_start().starts_with("File \""));
+    line::is_noise(lines[index]) || follows_frame && lines[index].starts_with("    ")
+}
+
+fn is_error_or_start(text: &str) -> bool {
+    line::error_score(text) >= ERROR_SCORE_MIN || is_success(text) || line::classify(text).is_some()
+}
+
+/// The words that the occurrences of a message share. Times, IDs and counters have digits.
+fn message_key(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_alphanumeric() && c != '-');
+    words.filter(|word| !word.contains(|c: char| c.is_ascii_digit())).collect()
 }
 
 /// Pydantic prints the name of a missing setting on a line of its own, before this one.
@@ -232,6 +374,64 @@ impl DecisiveLine {
         self.error.as_ref()
     }
 
+    pub fn is_repeated(&self) -> bool {
+        self.is_repeated
+    }
+
+    pub fn is_optional(&self) -> bool {
+        line::is_optional(&self.text)
+    }
+
+    pub fn is_bug(&self) -> bool {
+        line::is_bug(&self.text)
+    }
+
+    pub fn shows_limit(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.category() == Category::Limit)
+    }
+
+    /// The strictest kind of confirmation that the line gives.
+    fn confirms(&self, others: &[ReachableService], finishes_work: bool) -> Option<Confirmation> {
+        const OWN_LOGINS: [&str; 5] =
+            ["password authentication", "access denied for user", "wrongpass", "noauth", "smtp"];
+
+        let is_error = !line::is_advisory(&self.text);
+        let lowercase = self.text.to_lowercase();
+        let is_fault = match (self.peer(), self.error.as_ref().map(LineError::category)) {
+            (_, Some(Category::Limit)) => return Some(Confirmation::Limit),
+            // Programs that call many servers log the failures of some, and continue with the others.
+            (Some(peer), Some(Category::Fault)) => is_error && !finishes_work || names_service(peer, others),
+            (None, Some(Category::Fault)) => is_error || self.error == Some(LineError::SchemaMismatch),
+            (_, Some(Category::Rejection | Category::Ambiguous) | None) => {
+                self.error == Some(LineError::LoginRefused) && OWN_LOGINS.iter().any(|words| lowercase.contains(words))
+            }
+        };
+
+        match is_fault {
+            true => Some(Confirmation::Fault),
+            false => (is_error && self.is_bug()).then_some(Confirmation::Bug),
+        }
+    }
+
+    /// Whether the line reports the end of a thread, or of a connection that nothing restores.
+    fn shows_halt(&self) -> bool {
+        const ENDINGS: &str = "exception in thread|never retrieved|panicked at|unhandled|uncaught|connection lost|\
+                               lost connection|connection closed|channel closed|consumer cancel|giving up|deadlock";
+
+        let lowercase = self.text.to_lowercase();
+        let has_failed =
+            self.is_error() && self.error.as_ref().is_some_and(|error| error.category() != Category::Ambiguous);
+        let has_ended = has_failed
+            || matches!(self.error, Some(LineError::ConnectionClosed(_)))
+            || ENDINGS.split('|').any(|words| lowercase.contains(words));
+        has_ended && !["retry", "waiting"].iter().any(|word| lowercase.contains(word))
+    }
+
+    fn shows_wrong_rejection(&self) -> bool {
+        matches!(&self.error, Some(LineError::Rule(rule))
+            if rule.category == Category::Rejection || rule.code == Some(Code::PermissionDenied) && self.text.contains('/'))
+    }
+
     /// The server to which a connection has failed.
     pub fn peer(&self) -> Option<&Peer> {
         match self.error.as_ref()? {
@@ -244,7 +444,10 @@ impl DecisiveLine {
 
     /// Whether the outage of another server can be the reason for the line.
     pub fn is_about_server(&self) -> bool {
-        self.peer().is_some() || self.error.is_none() && line::mentions_server(&self.text)
+        let lowercase = self.text.to_lowercase();
+        let may_wait_for_server =
+            self.error.is_none() || ["pool", "closed", "queryable"].iter().any(|word| lowercase.contains(word));
+        self.peer().is_some() || may_wait_for_server && line::mentions_server(&self.text)
     }
 
     /// Adds the cause that the line shows to a symptom. The code does not change. The diagnosis of an exit already has
@@ -265,6 +468,32 @@ impl DecisiveLine {
         if self.is_recognized() || is_serving(diagnosis.code) {
             diagnosis.fix = Some(advice.fix);
             crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+        }
+        self.add_as_evidence(view, name, diagnosis);
+    }
+
+    /// Adds the line of the dependency `name` to the diagnosis of its client.
+    pub fn annotate_client(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
+        let Some(deployed) = view.state.services.get(name).filter(|_| view.state.outdated_secrets(name).is_empty())
+        else {
+            return;
+        };
+
+        if self.shows_limit() {
+            let advice = self.explain(name, deployed.spec(), &[]);
+            diagnosis.cause += &format!("; according to the log of its dependency {name}, {}", advice.cause);
+            diagnosis.fix = Some(format!("for {name}: {}", advice.fix));
+        } else {
+            diagnosis.cause +=
+                &format!("; meanwhile the log of its dependency {name} repeats {}", line::quote(&self.text));
+        }
+        diagnosis.evidence.push(Evidence::LogLine(self.text.clone()));
+    }
+
+    /// Quotes the line in the cause, after `introduction`, without claiming that it is the cause.
+    pub fn mention(&self, view: View<'_>, name: &ServiceName, introduction: &str, diagnosis: &mut Diagnosis) {
+        if may_quote(view, name, diagnosis) {
+            diagnosis.cause += &format!("; {introduction} {}", line::quote(&self.text));
         }
         self.add_as_evidence(view, name, diagnosis);
     }
@@ -317,6 +546,11 @@ impl DecisiveLine {
         }
         advice
     }
+}
+
+fn names_service(peer: &Peer, others: &[ReachableService]) -> bool {
+    let label = peer.host.as_deref().and_then(|host| host.split('.').next());
+    others.iter().any(|other| Some(other.name.service.hyphenated()) == label)
 }
 
 /// The leader cannot redact the previous value of a secret, which a running replica may still have. The output of an

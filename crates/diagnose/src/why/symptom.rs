@@ -2,12 +2,14 @@
 //! judged on the current replicas only, and ends when later requests contradict it. Causes are not determined here.
 
 mod counters;
+mod disagreement;
 mod error_lines;
 mod failures;
 mod finding;
 mod latency;
 mod measurements;
 mod paths;
+mod rejections;
 mod statuses;
 mod summary;
 mod tally;
@@ -20,17 +22,19 @@ use orca_model::human::count;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::requests::RequestRecord;
 
-pub use self::finding::{Symptom, SymptomKind};
-use self::measurements::{Measurements, RequestWindow, Subject};
+pub use self::finding::{Confirmation, Symptom, SymptomKind};
+pub use self::latency::delays_requests;
+use self::measurements::{Measurements, NodeSymptoms, RequestWindow, Subject};
 pub use self::summary::summary;
 
 /// Other replicas need this many successes to show that a symptom is limited to one.
 const COMPARISON_SUCCESSES_MIN: usize = 3;
 
-const RULES: [Rule; 4] = [
+const RULES: [Rule; 5] = [
     Rule { judge: failures::judge, is_affected: RequestRecord::is_failure },
     Rule { judge: statuses::judge_redirects, is_affected: statuses::is_local_redirect },
     Rule { judge: statuses::judge_client_errors, is_affected: RequestRecord::is_client_error },
+    Rule { judge: failures::judge_empty, is_affected: |request| request.is_empty },
     Rule { judge: latency::judge, is_affected: latency::is_delayed },
 ];
 
@@ -50,7 +54,9 @@ pub fn symptoms(view: View<'_>, name: &ServiceName) -> Vec<Symptom> {
     }
     symptoms.extend(failures::judge_unserved(&service));
 
-    for symptom in paths::judge(&service).into_iter().chain(counters::judge(&service)) {
+    let certain = judge_paths(&service).filter(|symptom| symptom.confirmation.is_none());
+    let partial = disagreement::judge(&service).into_iter().chain(paths::combine(certain));
+    for symptom in partial.chain(counters::judge(&service)) {
         if symptoms.iter().all(|known: &Symptom| !known.kind.includes(symptom.kind)) {
             symptoms.push(symptom);
         }
@@ -62,6 +68,22 @@ pub fn symptoms(view: View<'_>, name: &ServiceName) -> Vec<Symptom> {
 
     symptoms.sort_by_key(|symptom| (symptom.severity, symptom.kind));
     symptoms
+}
+
+/// Measurements that are often normal. Each is a symptom only if the log [confirms](Symptom::confirmation) it.
+pub fn suspicions(view: View<'_>, name: &ServiceName) -> Vec<Symptom> {
+    // Most services have no such measurement, and collecting their requests is expensive.
+    let has_measurements = NodeSymptoms::all(view).any(|node| node.has_irregularity(view, name));
+    let Some(service) = has_measurements.then(|| Measurements::collect(view, name)).flatten() else {
+        return Vec::new();
+    };
+
+    let paths = judge_paths(&service).filter(|symptom| symptom.confirmation.is_some());
+    paths.chain(error_lines::suspect(&service)).collect()
+}
+
+fn judge_paths(service: &Measurements<'_>) -> impl Iterator<Item = Symptom> + use<> {
+    paths::judge(service).into_iter().chain(rejections::judge(service))
 }
 
 impl Rule {

@@ -89,6 +89,17 @@ fn a_stopped_dependency_is_named_unless_the_log_shows_another_cause() {
 }
 
 #[test]
+fn an_exhausted_limit_of_a_ready_dependency_is_named() {
+    let mut world = shop();
+    fail_requests(&mut world, "shop/api");
+    world.add_log_lines("shop/db", &["FATAL:  sorry, too many clients already"]);
+
+    let Diagnosis { cause, fix, .. } = diagnosis(&world, "shop/api");
+    assert!(cause.contains("the log of its dependency shop/db, the database accepts no more"), "{cause}");
+    assert!(fix.unwrap().contains("max_connections"));
+}
+
+#[test]
 fn a_chain_of_failures_is_notified_once_and_each_service_names_its_root() {
     let mut world = shop();
     world.set_behavior("shop/db", Behavior::Exits(exit(1, &["PANIC: write: No space left on device"])));

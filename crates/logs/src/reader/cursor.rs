@@ -4,7 +4,7 @@
 use memchr::memmem;
 
 use super::query::Filter;
-use crate::record::{LOSS_MARKER, Record, line_start};
+use crate::record::{LOSS_MARKER, Record, Source, line_start};
 
 #[derive(Debug, Default)]
 pub struct Cursor {
@@ -46,6 +46,11 @@ impl Cursor {
             target = line_start(bytes, target - 1);
         }
         *position = target.max(*position);
+    }
+
+    /// The last record of the block that is not a loss.
+    pub fn last_line(&self) -> Option<Record<'_>> {
+        self.bytes.rsplit(|byte| *byte == b'\n').filter_map(Record::parse).find(|record| record.source != Source::Loss)
     }
 
     /// The next valid record, with its offset.

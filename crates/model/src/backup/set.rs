@@ -165,9 +165,9 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>)
     }
 }
 
-/// The IDs that retention keeps regardless of the `keep` setting: the newest snapshot and the newest good one of each
-/// volume, identity and generation, with the rest of their sets. The snapshots of a volume that have no identity count
-/// as one generation.
+/// The IDs that retention keeps regardless of the `keep` setting: the newest snapshot, the newest good one and the
+/// newest base for archived WAL of each volume, identity and generation, with the rest of their sets. The snapshots of a
+/// volume that have no identity count as one generation.
 ///
 /// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
 /// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
@@ -192,7 +192,8 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
                 snapshot.at,
             )
         });
-        protected_sets.extend(newest.into_iter().chain(good).map(|snapshot| set_key(snapshot)));
+        let base = snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
+        protected_sets.extend(newest.into_iter().chain(good).chain(base).map(|snapshot| set_key(snapshot)));
     }
 
     all.iter()
@@ -219,7 +220,7 @@ mod tests {
             resized_files: Vec::new(),
             consistency: CopyConsistency::Frozen,
             reason: None,
-            origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
+            origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()), wal: None }),
         });
         snapshots.collect()
     }

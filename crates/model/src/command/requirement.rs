@@ -83,6 +83,7 @@ pub fn command(value: &Command) -> Requirement {
         }
         Command::SetSecrets { values: _ } => SECRET_BATCH,
         Command::Certificate(update) => certificate_update(update),
+        Command::UpdatePublicDns(_) => spec::PUBLIC_DNS,
         Command::Webhook(update) => webhook_update(update),
         Command::Work(_) => Requirement::new(ClusterVersion::V3, "the record of started work"),
         Command::Operation(_) => Requirement::new(ClusterVersion::V3, "the record of an operation"),
@@ -139,6 +140,7 @@ fn step(value: &Step) -> Requirement {
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::FinishReplica { replica: _, failure: _ } => Requirement::new(ClusterVersion::V3, "`restart`"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
+        Step::SetFloatingAddress { record: _, event: _ } => Requirement::new(ClusterVersion::V3, "a floating address"),
         Step::RecordNodeLabels { node: _, labels: _ } => Requirement::new(ClusterVersion::V3, "stored node labels"),
         Step::PlaceSettled { service: _, node: _ } => {
             Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
@@ -368,6 +370,7 @@ fn backup_update(value: &backup::BackupUpdate) -> Requirement {
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::BackupUpdate::Readers { volume: _, nodes: _ } => BACKUP_READERS,
         backup::BackupUpdate::Image(_) => Requirement::new(ClusterVersion::V3, "the backup of an image"),
+        backup::BackupUpdate::Wal { volume: _, update: _ } => Requirement::new(ClusterVersion::V3, "WAL archiving"),
         backup::BackupUpdate::Key(_)
         | backup::BackupUpdate::MarkHandled { operation: _, at: _ }
         | backup::BackupUpdate::Written { node: _, repository: _ }
@@ -393,7 +396,10 @@ fn snapshot(value: &backup::Snapshot) -> Requirement {
         reason: _,
         origin,
     } = value;
-    Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup")
+    Requirement::all([
+        Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup"),
+        Requirement::when(value.wal_base().is_some(), ClusterVersion::V3, "WAL archiving"),
+    ])
 }
 
 fn baseline(value: &Baseline) -> Requirement {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::autoscale::ReplicaLoad;
 use crate::backup::VolumeName;
+use crate::floating_address::FloatingRecord;
 use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
@@ -287,6 +288,11 @@ pub enum Step {
         node: NodeId,
         labels: BTreeMap<String, String>,
     },
+    /// Replaces the record of the floating address, and emits an event with this text. From cluster version 3.
+    SetFloatingAddress {
+        record: Box<FloatingRecord>,
+        event: Option<String>,
+    },
     /// Removes a leaving node that is now empty.
     Remove {
         node: NodeId,
@@ -345,6 +351,7 @@ impl Step {
             | Step::MarkNodeAlive { .. }
             | Step::SetTunnelKey { .. }
             | Step::RecordNodeLabels { .. }
+            | Step::SetFloatingAddress { .. }
             | Step::Remove { .. } => false,
         }
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::classify::{LineKind, classify};
-use crate::id::ReplicaId;
+use crate::id::{ReplicaId, Revision, ServiceName};
+use crate::report::traffic::is_zero;
 use crate::time::Timestamp;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -17,16 +18,26 @@ const MINUTE: Duration = Duration::from_secs(60);
 const LATEST_ERRORS_MIN: u64 = 10;
 /// A series ends after this long without an error line.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(10 * 60);
+/// A replica that logs nothing for this long after an error is reported.
+const IDLE_MIN: Duration = Duration::from_secs(30);
+/// A canary, the stable revision, and the one before it.
+const REVISIONS_MAX: usize = 3;
 
-/// The numbers of log lines by kind. Each count includes the next.
+/// The numbers of log lines by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LineCounts {
     /// Excludes empty lines and indented ones, such as the frames of a stack trace.
     pub lines: u64,
     pub errors: u64,
-    /// Errors that name a failure of a dependency or of the system, such as a refused connection.
+    /// The errors that name a failure of a dependency or of the system, such as a refused connection.
     pub system_errors: u64,
+    /// Other lines at level WARN, or without a level and with a word such as "timeout".
+    #[serde(skip_serializing_if = "is_zero")]
+    pub warnings: u64,
+    /// The last line is an error or a warning.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub ends_with_problem: bool,
 }
 
 /// A replica's current series of error lines.
@@ -42,10 +53,60 @@ pub struct ErrorLines {
     pub last: Timestamp,
     /// How long the replica was observed to run without a system error before its current ones.
     pub clean_secs: u64,
+    /// The output of the previous revision, if it ran on the same node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<RevisionLines>,
+}
+
+/// The output of all replicas of one template on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RevisionLines {
+    pub revision: Revision,
+    pub counts: LineCounts,
+    pub observed_secs: u64,
+}
+
+/// The lines that a running replica has logged since the last sample.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplicaOutput<'a> {
+    pub replica: ReplicaId,
+    pub service: &'a ServiceName,
+    pub revision: Revision,
+    pub counts: LineCounts,
+}
+
+/// The current series of each replica that has one.
+#[derive(Debug, Default)]
+pub struct LineSeries {
+    pub errors: BTreeMap<ReplicaId, ErrorLines>,
+    /// The same with warnings counted as errors. A replica is omitted while its series has no warning.
+    pub warnings: BTreeMap<ReplicaId, ErrorLines>,
+    /// The time of the last line, if it is an error or a warning and no longer recent.
+    pub idle_since: BTreeMap<ReplicaId, Timestamp>,
 }
 
 #[derive(Debug, Default)]
-pub struct ErrorLineHistory(BTreeMap<ReplicaId, ReplicaLines>);
+pub struct ErrorLineHistory {
+    replicas: BTreeMap<ReplicaId, ReplicaHistory>,
+    revisions: BTreeMap<ServiceName, BTreeMap<Revision, RevisionHistory>>,
+}
+
+#[derive(Debug)]
+struct ReplicaHistory {
+    sampled_at: Timestamp,
+    /// The time of the last line, if it is an error or a warning.
+    last_problem_at: Option<Timestamp>,
+    errors: ReplicaLines,
+    warnings: ReplicaLines,
+}
+
+#[derive(Debug)]
+struct RevisionHistory {
+    first: Timestamp,
+    last: Timestamp,
+    counts: LineCounts,
+}
 
 #[derive(Debug, Default)]
 struct ReplicaLines {
@@ -56,6 +117,7 @@ struct ReplicaLines {
     /// The samples with errors. Each includes the lines since the previous one.
     samples: VecDeque<(Timestamp, LineCounts)>,
     lines_after: u64,
+    errors_total: u64,
 }
 
 impl LineCounts {
@@ -65,38 +127,93 @@ impl LineCounts {
         self.lines += u64::from(kind != LineKind::Continuation);
         self.errors += u64::from(matches!(kind, LineKind::Error | LineKind::SystemError));
         self.system_errors += u64::from(kind == LineKind::SystemError);
+        self.warnings += u64::from(kind == LineKind::Warning);
+        if kind != LineKind::Continuation {
+            self.ends_with_problem = kind != LineKind::Normal;
+        }
     }
 
     pub fn add(&mut self, other: LineCounts) {
         self.lines = self.lines.saturating_add(other.lines);
         self.errors = self.errors.saturating_add(other.errors);
         self.system_errors = self.system_errors.saturating_add(other.system_errors);
+        self.warnings = self.warnings.saturating_add(other.warnings);
+        if other.lines > 0 {
+            self.ends_with_problem = other.ends_with_problem;
+        }
     }
 }
 
 impl ErrorLineHistory {
-    /// Adds the lines that each running replica has logged since the last call, and forgets all other replicas. Returns
-    /// the replicas with recent errors; an entry changes only with a new error.
-    pub fn advance(
-        &mut self,
-        running: &BTreeMap<ReplicaId, LineCounts>,
-        now: Timestamp,
-    ) -> BTreeMap<ReplicaId, ErrorLines> {
-        self.0.retain(|id, _| running.contains_key(id));
+    /// Adds the output of the running replicas, and forgets all other replicas. A series changes only with a new error.
+    pub fn advance(&mut self, running: &[ReplicaOutput<'_>], now: Timestamp) -> LineSeries {
+        let mut series = LineSeries::default();
+        for output in running {
+            let previous = self.add_to_revision(output, now);
+            let replica = self.replicas.entry(output.replica).or_insert_with(|| ReplicaHistory {
+                sampled_at: now,
+                last_problem_at: None,
+                errors: ReplicaLines::new(now),
+                warnings: ReplicaLines::new(now),
+            });
 
-        let mut series = BTreeMap::new();
-        for (id, counts) in running {
-            let replica =
-                self.0.entry(*id).or_insert_with(|| ReplicaLines { clean_from: now, ..ReplicaLines::default() });
-            replica.add(*counts, now);
-            series.extend(replica.series().map(|lines| (*id, lines)));
+            let counts = output.counts;
+            replica.sampled_at = now;
+            replica.errors.add(counts, now);
+            replica.warnings.add(LineCounts { errors: counts.errors.saturating_add(counts.warnings), ..counts }, now);
+
+            if counts.lines > 0 {
+                replica.last_problem_at = counts.ends_with_problem.then_some(now);
+            }
+            let idle_since = replica.last_problem_at.filter(|at| now.since(*at) >= IDLE_MIN);
+            series.idle_since.extend(idle_since.map(|at| (output.replica, at)));
+
+            let warnings = replica.warnings.series(previous).filter(|lines| lines.counts.warnings > 0);
+            series.warnings.extend(warnings.map(|lines| (output.replica, lines)));
+            series.errors.extend(replica.errors.series(previous).map(|lines| (output.replica, lines)));
         }
+
+        self.replicas.retain(|_, replica| replica.sampled_at == now);
+        self.revisions.retain(|_, revisions| revisions.values().any(|lines| now.since(lines.last) < SERIES_GAP_MAX));
         series
+    }
+
+    /// The error lines of each running replica since its observation started. Replicas without any are omitted.
+    pub fn totals(&self) -> BTreeMap<ReplicaId, u64> {
+        let totals = self.replicas.iter().map(|(id, replica)| (*id, replica.errors.errors_total));
+        totals.filter(|(_, total)| *total > 0).collect()
+    }
+
+    /// Returns the output of the previous revision.
+    fn add_to_revision(&mut self, output: &ReplicaOutput<'_>, now: Timestamp) -> Option<RevisionLines> {
+        if !self.revisions.contains_key(output.service) {
+            self.revisions.insert(output.service.clone(), BTreeMap::new());
+        }
+        let revisions = self.revisions.get_mut(output.service)?;
+
+        let first_sample = RevisionHistory { first: now, last: now, counts: LineCounts::default() };
+        let current = revisions.entry(output.revision).or_insert(first_sample);
+        current.last = now;
+        current.counts.add(output.counts);
+
+        if revisions.len() > REVISIONS_MAX {
+            let oldest = revisions.iter().min_by_key(|(_, lines)| lines.last).map(|(revision, _)| *revision)?;
+            revisions.remove(&oldest);
+        }
+
+        let (revision, lines) = revisions.range(..output.revision).next_back()?;
+        let observed_secs = lines.last.since(lines.first).as_secs();
+        Some(RevisionLines { revision: *revision, counts: lines.counts, observed_secs })
     }
 }
 
 impl ReplicaLines {
+    fn new(now: Timestamp) -> ReplicaLines {
+        ReplicaLines { clean_from: now, ..ReplicaLines::default() }
+    }
+
     fn add(&mut self, counts: LineCounts, now: Timestamp) {
+        self.errors_total = self.errors_total.saturating_add(counts.errors);
         if self.samples.back().is_some_and(|(at, _)| now.since(*at) >= SERIES_GAP_MAX) {
             self.samples.clear();
         }
@@ -131,13 +248,34 @@ impl ReplicaLines {
         }
     }
 
-    fn series(&self) -> Option<ErrorLines> {
+    fn series(&self, previous: Option<RevisionLines>) -> Option<ErrorLines> {
         let (first, _) = *self.samples.front()?;
         let (last, _) = *self.samples.back()?;
         let mut counts = LineCounts::default();
         for (_, sample) in &self.samples {
             counts.add(*sample);
         }
-        Some(ErrorLines { counts, since: self.since, first, last, clean_secs: self.clean_secs })
+        Some(ErrorLines { counts, since: self.since, first, last, clean_secs: self.clean_secs, previous })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_total_of_a_replica_outlasts_its_series() {
+        let mut history = ErrorLineHistory::default();
+        let service: ServiceName = "shop/web".parse().unwrap();
+        let mut now = Timestamp::default();
+        for (errors, total) in [(0, None), (3, Some(3)), (0, Some(3)), (2, Some(5))] {
+            now = now + SERIES_GAP_MAX;
+            let counts = LineCounts { lines: 9, errors, ..LineCounts::default() };
+            history.advance(
+                &[ReplicaOutput { replica: ReplicaId(1), service: &service, revision: Revision(1), counts }],
+                now,
+            );
+            assert_eq!(history.totals().get(&ReplicaId(1)).copied(), total);
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::floating_address::FloatingReport;
 use crate::id::{NodeId, ReplicaId};
 use crate::network::overlay::WireguardKey;
 use crate::spec::ExposedPort;
@@ -37,6 +38,8 @@ pub struct NetworkReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "unstable_names")]
     pub virtual_address_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<FloatingReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

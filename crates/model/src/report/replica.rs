@@ -5,7 +5,7 @@ mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,9 +113,13 @@ impl HostFacts {
 
     /// Whether they differ in more than continuous measurements.
     pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
-        // Of the network, only the key and the paths to peers affect the tables.
-        let network =
-            NetworkReport { key: self.network.key, peers: self.network.peers.clone(), ..before.network.clone() };
+        // Of the network, only the key, the paths to peers and the floating address affect the plan.
+        let network = NetworkReport {
+            key: self.network.key,
+            peers: self.network.peers.clone(),
+            floating_address: self.network.floating_address.clone(),
+            ..before.network.clone()
+        };
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
@@ -252,6 +256,10 @@ pub struct HostFacts {
     /// The host name or IP address at which clients reach the node, if the node itself knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_address: Option<String>,
+    /// The stable public IPv6 addresses of the devices that have a default route.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
+    pub public_ipv6_addresses: Vec<IpAddr>,
     /// The results of its mesh probes, sorted by node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<PeerLink>,

@@ -46,6 +46,9 @@ pub struct ServiceRequests {
     /// The paths with the most problems.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<PathProblems>,
+    /// The paths with the most [rejections](RequestRecord::is_rejected), many of which are normal.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rejected_paths: Vec<PathProblems>,
 }
 
 /// The recent requests of one replica.
@@ -75,6 +78,9 @@ pub struct RequestCounts {
     pub statuses: [u64; 5],
     /// See [`RequestRecord::is_success`]. Reports leave out those of [health endpoints](RequestPath::is_health_endpoint).
     pub successes: u64,
+    /// The successes for [scripts and style sheets](RequestPath::is_asset). Only the totals of a report have them.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub asset_successes: u64,
     /// See [`RequestRecord::is_failure`].
     #[serde(skip_serializing_if = "is_zero")]
     pub failures: u64,
@@ -99,6 +105,21 @@ pub struct RequestRecord {
     /// The method is neither GET nor HEAD.
     #[serde(skip_serializing_if = "is_zero")]
     pub is_write: bool,
+    /// The client requested a WebSocket, or the replica changed the protocol.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_upgrade: bool,
+    /// For a client error: the request had a token in `Authorization` or `X-Api-Key`.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub has_credentials: bool,
+    /// For a client error: `Origin` or `Referer` shows that a page of the same host caused the request.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_from_own_page: bool,
+    /// The status is 200, but the response for a script or style sheet is an HTML page.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub has_wrong_type: bool,
+    /// A GET request got status 200 and a complete body of no bytes.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_empty: bool,
     /// The replica ended the response early.
     #[serde(skip_serializing_if = "is_zero")]
     pub is_truncated: bool,
@@ -112,6 +133,22 @@ pub struct RequestRecord {
     pub earlier_successes: u32,
 }
 
+/// Requests for one path are judged separately by kind: a form can be displayed although no submission succeeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RequestKind {
+    #[default]
+    Read,
+    Write,
+    Upgrade,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Endpoint {
+    pub path: RequestPath,
+    pub kind: RequestKind,
+}
+
 /// The destination of a redirect that a client cannot leave by following it once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -120,14 +157,24 @@ pub enum RedirectTarget {
     SameHost(u32),
     /// The response has no `Location`, or one on the client's loopback interface.
     Unusable,
+    /// A private address or a name without a domain, although the client requested a public name.
+    InternalHost,
+    /// The same host, with another port than the client connected to.
+    OtherPort(u16),
+    /// The same host over HTTP, although the client used HTTPS.
+    PlainHttp,
 }
 
-/// The recent requests for a path that has failed, was slow, or is no longer served.
+/// The recent requests for a path that has failed, was slow, or was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PathProblems {
     pub path: RequestPath,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub kind: RequestKind,
     pub revision: Revision,
+    /// All requests that this revision has served without a failure or a rejection.
+    pub served: u64,
     /// The requests of the last minute, or the latest ones if those are more.
     pub counts: PathCounts,
     /// The first problem of the series.
@@ -153,8 +200,25 @@ pub struct PathCounts {
     pub failures: u64,
     pub client_errors: u64,
     pub slow: u64,
+    /// The sum of the waits of the slow requests.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub slow_wait_ms: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub abandoned: u64,
+    /// See [`RequestRecord::is_rejected`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub rejected: u64,
+    /// See [`RequestRecord::has_credentials`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub with_credentials: u64,
+    /// See [`RequestRecord::is_from_own_page`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub from_own_page: u64,
     /// The highest status.
     pub status: u16,
+    /// The latest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<RedirectTarget>,
 }
 
 impl RequestRecord {
@@ -165,7 +229,30 @@ impl RequestRecord {
 
     /// Whether the client received content, an upgrade, or the confirmation that its copy is current.
     pub fn is_success(&self) -> bool {
-        !self.is_truncated && matches!(self.status, Some(100..300 | 304))
+        match self.is_upgrade {
+            true => self.status == Some(101),
+            false => !self.is_truncated && !self.has_wrong_type && matches!(self.status, Some(100..300 | 304)),
+        }
+    }
+
+    /// Whether the result is a client error, a redirect that may lead nowhere, an unusable asset or a refused upgrade.
+    pub fn is_rejected(&self) -> bool {
+        self.is_client_error()
+            || self.redirect.is_some()
+            || self.has_wrong_type
+            || (self.is_upgrade && matches!(self.status, Some(200..400)))
+    }
+
+    pub fn kind(&self) -> RequestKind {
+        match (self.is_upgrade, self.is_write) {
+            (true, _) => RequestKind::Upgrade,
+            (false, true) => RequestKind::Write,
+            (false, false) => RequestKind::Read,
+        }
+    }
+
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint { path: self.path, kind: self.kind() }
     }
 
     pub fn is_client_error(&self) -> bool {
@@ -199,6 +286,7 @@ impl RequestCounts {
         // Reported values are untrusted and must not make the leader fail.
         self.requests = self.requests.saturating_add(other.requests);
         self.successes = self.successes.saturating_add(other.successes);
+        self.asset_successes = self.asset_successes.saturating_add(other.asset_successes);
         self.failures = self.failures.saturating_add(other.failures);
         self.abandoned = self.abandoned.saturating_add(other.abandoned);
         for (total, count) in self.statuses.iter_mut().zip(other.statuses) {
@@ -212,17 +300,41 @@ impl RequestCounts {
     }
 }
 
+impl PathProblems {
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint { path: self.path, kind: self.kind }
+    }
+}
+
 impl PathCounts {
     fn record(&mut self, request: &RequestRecord) {
-        let is_quick = request.wait().is_some_and(|wait| wait < QUICK_WAIT_MAX);
-
         self.requests += 1;
-        self.successes += u64::from(request.is_success());
-        self.quick_successes += u64::from(request.is_success() && is_quick);
+        self.status = self.status.max(request.status.unwrap_or(0));
+
+        let is_success = request.is_success();
+        self.successes += u64::from(is_success);
+        if is_success && request.wait().is_some_and(|wait| wait < QUICK_WAIT_MAX) {
+            self.quick_successes += 1;
+            return;
+        }
+
         self.failures += u64::from(request.is_failure());
         self.client_errors += u64::from(request.is_client_error());
-        self.slow += u64::from(request.is_slow());
-        self.status = self.status.max(request.status.unwrap_or(0));
+        self.abandoned += u64::from(request.is_abandoned);
+        self.rejected += u64::from(request.is_rejected());
+        self.with_credentials += u64::from(request.has_credentials);
+        self.from_own_page += u64::from(request.is_from_own_page);
+        self.redirect = request.redirect.or(self.redirect);
+        if request.is_slow() {
+            self.slow += 1;
+            self.slow_wait_ms = self.slow_wait_ms.saturating_add(request.wait_us.unwrap_or(0) / 1000);
+        }
+    }
+
+    /// The requests with a success or an ordinary redirect.
+    pub fn served(&self) -> u64 {
+        let unserved = self.failures.saturating_add(self.rejected).saturating_add(self.abandoned);
+        self.requests.saturating_sub(unserved).max(self.successes)
     }
 
     pub fn add(&mut self, other: &PathCounts) {
@@ -232,6 +344,12 @@ impl PathCounts {
         self.failures = self.failures.saturating_add(other.failures);
         self.client_errors = self.client_errors.saturating_add(other.client_errors);
         self.slow = self.slow.saturating_add(other.slow);
+        self.slow_wait_ms = self.slow_wait_ms.saturating_add(other.slow_wait_ms);
+        self.abandoned = self.abandoned.saturating_add(other.abandoned);
+        self.rejected = self.rejected.saturating_add(other.rejected);
+        self.with_credentials = self.with_credentials.saturating_add(other.with_credentials);
+        self.from_own_page = self.from_own_page.saturating_add(other.from_own_page);
         self.status = self.status.max(other.status);
+        self.redirect = other.redirect.or(self.redirect);
     }
 }

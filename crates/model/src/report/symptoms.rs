@@ -1,7 +1,7 @@
 //! The symptoms that a node has observed recently. They are measurements: thresholds and causes belong to the diagnosis.
 //!
 //! Counts cover sliding windows, so they return to zero when a fault stops, and an idle node reports the same value every
-//! time. The windows start empty when the node's process starts.
+//! time. The windows start empty when the node's process starts; only the latest requests are restored.
 
 mod window;
 
@@ -33,6 +33,15 @@ pub struct Symptoms {
     /// The running replicas that have logged errors recently.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub error_lines: BTreeMap<ReplicaId, ErrorLines>,
+    /// All error lines of the running replicas that have logged any. Older nodes do not count them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_line_totals: Option<BTreeMap<ReplicaId, u64>>,
+    /// Those that have logged warnings recently. These series count warnings as errors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub warning_lines: BTreeMap<ReplicaId, ErrorLines>,
+    /// Those that have logged nothing since an error or a warning, with its time.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub idle_since: BTreeMap<ReplicaId, Timestamp>,
     /// The recent part of [`Traffic::refused`](crate::report::traffic::Traffic::refused).
     pub refused: BTreeMap<String, Count>,
     /// By calling project. Projects without such calls are omitted.

@@ -5,6 +5,7 @@ mod period;
 
 use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -13,6 +14,11 @@ use serde::{Deserialize, Serialize};
 pub use self::period::{InvalidPeriod, RetentionPeriod};
 use super::template::Template;
 use super::{Service, Volume, VolumeSource};
+use crate::id::Label;
+use crate::resource::Memory;
+
+/// The official images of PostgreSQL have their data directory below this one.
+const POSTGRES_HOME: &str = "/var/lib/postgresql";
 
 /// The cluster's backup settings. Only an administrator can set them, so the repository location is unrestricted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +117,12 @@ pub struct ServiceBackup {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "disabled")]
     pub is_disabled: bool,
+    /// `archive_wal = true`: the service is a PostgreSQL server whose [WAL is archived](crate::backup::wal).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub archives_wal: bool,
+    /// The default is [`WAL_SPOOL_MAX`](ServiceBackup::WAL_SPOOL_MAX).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal_spool_max: Option<Memory>,
 }
 
 impl ServiceBackup {
@@ -118,6 +130,10 @@ impl ServiceBackup {
     pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
     /// The check is bounded, because other backups wait until a drill has finished.
     pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+    /// The default of `wal_spool_max`, which equals PostgreSQL's default of `max_wal_size`.
+    pub const WAL_SPOOL_MAX: Memory = Memory(1 << 30);
+    /// One segment of the default size.
+    pub const WAL_SPOOL_MIN: Memory = Memory(16 << 20);
 }
 
 impl BackupSettings {
@@ -149,6 +165,33 @@ impl Service {
     /// The command that runs in a replica before a backup.
     pub fn pre_backup_command(&self) -> Option<&[String]> {
         self.backup.as_ref().map(|backup| backup.pre_backup_command.as_slice()).filter(|command| !command.is_empty())
+    }
+
+    /// The named volume with the data directory, if the service has `archive_wal`.
+    pub fn wal_volume(&self) -> Option<&Label> {
+        self.backup.as_ref().filter(|backup| backup.archives_wal)?;
+        match &self.data_directory_volume()?.source {
+            VolumeSource::Named(name) => Some(name),
+            VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
+        }
+    }
+
+    /// The named volume that has PostgreSQL's data directory. The image's `PGDATA` is unknown here, so the paths of the
+    /// official images are tried, and then the only volume.
+    pub(super) fn data_directory_volume(&self) -> Option<&Volume> {
+        let writable = Vec::from_iter(self.volumes.iter().filter(|volume| !volume.read_only));
+        let volume = match (self.env.get("PGDATA").map(ToString::to_string), writable.as_slice()) {
+            (Some(data), _) => {
+                let parents = writable.iter().filter(|volume| Path::new(&data).starts_with(&volume.path));
+                *parents.max_by_key(|volume| volume.path.len())?
+            }
+            (None, [only]) => *only,
+            (None, _) => {
+                let official = writable.iter().filter(|volume| is_official_data_path(&volume.path));
+                *official.max_by_key(|volume| volume.path.len())?
+            }
+        };
+        matches!(volume.source, VolumeSource::Named(_)).then_some(volume)
     }
 }
 
@@ -256,6 +299,23 @@ impl From<Repository> for String {
     fn from(repository: Repository) -> String {
         repository.to_string()
     }
+}
+
+/// Whether further arguments of this command line become options of a PostgreSQL server. The entry point of the official
+/// images starts one if it has no arguments or only options.
+pub fn is_postgres_command(words: &[String]) -> bool {
+    let programs = words.iter().take_while(|word| !word.starts_with('-') || *word == "--");
+    match programs.last().map(|word| word.rsplit('/').next().unwrap_or_default()) {
+        Some(program) => matches!(program, "postgres" | "docker-entrypoint.sh"),
+        None => !words.is_empty(),
+    }
+}
+
+/// Whether a volume at this path has the data directory of an official image: `data` up to release 17, then `18/docker`.
+fn is_official_data_path(path: &str) -> bool {
+    let Ok(relative) = Path::new(path).strip_prefix(POSTGRES_HOME) else { return false };
+    let relative = relative.to_string_lossy();
+    matches!(&*relative, "" | "data") || relative.trim_end_matches("/docker").parse::<u32>().is_ok()
 }
 
 fn is_zero(count: &u32) -> bool {

@@ -6,6 +6,7 @@ mod backup;
 mod container;
 mod edge;
 mod proxy;
+mod public_dns;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};

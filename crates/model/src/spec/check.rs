@@ -24,6 +24,7 @@ mod scheduling;
 mod settings;
 mod syntax;
 mod volume;
+mod wal;
 
 use std::borrow::Cow;
 use std::fmt;

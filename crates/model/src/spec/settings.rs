@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::ai::Ai;
 use super::gitops::GitOps;
 use super::grant::Grant;
+use super::public_dns::PublicDns;
 use super::registry::ClusterRegistry;
 use super::template::Template;
 use super::{
     Allowance, BackupSettings, HostAccessRequest, Notify, Observability, ProxySettings, Service, Update, acme,
 };
+use crate::floating_address::FloatingSettings;
 use crate::id::Label;
 use crate::network;
 use crate::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
@@ -44,6 +46,9 @@ pub struct Settings {
     /// External account binding and the DNS providers for certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acme: Option<Box<acme::Acme>>,
+    /// The names whose address records follow the nodes that can serve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_dns: Option<Box<PublicDns>>,
     /// The host access that an `admin` may grant to a service.
     pub allow_host: BTreeSet<Allowance>,
     /// Private networks in which modules may reach the hosts of their `outbound`.
@@ -76,6 +81,10 @@ pub struct Settings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
     pub proxy: Option<Box<ProxySettings>>,
+    /// The address that moves to a node that can serve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub floating_address: Option<Box<FloatingSettings>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
     /// The language model for `orca ask`.

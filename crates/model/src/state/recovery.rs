@@ -53,6 +53,9 @@ impl State {
         self.recovery.incarnations.push(host);
         self.recovery.is_rehearsal = kind == RestoreKind::Rehearsal;
         self.recovery.node_labels.clear();
+        self.public_dns.clear();
+        // The original holder may still be running, and must not be mistaken for a node of this incarnation.
+        self.floating_address = Default::default();
     }
 
     /// Records the labels of a node, and deletes those of removed nodes.
@@ -95,7 +98,7 @@ mod tests {
 
     fn backup_of(state: &State) -> Snapshot {
         let snapshot = r#"{"id":"01","volume":"shop/data","at":1,"bytes":1,"added":1,"copied":"frozen"}"#;
-        let origin = Origin { cluster: state.backup_host(), lineage: None, volumes: None };
+        let origin = Origin { cluster: state.backup_host(), lineage: None, volumes: None, wal: None };
         Snapshot { origin: Some(origin), ..serde_json::from_str(snapshot).unwrap() }
     }
 

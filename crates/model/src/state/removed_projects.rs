@@ -1,6 +1,7 @@
-//! When projects were removed. Nodes store logs by name for a week, and a later project with the same name can have another
-//! owner, who must not read them.
+//! When projects were removed. Logs, charts and events are stored by name, and a later project with the same name can have
+//! another owner, who must not read them.
 
+use crate::event::Event;
 use crate::id::Label;
 use crate::state::State;
 use crate::time::Timestamp;
@@ -26,8 +27,16 @@ impl State {
         }
     }
 
-    /// The wall-clock time before which logs under this name can belong to another project.
+    /// The wall-clock time before which logs and charts under this name can belong to another project.
     pub fn log_history_start(&self, project: &Label) -> Option<Timestamp> {
         self.history_start(project).max(self.removed_projects.get(project).copied())
+    }
+
+    /// Whether an event can concern an earlier project with the name of its project. The last event of that project has
+    /// the time of the removal.
+    pub fn is_of_earlier_project(&self, event: &Event) -> bool {
+        let Some(service) = &event.service else { return false };
+        let removed_at = self.removed_projects.get(&service.project).copied();
+        Some(event.at) < self.history_start(&service.project) || Some(event.at) <= removed_at
     }
 }

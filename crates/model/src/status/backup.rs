@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::image::ImageBackup;
 use crate::backup::state::StateBackup;
+use crate::backup::wal::Period;
 use crate::backup::{Record, Snapshot, VolumeName};
 use crate::id::ServiceName;
 
@@ -46,6 +47,9 @@ pub struct VolumeBackups {
     pub node: Option<String>,
     /// All its snapshots in the repository, newest first.
     pub snapshots: Vec<Snapshot>,
+    /// The periods that archived WAL covers, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recoverable: Vec<Period>,
 }
 
 /// The state backups of one cluster.

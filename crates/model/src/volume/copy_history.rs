@@ -29,6 +29,16 @@ pub struct CopyHistory {
     /// The wall-clock time of the last switch, until the services are ready again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub switched_at: Option<Timestamp>,
+    /// The last consecutive moves of a volume whose WAL is archived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moves: Option<MovedGenerations>,
+}
+
+/// Generations that have the same data, because only moves lie between them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedGenerations {
+    pub first: u32,
+    pub last: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +97,12 @@ impl CopyHistory {
 }
 
 impl VolumeRecord {
+    /// The generation from which the data descends by writes and moves only.
+    pub fn data_generation(&self) -> u32 {
+        let moves = self.copy_history.moves.filter(|moves| moves.last == self.generation);
+        moves.map_or(self.generation, |moves| moves.first)
+    }
+
     pub fn is_current_copy(&self, node: NodeId, location: &Location) -> bool {
         self.status != VolumeStatus::Absent && self.node == node && self.location == *location
     }

@@ -404,6 +404,7 @@ fn event_style(kind: EventKind) -> Style {
         | EventKind::NotifyFailed
         | EventKind::BackupWarning
         | EventKind::HostRepaired
+        | EventKind::PublicAddressChanged
         | EventKind::LogsLost => YELLOW,
         EventKind::NodeAlive
         | EventKind::RolloutDone

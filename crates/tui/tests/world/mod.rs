@@ -103,6 +103,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         name: format!("n{id}"),
         address: format!("10.0.0.{id}:6880"),
         public_address: format!("10.0.0.{id}"),
+        floating_addresses: Vec::new(),
         role: NodeRole::Server,
         witness: false,
         availability: Availability::Serve,
@@ -139,6 +140,7 @@ fn status(nodes: Vec<NodeStatus>, services: Vec<ServiceStatus>) -> Box<Status> {
         generation: Generation(4182),
         at: NOW,
         nodes,
+        public_dns: Vec::new(),
         services,
         health: None,
     })

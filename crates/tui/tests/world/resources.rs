@@ -105,6 +105,7 @@ pub fn backups(name: &str, node: &str, service: &str, count: u64) -> VolumeBacku
         services: vec![service.parse().unwrap()],
         node: Some(node.to_owned()),
         snapshots,
+        recoverable: Vec::new(),
     }
 }
 

@@ -10,9 +10,10 @@ use orca_model::backup::image::ImageBackup;
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
 use orca_model::backup::state::StateBackup;
+use orca_model::backup::wal::{WalArchiving, WalReport, WalSource};
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
-use orca_model::id::{OperationId, ReplicaId};
+use orca_model::id::{OperationId, ReplicaId, VolumeId};
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::backup::{Repository, RetentionPolicy};
 use orca_model::status::backup::{ImageBackups, StateBackups, VolumeBackups};
@@ -20,7 +21,7 @@ use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 use serde::{Deserialize, Serialize};
 
-/// A repository and its credentials. Sent to a node but never stored there.
+/// A repository and its credentials. Sent to a node but never written to its disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Access {
     pub repository: Repository,
@@ -76,6 +77,9 @@ pub enum BackupTask {
         /// Whether a pre-backup command was left out because its service has no running replica.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         has_skipped_command: bool,
+        /// The volumes whose WAL is archived. From cluster version 3.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        wal_sources: Vec<WalSource>,
     },
     /// Lists the snapshots in the repository.
     List,
@@ -97,7 +101,11 @@ pub enum BackupTask {
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
     /// [`BackupStep::StagedLocation`] for each. The operation's next task deletes the copies unless it is [`BackupTask::Commit`]. This task
     /// and the next two require cluster version 2.
-    StageCopies { copies: BTreeMap<VolumeName, StagedCopyRequest> },
+    StageCopies {
+        copies: BTreeMap<VolumeName, StagedCopyRequest>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replay: Option<Box<WalReplay>>,
+    },
     /// Keeps the staged copies. Each pair is a staged copy and, for an in-place restore, the volume's current location,
     /// with which it exchanges its content.
     Commit { copies: Vec<(Location, Option<Location>)> },
@@ -106,6 +114,9 @@ pub enum BackupTask {
     #[serde(rename = "drill_set")]
     DrillSnapshots {
         snapshots: BTreeMap<VolumeName, String>,
+        /// Precedes the command.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replay: Option<Box<WalReplay>>,
         command: Option<Box<Check>>,
         /// Also read the whole repository.
         check: bool,
@@ -160,6 +171,26 @@ pub enum BackupTask {
     /// The response is the tree of a backup as raw bytes. A message follows only if the tree is incomplete. Requires
     /// cluster version 3.
     Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
+    /// The node uploads its WAL spools from now on, and keeps the credentials in memory until none is left. The response is
+    /// a [`BackupStep::WalReported`]. This task and the next require cluster version 3.
+    ArchiveWal {
+        /// The cluster's name.
+        host: String,
+        /// All volumes whose WAL is archived on this node.
+        volumes: Vec<ArchivedVolume>,
+        /// The node responds when the repository has all commits of this volume.
+        flushes: Option<VolumeId>,
+    },
+    /// The node forgets the credentials for WAL uploads.
+    StopWalUploads,
+}
+
+/// A volume whose WAL is archived.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ArchivedVolume {
+    pub archiving: WalArchiving,
+    /// The location of the volume, if its server is ready.
+    pub running_in: Option<Location>,
 }
 
 impl BackupRpc {
@@ -180,7 +211,7 @@ impl BackupTask {
     fn opens_repository(&self) -> bool {
         match self {
             BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard => false,
-            BackupTask::Find { .. } => false,
+            BackupTask::Find { .. } | BackupTask::StopWalUploads => false,
             BackupTask::Create { .. }
             | BackupTask::List
             | BackupTask::Stage { .. }
@@ -196,9 +227,23 @@ impl BackupTask {
             | BackupTask::CheckImages { .. }
             | BackupTask::CreateImage { .. }
             | BackupTask::ReadImage { .. }
+            | BackupTask::ArchiveWal { .. }
             | BackupTask::ReadState { .. } => true,
         }
     }
+}
+
+/// The replay of archived WAL on the staged copies of a set. Requires cluster version 3.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WalReplay {
+    /// The volume whose copy has the data directory.
+    pub volume: VolumeName,
+    /// The complete ID of the base backup.
+    pub snapshot: String,
+    /// The default is the end of the archive.
+    pub until: Option<Timestamp>,
+    /// Its command has only the options of `postgres`.
+    pub container: Check,
 }
 
 /// The source and the target of one staged copy.
@@ -295,6 +340,9 @@ pub enum BackupStep {
         backup: ImageBackup,
         error: Option<String>,
     },
+    /// The condition of a node's WAL archives. It is not forwarded to clients.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    WalReported(Vec<WalReport>),
 }
 
 /// All known backups.

@@ -54,7 +54,7 @@ use super::output::{
     RequestedAttempt, Secrets, SnapshotHeader, WebhookTested,
 };
 use super::permission::{Action, Permission, Target, Verb};
-use super::restore::{BackupSource, DownloadMessage, VolumeRestore};
+use super::restore::{BackupSource, DownloadMessage, RecoveryTarget, VolumeRestore};
 use super::seed::SeedMessage;
 use super::update::{UpdateRequest, UpdateResponse};
 use super::volume::{FoundVolumes, MoveStep, RestoreTarget, Seed, VolumeRequest};
@@ -758,12 +758,21 @@ requests! {
         routing: Routing::Leader,
         version: Requirement::when(!exclude.is_empty(), ClusterVersion::V2, "`--exclude`"),
     }
-    RestoreBackup { service: ServiceName, snapshot: Option<String>, target: Option<RestoreTarget> } => {
+    RestoreBackup {
+        service: ServiceName,
+        snapshot: Option<String>,
+        target: Option<RestoreTarget>,
+        at: Option<RecoveryTarget>
+    } => {
         items: BackupStep,
         permissions: [Action::RESTORE_BACKUPS.on(service)],
         effect: Effect::Runs,
         routing: Routing::Leader,
-        version: if target.is_some() { requirement::VOLUME_COMMANDS } else { Requirement::NONE },
+        version: match (at, target) {
+            (Some(_), _) => Requirement::new(ClusterVersion::V3, "`--at`"),
+            (None, Some(_)) => requirement::VOLUME_COMMANDS,
+            (None, None) => Requirement::NONE,
+        },
     }
     RestoreVolume(restore: Box<VolumeRestore>) => {
         items: BackupStep,

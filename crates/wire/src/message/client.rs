@@ -43,7 +43,7 @@ use serde::{Deserialize, Serialize};
 use super::agent::Size;
 use super::backup::BackupList;
 pub use super::refused::{Reason, Refused};
-use super::restore::{BackupSource, VolumeRestore};
+use super::restore::{BackupSource, RecoveryTarget, VolumeRestore};
 use super::volume::{RestoreTarget, VolumeRequest};
 use crate::identity::IssuedCertificate;
 
@@ -353,6 +353,8 @@ pub enum Request {
         snapshot: Option<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         target: Option<RestoreTarget>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at: Option<RecoveryTarget>,
     },
     /// Restores one volume or one path. The response is as for [`Request::RestoreBackup`].
     RestoreVolume(Box<VolumeRestore>),

@@ -101,7 +101,7 @@ impl Downgrade for BackupStep {
 
 impl Downgrade for Event {
     fn downgrade_to_v2(&mut self) {
-        if self.kind == EventKind::HostRepaired {
+        if matches!(self.kind, EventKind::HostRepaired | EventKind::PublicAddressChanged) {
             self.kind = EventKind::SettingsChanged;
         }
         if matches!(self.kind, EventKind::BackupDeleted | EventKind::BackupRepaired) {

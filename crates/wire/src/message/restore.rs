@@ -2,6 +2,7 @@
 
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::volume::RestoreTarget;
@@ -23,6 +24,18 @@ pub struct VolumeRestore {
     /// The volume that receives the files. It is created if it does not exist.
     pub into: VolumeName,
     pub target: Option<RestoreTarget>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<RecoveryTarget>,
+}
+
+/// The moment up to which a restore replays the archived WAL of a PostgreSQL database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryTarget {
+    /// Includes the commits of exactly this time.
+    Time(Timestamp),
+    /// The end of the archive.
+    Latest,
 }
 
 /// The messages of a download. The tree follows [`DownloadMessage::Started`] as raw bytes, in the format of
@@ -33,6 +46,20 @@ pub enum DownloadMessage {
     Started { snapshot: Snapshot, warnings: Vec<String> },
 }
 
+impl RecoveryTarget {
+    pub fn time(self) -> Option<Timestamp> {
+        match self {
+            RecoveryTarget::Time(at) => Some(at),
+            RecoveryTarget::Latest => None,
+        }
+    }
+
+    /// The option of `orca backup restore` that selects this target.
+    pub fn argument(self) -> String {
+        self.time().map_or_else(|| "--at latest".to_owned(), |at| format!("--at '{}'", at.format_utc_second()))
+    }
+}
+
 impl VolumeRestore {
     /// Whether the files are written to another volume than the one that they were read from.
     pub fn is_copy(&self) -> bool {
@@ -41,7 +68,8 @@ impl VolumeRestore {
 
     /// The arguments of `orca backup restore` for this request, without the node.
     pub fn arguments(&self) -> String {
-        let source = self.source.arguments();
+        let at = self.at.map(|at| format!(" {}", at.argument())).unwrap_or_default();
+        let source = format!("{}{at}", self.source.arguments());
         if self.is_copy() { format!("{source} --into {}", self.into) } else { source }
     }
 }

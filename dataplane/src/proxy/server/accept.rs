@@ -54,6 +54,8 @@ pub enum WorkerCommand {
     Adopt { stream: std::net::TcpStream, called_service: Box<ServiceName>, adopted: oneshot::Sender<()> },
     /// Disable keep-alive. The sender is dropped when the idle connections are closed.
     EndKeepAlive { done: oneshot::Sender<()> },
+    /// Disable keep-alive, or enable it again.
+    SuspendKeepAlive { is_suspended: bool, done: oneshot::Sender<()> },
     /// Stop accepting, finish open requests, and abort any that remain after the grace period. The sender is dropped
     /// when done.
     Shutdown { grace: Duration, done: oneshot::Sender<()> },
@@ -105,6 +107,10 @@ pub async fn run(
                     worker.enter(Phase::LastRequests);
                     spawn_local(wait_for_idle(Rc::clone(&worker), done));
                 }
+                Some(WorkerCommand::SuspendKeepAlive { is_suspended, done }) => {
+                    worker.suspend_keep_alive(is_suspended);
+                    drop(done);
+                }
                 Some(WorkerCommand::Shutdown { grace, done }) => break (grace, vec![done]),
                 // All handles were dropped, so a graceful shutdown is unnecessary.
                 None => break (Duration::ZERO, Vec::new()),
@@ -139,7 +145,9 @@ pub async fn run(
             () = worker.wait_for_connection_close() => {}
             Some(command) = commands.recv() => match command {
                 WorkerCommand::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
-                WorkerCommand::Adopt { .. } | WorkerCommand::EndKeepAlive { .. } => {}
+                WorkerCommand::Adopt { .. }
+                | WorkerCommand::EndKeepAlive { .. }
+                | WorkerCommand::SuspendKeepAlive { .. } => {}
                 WorkerCommand::Shutdown { grace, done } => {
                     let earliest = deadline.deadline().min(sleep(grace).deadline());
                     deadline.as_mut().reset(earliest);

@@ -58,7 +58,7 @@ impl Connection {
             is_tls_offloaded: false,
             called_service: None,
             accepted_at: worker.now(),
-            awaits_first_request: Cell::new(worker.is_closing()),
+            awaits_first_request: Cell::new(worker.is_keep_alive_disabled()),
             worker,
             requests: Cell::new(0),
             awaiting_response: Cell::new(0),
@@ -75,7 +75,7 @@ impl Connection {
 
     /// Whether the client is asked to send no further request.
     pub fn is_closing(&self) -> bool {
-        self.worker.is_closing() && (!self.awaits_first_request.get() || self.is_closing_idle())
+        self.worker.is_keep_alive_disabled() && (!self.awaits_first_request.get() || self.is_closing_idle())
     }
 
     /// Whether the connection should be closed now if it is idle.

@@ -188,15 +188,26 @@ impl RequestContext {
     }
 
     /// Awaits a replica's response. Returns `None` if `time_max` passes after the last progress of the request body.
-    /// The worker's tick ensures that this is polled then.
-    pub async fn await_response<F: Future>(&self, time_max: Duration, response: F) -> Option<F::Output> {
+    /// The worker's tick ensures that this is polled then, and that `on_half_close` is called repeatedly after the client
+    /// has stopped sending.
+    pub async fn await_response<F: Future>(
+        &self,
+        time_max: Duration,
+        response: F,
+        mut on_half_close: impl FnMut(),
+    ) -> Option<F::Output> {
         let activity = &self.channel.activity;
         let mut response = pin!(response);
         activity.start_response_timer(time_max);
         let output = poll_fn(|context| match response.as_mut().poll(context) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending if activity.is_response_overdue() => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                if activity.is_half_closed() {
+                    on_half_close();
+                }
+                Poll::Pending
+            }
         })
         .await;
 

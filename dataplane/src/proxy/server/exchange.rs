@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 use orca_model::id::ReplicaId;
 use orca_model::report::requests::RequestRecord;
@@ -69,6 +69,8 @@ pub struct Exchange {
     wait_before_close: Option<Duration>,
     /// The replica ended its response early.
     is_truncated: bool,
+    /// The diagnosis already has the request as an abandoned one.
+    is_sampled: bool,
     rejection: Option<Rejection>,
     /// The last attempt was the subrequest to an authorization service.
     is_authorizing: bool,
@@ -87,7 +89,11 @@ enum Outcome {
 }
 
 impl Exchange {
-    pub fn begin(request_context: RequestContext, request: &Request<ClientBody>) -> Exchange {
+    pub fn begin(
+        request_context: RequestContext,
+        request: &Request<ClientBody>,
+        accept: Option<&HeaderValue>,
+    ) -> Exchange {
         let target = request_context.target();
         let client = request_context.connection();
         let log_entry = client.worker.log.is_some().then(|| {
@@ -136,10 +142,11 @@ impl Exchange {
             bytes: 0,
             refusal_reason: None,
             target,
-            trace: RequestTrace::new(request),
+            trace: RequestTrace::with_accept(request, accept),
             response_wait: None,
             wait_before_close: None,
             is_truncated: false,
+            is_sampled: false,
             rejection: None,
             is_authorizing: false,
             log_entry,
@@ -212,9 +219,14 @@ impl Exchange {
         self.is_authorizing = is_authorizing;
     }
 
-    /// Records the destination of a replica's response if it is a redirect.
-    pub fn record_redirect(&mut self, status: StatusCode, headers: &HeaderMap) {
-        self.trace.record_redirect(status, headers);
+    /// Records the details of an external request that has not succeeded.
+    pub fn record_details(&mut self, headers: &HeaderMap, authority: &str, is_https: bool) {
+        self.trace.record_details(headers, authority, is_https);
+    }
+
+    /// Records what the diagnosis needs of the head of a replica's response.
+    pub fn record_response_head(&mut self, status: StatusCode, headers: &HeaderMap) {
+        self.trace.record_response_head(status, headers);
     }
 
     /// Records the response. The request is not sent to another replica.
@@ -324,12 +336,35 @@ impl Exchange {
         }
     }
 
+    /// Samples the request if its client has given up. A request that hangs would otherwise be sampled only after the
+    /// response timeout, because a closed HTTP/1 connection may be a half-close.
+    pub fn sample_abandonment(&mut self) {
+        let Some(counter_set) = self.counter_set.as_ref().filter(|_| !self.is_sampled && !self.is_authorizing) else {
+            return;
+        };
+
+        let wait = self.request_context.wait_before_half_close().unwrap_or_default() + CLOCK_RESOLUTION;
+        let record = self.trace.finish(RequestEnd {
+            at: Instant::now(),
+            status: None,
+            wait,
+            client_left_after: Some(wait),
+            is_truncated: false,
+            is_empty: false,
+        });
+        if record.is_abandoned {
+            counter_set.sample(self.replica, &record);
+            self.is_sampled = true;
+        }
+    }
+
     /// The request's record for the diagnosis. `None` if its result says nothing about the service's replicas.
     fn diagnosis_record(&self, status: Option<StatusCode>, ended: Instant, latency: Duration) -> Option<RequestRecord> {
         let is_overdue = self.rejection == Some(Rejection::ClientDeadline);
         let has_disconnected = self.status.is_none() && self.outcome == Outcome::ClientLeft;
         let wait = self.response_wait.unwrap_or_else(|| self.request_context.response_wait());
         let left_after = self.wait_before_close.or((has_disconnected || is_overdue).then_some(wait));
+        let left_after = left_after.filter(|_| !self.is_sampled);
         let record = self.trace.finish(RequestEnd {
             at: ended,
             status: status.filter(|_| !is_overdue),
@@ -337,6 +372,7 @@ impl Exchange {
             wait: latency.min(wait + CLOCK_RESOLUTION),
             client_left_after: left_after.map(|wait| wait + CLOCK_RESOLUTION),
             is_truncated: self.is_truncated,
+            is_empty: self.bytes == 0 && self.outcome == Outcome::Done,
         });
 
         let is_relevant = match (self.in_flight.is_some(), self.rejection) {
@@ -345,7 +381,9 @@ impl Exchange {
             (false, None) => record.is_abandoned,
             (false, Some(_)) => false,
         };
-        (is_relevant && !self.is_authorizing).then_some(record)
+        // A later failure shows why the client gave up.
+        let is_new = !self.is_sampled || record.is_failure();
+        (is_relevant && is_new && !self.is_authorizing).then_some(record)
     }
 }
 

@@ -71,9 +71,9 @@ impl ProxyResponse {
 
 /// Serves one client request.
 pub async fn serve(request_context: RequestContext, request: Request<ClientBody>) -> Response<CountedBody> {
-    let mut exchange = Exchange::begin(request_context.clone(), &request);
     let headers = request.headers();
     let accept = headers.get(header::ACCEPT).cloned();
+    let mut exchange = Exchange::begin(request_context.clone(), &request, accept.as_ref());
     let method = request.method().clone();
     let page_format = PageFormat { accept, method, call: Call::from_headers(headers) };
     let mut deadline = page_format.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
@@ -114,7 +114,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 
             proxy_request.add_auth_cookies(response.headers_mut());
             exchange.record_response(response.status());
-            exchange.record_redirect(response.status(), response.headers());
+            exchange.record_response_head(response.status(), response.headers());
             if page_format.call.is_none() {
                 return response.map(|content| CountedBody::new(content, exchange));
             }

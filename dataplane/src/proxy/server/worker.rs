@@ -110,7 +110,7 @@ pub struct Worker {
     free_keys: RefCell<Vec<usize>>,
     random: Cell<u64>,
     phase: Cell<Phase>,
-    /// Set once the worker is closing.
+    /// Set while keep-alive is suspended, and once the worker is closing.
     idle_deadline: Cell<Option<IdleDeadline>>,
     phase_changed: Notify,
     /// Open connections, including upgraded ones. A shutdown completes when the last one closes.
@@ -275,6 +275,19 @@ impl Worker {
         self.phase.get() != Phase::Serving
     }
 
+    /// Whether each connection is closed after its next response.
+    pub fn is_keep_alive_disabled(&self) -> bool {
+        self.idle_deadline.get().is_some()
+    }
+
+    /// Has no effect on a closing worker. The next tick wakes the connections.
+    pub fn suspend_keep_alive(&self, is_suspended: bool) {
+        if !self.is_closing() {
+            self.resume();
+            self.idle_deadline.set(is_suspended.then(|| IdleDeadline::for_stop(self.now())));
+        }
+    }
+
     pub fn is_accepting(&self) -> bool {
         matches!(self.phase.get(), Phase::Serving | Phase::LastRequests)
     }
@@ -407,7 +420,7 @@ impl Worker {
 
         for watched in self.watched.borrow().iter().flatten() {
             watched.activity.tick();
-            if self.is_closing() || watched.activity.is_due(timeouts) {
+            if self.is_keep_alive_disabled() || watched.activity.is_due(timeouts) {
                 watched.waker.wake_by_ref();
             }
         }

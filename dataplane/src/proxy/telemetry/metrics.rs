@@ -129,6 +129,11 @@ impl CounterSet {
         }
     }
 
+    /// Samples a request that has not ended yet.
+    pub fn sample(&self, replica: Option<ReplicaId>, record: &RequestRecord) {
+        self.0.lock().samples.entry(replica).or_default().record(record);
+    }
+
     pub fn record_defect(&self, defect: ResponseDefect) {
         let mut values = self.0.lock();
         values.mark_changed();

@@ -99,7 +99,9 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     ebpf_switch
         .clear()
         .map_err(|error| Failure::general("cannot remove the eBPF programs").with_cause(error.to_string()))?;
-    for table in [ebpf_switch.tproxy_table(), ebpf_switch.bridge_table()] {
+    for table in
+        [ebpf_switch.tproxy_table(), ebpf_switch.bridge_table(), orca_dataplane::floating_address::pause_table()]
+    {
         table
             .remove()
             .map_err(|error| Failure::general("cannot remove the nftables table").with_cause(error.to_string()))?;

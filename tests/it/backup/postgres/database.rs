@@ -12,7 +12,7 @@ pub const START_SCRIPT: &str = "if [ ! -s $PGDATA/PG_VERSION ]; then \
         su postgres -c '/usr/lib/postgresql/15/bin/initdb --no-sync --data-checksums --auth=scram-sha-256 \
             --username=$POSTGRES_USER --pwfile=/tmp/password $INITDB_OPTIONS' || exit; \
     fi; \
-    exec su postgres -c 'exec /usr/lib/postgresql/15/bin/postgres -h 0.0.0.0 -k /tmp -c jit=off'";
+    exec su postgres -c 'exec /usr/lib/postgresql/15/bin/postgres'";
 
 /// Four accounts fill a page of 8 KiB.
 const ACCOUNTS_PER_MEGABYTE: u64 = 489;

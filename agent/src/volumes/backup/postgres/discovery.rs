@@ -52,6 +52,7 @@ pub(super) struct PidFile {
 
 /// The server's main process, as seen from the node.
 struct Process {
+    replica: ReplicaId,
     container_root: PathBuf,
     /// Its directory in the container's `/proc`.
     directory: PathBuf,
@@ -80,8 +81,20 @@ pub(super) fn find_servers(members: &[SetMember], replicas: &[WritingReplica]) -
     found
 }
 
+/// The first server in one volume.
+pub(super) fn find_server_in(root: &Path, replicas: &[WritingReplica]) -> Result<Server, BackupModeError> {
+    let directories = list_directories(root);
+    let found = directories.iter().find_map(|directory| Some((directory, read_pid_file(directory)?)));
+    let (data, pid_file) = found.ok_or_else(|| BackupModeError::NoProcess(root.to_owned()))?;
+
+    // `pg_wal` and tablespaces may be in other volumes, so the WAL is reached through the container.
+    let process = Process::find(data, &pid_file, replicas)?;
+    let wal = process.resolve_directory(Path::new("pg_wal"))?;
+    process.describe_server(pid_file, PostgresDirectories { data: data.to_owned(), wal, tablespaces: Vec::new() })
+}
+
 /// The root and the directories below it. Symbolic links are not followed.
-pub(super) fn list_directories(root: &Path) -> Vec<PathBuf> {
+pub fn list_directories(root: &Path) -> Vec<PathBuf> {
     let mut directories = Vec::new();
     let mut pending = VecDeque::from([(root.to_owned(), 0)]);
 
@@ -138,12 +151,7 @@ pub(super) fn inspect_server(
     replicas: &[WritingReplica],
     all_directories: &[PathBuf],
 ) -> Result<Server, BackupModeError> {
-    let data_id = FileId::of(data)?;
-    let replica = replicas.iter().find(|replica| {
-        FileId::of(&Process::new(replica, pid_file.pid).working_directory()).is_ok_and(|id| id == data_id)
-    });
-    let replica = replica.ok_or_else(|| BackupModeError::NoProcess(data.to_owned()))?;
-    let process = Process::new(replica, pid_file.pid);
+    let process = Process::find(data, &pid_file, replicas)?;
 
     let wal = process.locate_directory(Path::new("pg_wal"), all_directories, data)?;
     let mut tablespaces = Vec::new();
@@ -152,19 +160,41 @@ pub(super) fn inspect_server(
         tablespaces.push(process.locate_directory(&name, all_directories, data)?);
     }
 
-    Ok(Server {
-        replica: replica.replica,
-        user: process.user()?,
-        psql: fs::read_link(process.directory.join("exe"))?.with_file_name("psql"),
-        pid_file,
-        directories: PostgresDirectories { data: data.to_owned(), wal, tablespaces },
-    })
+    process.describe_server(pid_file, PostgresDirectories { data: data.to_owned(), wal, tablespaces })
 }
 
 impl Process {
     fn new(replica: &WritingReplica, pid: u32) -> Process {
         let container_root = PathBuf::from(format!("/proc/{}/root", replica.pid));
-        Process { directory: container_root.join(format!("proc/{pid}")), container_root }
+        Process { replica: replica.replica, directory: container_root.join(format!("proc/{pid}")), container_root }
+    }
+
+    fn find(data: &Path, pid_file: &PidFile, replicas: &[WritingReplica]) -> Result<Process, BackupModeError> {
+        let data_id = FileId::of(data)?;
+        let mut processes = replicas.iter().map(|replica| Process::new(replica, pid_file.pid));
+
+        let found = processes.find(|process| FileId::of(&process.working_directory()).is_ok_and(|id| id == data_id));
+        found.ok_or_else(|| BackupModeError::NoProcess(data.to_owned()))
+    }
+
+    fn describe_server(&self, pid_file: PidFile, directories: PostgresDirectories) -> Result<Server, BackupModeError> {
+        let psql = fs::read_link(self.directory.join("exe"))?.with_file_name("psql");
+        Ok(Server { replica: self.replica, user: self.user()?, psql, pid_file, directories })
+    }
+
+    /// The path below `/proc` of a directory in the data directory, which can be a symbolic link.
+    fn resolve_directory(&self, name: &Path) -> io::Result<PathBuf> {
+        let path = self.working_directory().join(name);
+        // Releases before 10 have no `pg_wal`, and their backups do not lack it.
+        if !fs::symlink_metadata(&path)?.is_symlink() {
+            return Ok(path);
+        }
+
+        let target = fs::read_link(&path)?;
+        Ok(match target.strip_prefix("/") {
+            Ok(absolute) => self.container_root.join(absolute),
+            Err(_) => path.with_file_name(&target),
+        })
     }
 
     fn working_directory(&self) -> PathBuf {
@@ -184,16 +214,7 @@ impl Process {
         all_directories: &[PathBuf],
         data: &Path,
     ) -> Result<PathBuf, BackupModeError> {
-        let mut path = self.working_directory().join(name);
-        // Releases before 10 have no `pg_wal`, and their backups do not lack it.
-        if fs::symlink_metadata(&path)?.is_symlink() {
-            let target = fs::read_link(&path)?;
-            path = match target.strip_prefix("/") {
-                Ok(absolute) => self.container_root.join(absolute),
-                Err(_) => path.with_file_name(target),
-            };
-        }
-
+        let path = self.resolve_directory(name)?;
         let outside = BackupModeError::OutsideVolumes(name.display().to_string());
         let Ok(id) = FileId::of(&path) else { return Err(outside) };
         let in_place = Some(data.join(name)).filter(|path| !path.is_symlink());

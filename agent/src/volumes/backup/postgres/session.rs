@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_backup::BackupModeResult;
+use orca_model::backup::wal::SegmentName;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
@@ -27,6 +28,12 @@ const DESCRIBE_SERVER: &str = "\
     SELECT count(set_config(name, '0', false)) FROM pg_settings \
     WHERE name IN ('idle_session_timeout', 'lock_timeout', 'transaction_timeout') \\gset\n\
     SELECT json_build_object('version', current_setting('server_version_num')::int, 'is_standby', pg_is_in_recovery());";
+
+/// The commit must not wait for a standby.
+const SWITCH_SEGMENT: &str = "\
+    SET synchronous_commit = local;\n\
+    SELECT txid_current() \\gset\n\
+    SELECT to_json(pg_walfile_name(pg_switch_wal()));";
 
 /// Dropping the session ends backup mode and drops the slot.
 pub(super) struct Session {
@@ -64,6 +71,13 @@ impl Session {
     pub async fn stop_backup(&mut self) -> Result<BackupModeResult, BackupModeError> {
         request(&mut self.psql, &self.stop_request).await
     }
+}
+
+/// Commits a transaction, and completes the segment that has it. A recovery stops at the first commit after its target
+/// time, and fails if there is none.
+pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<SegmentName, BackupModeError> {
+    let mut psql = docker.exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
+    request(&mut psql, SWITCH_SEGMENT).await
 }
 
 fn connect_request(server: &Server) -> ExecRequest {

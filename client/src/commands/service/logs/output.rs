@@ -95,6 +95,7 @@ pub fn event_style(kind: EventKind) -> TextStyle {
         | EventKind::NotifyFailed
         | EventKind::BackupWarning
         | EventKind::HostRepaired
+        | EventKind::PublicAddressChanged
         | EventKind::LogsLost => TextStyle::Yellow,
     }
 }

@@ -2,6 +2,7 @@
 
 mod consistency;
 mod download;
+pub(super) mod moment;
 mod source;
 mod volume;
 
@@ -54,6 +55,10 @@ pub struct BackupRestoreArgs {
     /// Backup ID or a prefix of it, as listed by `orca backup list --all` [default: the latest backup]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
+    /// Recover a PostgreSQL database to this moment from its archived WAL: a local time (2026-03-01 14:32), a time with an
+    /// offset, a duration before now (10m), or `latest`
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["state", "to", "path", "if_lost"])]
+    pub at: Option<String>,
     /// Restore only the service's volumes that are lost or missing, and never replace data
     #[arg(long, requires = "service", conflicts_with_all = ["state", "node", "snapshot"])]
     pub if_lost: bool,
@@ -73,12 +78,14 @@ pub(super) async fn run(
             .map_err(|reason| reason.failure("the download is cancelled, and the directory is incomplete"))?;
     }
 
+    let at = args.at.as_deref().map(|text| moment::resolve(text, output)).transpose()?;
+
     if args.volume.is_some() || args.into.is_some() || args.path.is_some() {
         let source = backup_source(session, &args).await?;
         let into = source::resolve_target(&source.volume, args.into.as_deref())?;
         let target = args.node.map(|node| RestoreTarget { node, force: args.force });
 
-        let request = VolumeRestore { source, into, target };
+        let request = VolumeRestore { source, into, target, at };
         volume::confirm(session, &request, output).await?;
         return follow_restore(session, &Request::RestoreVolume(Box::new(request)), "orca events", global, output)
             .await;
@@ -101,17 +108,19 @@ pub(super) async fn run(
         return run_with_limit(global, Box::pin(follow(session, output, &request))).await?.exit_code();
     }
 
-    let backup = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
+    let backup = moment::describe_source(snapshot.as_deref(), at);
     let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
-    consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| {
-        volume.services.contains(&service)
-    })
-    .await;
+    if at.is_none() {
+        consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| {
+            volume.services.contains(&service)
+        })
+        .await;
+    }
     output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
 
     let target = node.map(|node| RestoreTarget { node, force });
     let events = format!("orca events {service}");
-    let request = Request::RestoreBackup { service, snapshot, target };
+    let request = Request::RestoreBackup { service, snapshot, target, at };
     follow_restore(session, &request, &events, global, output).await
 }
 

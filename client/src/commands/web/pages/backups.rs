@@ -104,6 +104,7 @@ mod tests {
             services: Vec::new(),
             node: Some("n1".to_owned()),
             snapshots: Vec::new(),
+            recoverable: Vec::new(),
         };
         let repository = Some("/mnt/backups".to_owned());
         let read_errors = vec!["n2 is not connected".to_owned()];

@@ -112,6 +112,7 @@ fn replica_row(service: &ServiceStatus, replica: &ReplicaStatus) -> Row {
 
 fn details_section(node: &NodeStatus) -> Section {
     let mut fields = vec![("Address", Text::plain(&node.address))];
+    fields.extend(node.floating_addresses.iter().map(|address| ("Floating address", Text::plain(address.to_string()))));
     if let Some(facts) = current_facts(node) {
         fields.push(("CPU", cpu_text(facts)));
         fields.push(("Memory", memory_text(facts)));

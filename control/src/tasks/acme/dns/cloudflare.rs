@@ -1,5 +1,8 @@
-//! TXT records through version 4 of Cloudflare's API.
+//! TXT and address records through version 4 of Cloudflare's API.
 
+mod addresses;
+
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,25 +25,20 @@ pub struct Cloudflare {
     client: Client,
     api: String,
     zone: String,
+    /// The path of the zone's records, once it is known.
+    records_path: OnceLock<String>,
     token: Zeroizing<String>,
 }
 
 impl Cloudflare {
     pub fn new(client: Client, zone: &str, token: Zeroizing<String>) -> Cloudflare {
-        Cloudflare { client, api: API.to_owned(), zone: zone.to_owned(), token }
+        Cloudflare { client, api: API.to_owned(), zone: zone.to_owned(), records_path: OnceLock::new(), token }
     }
 
     pub async fn add(&self, name: &str, value: &str) -> Result<(), DnsError> {
         let records = self.records_path().await?;
         let record = json!({ "type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL });
-        match self.call(Method::POST, &records, Bytes::from(record.to_string())).await {
-            Ok(_) => Ok(()),
-            // An interrupted order may have left the same record.
-            Err(DnsError::CloudflareRefused { code: Some(code), .. }) if DUPLICATE_RECORD_CODES.contains(&code) => {
-                Ok(())
-            }
-            Err(error) => Err(error),
-        }
+        self.create(&records, &record).await
     }
 
     pub async fn remove(&self, name: &str, value: &str) -> Result<(), DnsError> {
@@ -51,12 +49,27 @@ impl Cloudflare {
         Ok(())
     }
 
+    /// An interrupted attempt may have left the same record.
+    async fn create(&self, path: &str, record: &Value) -> Result<(), DnsError> {
+        match self.call(Method::POST, path, Bytes::from(record.to_string())).await {
+            Ok(_) => Ok(()),
+            Err(DnsError::CloudflareRefused { code: Some(code), .. }) if DUPLICATE_RECORD_CODES.contains(&code) => {
+                Ok(())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn records_path(&self) -> Result<String, DnsError> {
+        if let Some(path) = self.records_path.get() {
+            return Ok(path.clone());
+        }
+
         let zones = self.call(Method::GET, &format!("/zones?name={}", self.zone), Bytes::new()).await?;
         // Another account may have a pending or moved zone of the same name, which serves no queries.
         let active = zones.as_array().into_iter().flatten().find(|zone| zone["status"] == "active");
         match active.unwrap_or(&zones[0])["id"].as_str() {
-            Some(id) => Ok(format!("/zones/{id}/dns_records")),
+            Some(id) => Ok(self.records_path.get_or_init(|| format!("/zones/{id}/dns_records")).clone()),
             None => Err(DnsError::CloudflareZoneNotFound { zone: self.zone.clone() }),
         }
     }

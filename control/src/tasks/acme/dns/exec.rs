@@ -1,72 +1,66 @@
-//! Runs the operator's program to change a record. The arguments are those of lego's `exec` provider, so that existing
-//! scripts work.
+//! Runs the operator's program to read or change records. For TXT records, the arguments are those of lego's `exec`
+//! provider, so that existing scripts work.
 
-use std::pin::pin;
-use std::process::Stdio;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use orca_outbound::PROXY_VARIABLES;
-use tokio::io::AsyncReadExt as _;
-use tokio::process::Command;
-use tokio::time::timeout;
+use orca_cluster::public_dns::{RecordSet, Target};
+use orca_model::spec::public_dns::RecordType;
 
+use crate::program;
 use crate::tasks::acme::error::DnsError;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the error output is still read after a failure.
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of the end of the error output is kept.
-const OUTPUT_BYTES_MAX: usize = 4096;
 
 pub async fn run(program: &str, action: &str, name: &str, value: &str) -> Result<(), DnsError> {
-    let mut command = Command::new(program);
-    // The server's environment may contain the unseal key.
-    command.args([action, format!("{name}.").as_str(), value]).env_clear();
-    for variable in ["PATH", "HOME"].into_iter().chain(PROXY_VARIABLES) {
-        if let Some(value) = std::env::var_os(variable) {
-            command.env(variable, value);
-        }
-    }
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    program::run(program, &[action, &format!("{name}."), value], TIMEOUT).await?;
+    Ok(())
+}
 
-    let mut child = command.spawn().map_err(|error| DnsError::ProgramSpawn { program: program.to_owned(), error })?;
-    let mut stderr = child.stderr.take().expect("it is piped");
-    let mut output: Vec<u8> = Vec::new();
+pub async fn read_addresses(program: &str, target: &Target) -> Result<RecordSet, DnsError> {
+    let name = format!("{}.", target.name);
+    let output = program::run(program, &["get-addresses", &name, target.record_type.name()], TIMEOUT).await?;
 
-    let finished = async {
-        let mut reading = pin!(async {
-            while stderr.read_buf(&mut output).await.is_ok_and(|count| count > 0) {
-                output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
-            }
-        });
-        // A background process, such as a shared SSH connection, may keep the pipe open after the program exits.
-        let exited = tokio::select! {
-            () = &mut reading => None,
-            status = child.wait() => Some(status),
+    parse_addresses(&output, target.record_type)
+        .map_err(|line| DnsError::ProgramOutput { program: program.to_owned(), line: program::printable_line(line) })
+}
+
+pub async fn replace_addresses(program: &str, target: &Target, desired: &BTreeSet<IpAddr>) -> Result<(), DnsError> {
+    let name = format!("{}.", target.name);
+    let ttl = target.ttl_secs.to_string();
+    let addresses: Vec<String> = desired.iter().map(ToString::to_string).collect();
+
+    let mut arguments = vec!["set-addresses", name.as_str(), target.record_type.name(), ttl.as_str()];
+    arguments.extend(addresses.iter().map(String::as_str));
+    program::run(program, &arguments, TIMEOUT).await?;
+    Ok(())
+}
+
+/// Each line has an address and an optional TTL. The error is the first invalid line.
+fn parse_addresses(output: &str, record_type: RecordType) -> Result<RecordSet, &str> {
+    let mut records = RecordSet::default();
+    for line in output.lines() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (address, ttl_secs) = match words[..] {
+            [] => continue,
+            [address] => (address, None),
+            [address, ttl] => (address, Some(ttl.parse::<u32>().map_err(|_| line)?)),
+            _ => return Err(line),
         };
-        let Some(status) = exited else { return child.wait().await };
-        if !status.as_ref().is_ok_and(|status| status.success()) {
-            let _ = timeout(OUTPUT_TIMEOUT, reading).await;
-        }
-        status
-    };
 
-    let outcome = timeout(TIMEOUT, finished).await;
-    let status =
-        outcome.map_err(|_| DnsError::ProgramTimeout { program: program.to_owned(), seconds: TIMEOUT.as_secs() })?;
-    let status = status.map_err(|error| DnsError::ProgramWait { program: program.to_owned(), error })?;
-    if status.success() {
-        return Ok(());
+        let address = address.parse().ok().filter(|address| RecordType::of(*address) == record_type);
+        records.addresses.insert(address.ok_or(line)?);
+        records.ttl_secs = records.ttl_secs.max(ttl_secs);
     }
-
-    let output = String::from_utf8_lossy(&output);
-    let last_line = output.trim().lines().next_back().unwrap_or("no error output").replace(char::is_control, " ");
-    Err(DnsError::ProgramFailed { program: program.to_owned(), status, last_line })
+    Ok(records)
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
+
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -86,5 +80,39 @@ mod tests {
         run(program, "present", "a.test", "v").await.unwrap();
         let error = run(program, "cleanup", "a.test", "v").await.unwrap_err().to_string();
         assert_eq!(error, format!("{program} failed (exit status: 3): cleanup a.test. v []"));
+    }
+
+    #[tokio::test]
+    async fn the_program_stores_and_lists_addresses() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("hook");
+        let program = path.to_str().unwrap();
+        let script = "#!/bin/sh\nfile=\"$0-$2$3\"\nif [ \"$1\" = get-addresses ]; then cat \"$file\"; exit; fi\n\
+                      ttl=$4\nshift 4\nfor address; do echo \"$address $ttl\"; done >\"$file\"\n";
+        std::fs::write(&path, script).unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
+
+        let target = Target { name: "a.test".to_owned(), record_type: RecordType::A, ttl_secs: 30 };
+        let addresses = BTreeSet::from([IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])]);
+        replace_addresses(program, &target, &addresses).await.unwrap();
+        assert_eq!(read_addresses(program, &target).await.unwrap(), RecordSet { addresses, ttl_secs: Some(30) });
+
+        for line in ["OK", "2001:db8::1", "192.0.2.1 soon", "192.0.2.1 60 A"] {
+            std::fs::write(directory.path().join("hook-a.test.A"), line).unwrap();
+            let error = read_addresses(program, &target).await.unwrap_err().to_string();
+            assert!(error.contains(&format!("printed `{line}` for get-addresses")), "{error}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(48), ..ProptestConfig::default() })]
+
+        #[test]
+        fn addresses_are_read_as_they_were_printed(numbers: Vec<u128>) {
+            let addresses: BTreeSet<IpAddr> = numbers.iter().map(|number| IpAddr::from(number.to_be_bytes())).collect();
+            let lines: Vec<String> = addresses.iter().map(|address| format!(" {address}\r\n\n")).collect();
+            let output = lines.concat();
+            prop_assert_eq!(parse_addresses(&output, RecordType::Aaaa), Ok(RecordSet { addresses, ttl_secs: None }));
+        }
     }
 }

@@ -8,6 +8,7 @@ use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::volume_move::{Destination, VolumeGroup, VolumeMove, VolumeMovePhase};
+use orca_model::volume::copy_history::MovedGenerations;
 use orca_model::volume::{RetainedCopy, RetainedReason, VolumeStatus};
 
 use crate::apply::StateChange;
@@ -73,7 +74,16 @@ impl StateChange<'_> {
             copies.insert(volume, NewCopy { generation, location, previous: None });
         }
 
+        let archived = copies.keys().filter_map(|volume| Some((volume.clone(), self.state.wal_archiving_of(volume)?)));
+        let archived = Vec::from_iter(archived);
+
         self.switch_volumes(volume_move.to, copies, RetainedReason::Superseded, None)?;
+        // A moved database continues its WAL archive.
+        for (volume, archiving) in archived {
+            let record = self.state.volumes.get_mut(&volume).expect("it was just switched");
+            record.copy_history.moves =
+                Some(MovedGenerations { first: archiving.source.generation, last: record.generation });
+        }
         self.end_volume_move();
         Ok(())
     }

@@ -51,13 +51,17 @@ fn apply(state: &mut State, command: Command) -> Result<(), Refusal> {
 impl MoveFixture {
     /// A move whose services are stopped for the final copy.
     fn new() -> MoveFixture {
+        MoveFixture::of(FILE)
+    }
+
+    fn of(file: &str) -> MoveFixture {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for name in ["a", "b"] {
             apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))))
                 .unwrap();
         }
 
-        deploy(&mut state, "shop", FILE);
+        deploy(&mut state, "shop", file);
         let from = NodeId(1);
         let to = NodeId(2);
         let location = Location::of_named_volume(&data_volume());
@@ -119,6 +123,21 @@ fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
     // The leader may not have learned that the switch was committed.
     fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "timeout".to_owned() }).unwrap();
     assert_eq!(fixture.copies(), (fixture.to, 2, (fixture.from, RetainedReason::Superseded, false)));
+}
+
+#[test]
+fn a_move_continues_the_wal_archive_a_restore_starts_another_and_a_rehearsal_has_none() {
+    let mut fixture = MoveFixture::of(&FILE.replace("image = \"db:1\"", "image = \"db:1\"\nbackup.archive_wal = true"));
+    let original = fixture.state.wal_archiving_of(&data_volume()).unwrap();
+
+    fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
+    assert_eq!(fixture.state.wal_archiving_of(&data_volume()), Some(original));
+
+    fixture.state.volumes.get_mut(&data_volume()).unwrap().generation += 1;
+    assert_eq!(fixture.state.wal_archiving_of(&data_volume()).unwrap().source.generation, 3);
+
+    fixture.state.recovery.is_rehearsal = true;
+    assert_eq!(fixture.state.wal_archiving_of(&data_volume()), None);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! (a test restore).
 
 pub mod node;
+pub mod recovery;
 #[cfg(test)]
 mod removal_tests;
 pub mod selection;
@@ -227,9 +228,14 @@ pub fn drill_snapshots(
 
 /// The check of a service that has a `check` command.
 pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
+    let backup = state.services.get(name)?.spec().backup.as_ref().filter(|backup| !backup.check.is_empty())?;
+    temporary_container(state, name, backup.check.clone(), backup.check_timeout.unwrap_or(ServiceBackup::CHECK_TIMEOUT))
+}
+
+/// A container with the image of a service, which runs a command on restored copies of its volumes.
+fn temporary_container(state: &State, name: &ServiceName, command: Vec<String>, timeout: Duration) -> Option<Check> {
     let deployed = state.services.get(name)?;
     let spec = deployed.spec();
-    let backup = spec.backup.as_ref().filter(|backup| !backup.check.is_empty())?;
     let Workload::Container(mut container) = workload(spec, deployed.target_record()) else { return None };
     set_image_user(&mut container, state, name);
 
@@ -239,8 +245,8 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
     let env = spec.env.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.resolve(|_| None).ok()?)));
 
     Some(Check {
-        command: backup.check.clone(),
-        timeout: backup.check_timeout.unwrap_or(ServiceBackup::CHECK_TIMEOUT),
+        command,
+        timeout,
         container,
         env: env.collect(),
         resources: spec.resources,

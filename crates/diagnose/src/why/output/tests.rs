@@ -104,7 +104,85 @@ fn frequent_messages_do_not_displace_a_traceback() {
     output.extend((0..300).map(|number| format!("{number} error: slow query")));
     let texts: Vec<&str> = output.iter().map(String::as_str).collect();
 
-    assert_eq!(relevant_lines(&texts), BTreeSet::from([1, 2, 302, 303]));
+    assert_eq!(relevant_lines(&texts), BTreeSet::from([1, 2, 300, 301, 302, 303]));
+}
+
+#[test]
+fn the_most_informative_line_of_a_serving_process_is_selected() {
+    let diagnosis = Diagnosis::new(Code::Errors, "requests fail", "read its log");
+    for (output, expected) in [
+        ("jinja2.exceptions.TemplateNotFound: cart.html\nERROR request failed", "TemplateNotFound"),
+        ("[error] rewrite cycle\n[error] open() \"/srv/a\" failed (2: No such file or directory)", "rewrite cycle"),
+        ("INFO started\nWARNING: [pool www] server reached pm.max_children setting (5)", "max_children"),
+        (
+            "a.OperationalError: server closed the connection unexpectedly\na.InterfaceError: connection already closed",
+            "already closed",
+        ),
+        ("Error: read ECONNRESET\nValueError: no cart\nValueError: no cart\nValueError: no cart", "no cart"),
+        ("INFO started\nWARN the token was issued in the future\nINFO request", "in the future"),
+        ("ERROR job 1 is stuck\nERROR job 2 is stuck\nERROR job 3 is stuck\nERROR unknown coupon", "job 3"),
+    ] {
+        let line = decisive_line_of(&diagnosis, &lines(output)).expect(output);
+        assert!(line.text.contains(expected), "{output}: {line:?}");
+    }
+}
+
+#[test]
+fn only_a_repeated_line_that_clients_cannot_cause_confirms_a_suspicion() {
+    use Confirmation::{AnyFailure, Bug, Fault, Limit, Rejection};
+
+    let others = [reachable_service("shop/cache", "redis:7", 6379, true)];
+    for (confirmation, output, is_confirmed) in [
+        (Limit, "WARN accept: too many open files", true),
+        (Limit, "ERROR:  relation \"carts\" does not exist", false),
+        (Fault, "ERROR cannot send mail: connect ECONNREFUSED 127.0.0.1:25", true),
+        (Fault, "WARN dial tcp cache:6380: connection refused", true),
+        (Fault, "WARN dial tcp geo.example.com:443: connection refused", false),
+        (Fault, "ERROR geo.example.com:443: connection refused, using the fallback", false),
+        (Fault, "ERROR hook.example.com:443: connection refused\nINFO webhook delivered", false),
+        (Fault, "ERROR invalid password for ann", false),
+        (Fault, "TypeError: a is null", false),
+        (Bug, "TypeError: a is null", true),
+        (Bug, "BrokenPipeError: [Errno 32] Broken pipe", false),
+        (Bug, "ERROR invalid coupon code", false),
+        (AnyFailure, "WARN job 71 was rejected by the bank", true),
+        (AnyFailure, "WARN job 71 was rejected by the bank\nINFO job 72 done", false),
+        (Rejection, "WARNING Forbidden (Origin checking failed - https://shop.test): /login/", true),
+        (Rejection, "WARNING Forbidden (CSRF token missing.): /login/", false),
+    ] {
+        assert!(confirming_line(confirmation, &lines(output), &others).is_none(), "once: {output}");
+        let repeated = lines(&[output; 3].join("\n"));
+        assert_eq!(confirming_line(confirmation, &repeated, &others).is_some(), is_confirmed, "{output}");
+    }
+}
+
+#[test]
+fn a_lack_of_output_is_a_problem_only_after_the_end_of_a_thread_or_a_connection() {
+    for (output, expected) in [
+        ("Exception in thread consumer:\nTraceback (most recent call last):\nKeyError: 'id'", true),
+        ("ERROR amqp: connection lost", true),
+        ("ERROR dial tcp db:5432: connection refused, retrying", false),
+        ("ValueError: the address is not valid", false),
+    ] {
+        assert_eq!(confirming_line(Confirmation::Halt, &lines(output), &[]).is_some(), expected, "{output}");
+    }
+}
+
+#[test]
+fn the_trace_of_an_optional_task_is_not_evidence() {
+    for (header, is_kept) in [("ERROR failed to export spans", false), ("ERROR failed to send the order", true)] {
+        let output = [header, "Traceback (most recent call last):", "  File \"a.py\"", "OSError: Connection refused"];
+        assert_eq!(relevant_lines(&output).contains(&3), is_kept, "{header}");
+
+        let output = [header, "    at connect (node:net:1:2) {", "  code: 'ECONNREFUSED',", "}"];
+        assert_eq!(relevant_lines(&output).contains(&2), is_kept, "{header}");
+    }
+}
+
+#[test]
+fn a_connection_that_succeeded_later_is_no_error_of_the_start() {
+    let output = lines("WARN no mail host is set\nERROR db:5432: connection refused\nconnected to db\nlistening on 80");
+    assert_eq!(startup_line(&output).unwrap().text, "WARN no mail host is set");
 }
 
 #[test]

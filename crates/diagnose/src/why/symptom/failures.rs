@@ -11,10 +11,15 @@ use crate::why::probe::timeout_fix;
 /// The fewest failures per minute, and their least percentage, that are reported for a busy service.
 pub(super) const FAILURES_MIN: u64 = 10;
 pub(super) const PERCENT_MIN: u64 = 5;
+/// The same for a service with little traffic.
+const INTERMITTENT_FAILURES_MIN: u64 = 5;
+const INTERMITTENT_PERCENT_MIN: u64 = 8;
 /// The percentage if the previous revision had far fewer failures.
 const REGRESSION_PERCENT_MIN: u64 = 2;
 /// A revision with fewer requests is no basis for a comparison.
 const COMPARISON_REQUESTS_MIN: u64 = 3;
+/// This many consecutive empty pages are reported.
+const EMPTY_RUN_MIN: usize = 6;
 /// This many consecutive failures are an outage.
 const OUTAGE_RUN_MIN: usize = 5;
 
@@ -25,16 +30,15 @@ pub(super) fn judge(subject: &Subject<'_>) -> Option<Symptom> {
     let requests: Vec<&RequestRecord> = considered.filter(|request| is_from_user(request)).collect();
     let tally = Tally::new(&requests, RequestRecord::is_failure);
 
-    let is_busy = is_frequent_in_minute(subject, tally.as_ref());
+    let is_in_latest = tally.as_ref().is_some_and(|tally| is_current(subject, tally));
+    let is_busy = is_frequent_in_minute(subject, tally.as_ref(), is_in_latest);
     let mut symptom = match &tally {
         _ if is_busy => {
             let share = format!("{} of its {}", format_thousands(minute.failures), format_thousands(minute.requests));
             let is_critical = is_majority(minute) || tally.as_ref().is_some_and(is_outage);
             describe(subject, format!("{share} requests in the last minute"), tally.as_ref()).critical_if(is_critical)
         }
-        Some(tally) if is_current(subject, tally) => {
-            describe(subject, tally.share_text(), Some(tally)).critical_if(is_outage(tally))
-        }
+        Some(tally) if is_in_latest => describe(subject, tally.share_text(), Some(tally)).critical_if(is_outage(tally)),
         Some(_) | None => return None,
     };
 
@@ -50,6 +54,32 @@ pub(super) fn judge(subject: &Subject<'_>) -> Option<Symptom> {
         symptom.introduced_by = Some(change.current);
     }
     Some(symptom)
+}
+
+/// Pages without content, as when a web server does not pass the script to PHP. Other paths may be empty by design.
+pub(super) fn judge_empty(subject: &Subject<'_>) -> Option<Symptom> {
+    let pages = subject.window.records().filter(|request| request.is_success() && is_page(request));
+    let requests: Vec<&RequestRecord> = pages.collect();
+    let tally = Tally::new(&requests, |request| request.is_empty)?;
+    if tally.affected_run < EMPTY_RUN_MIN || !tally.is_recent(None, subject.service.view.now) {
+        return None;
+    }
+
+    let cause = format!("{} for pages got status 200 and an empty body", tally.share_text());
+    let fix = format!(
+        "read its log: orca logs {} --tail 50; for PHP, check that the web server passes SCRIPT_FILENAME",
+        subject.log_source
+    );
+    let mut symptom = Symptom::warning(SymptomKind::ServerErrors, tally.first_at(), cause, fix);
+    symptom.paths = tally.path_names();
+    symptom.evidence.push(tally.path_evidence());
+    symptom.has_never_worked = tally.count() == tally.total;
+    Some(symptom)
+}
+
+fn is_page(request: &RequestRecord) -> bool {
+    let path = request.path.as_str();
+    !request.is_write && (request.path.is_root() || path.ends_with(".php") || path.ends_with(".html"))
 }
 
 /// Requests that found no replica that accepts connections, although one is ready.
@@ -95,14 +125,19 @@ pub(super) fn is_frequent(failures: u64, total: u64, percent_min: u64) -> bool {
     failures >= FAILURES_MIN && failures.saturating_mul(100) >= total.saturating_mul(percent_min)
 }
 
-fn is_frequent_in_minute(subject: &Subject<'_>, tally: Option<&Tally<'_>>) -> bool {
+fn is_frequent_in_minute(subject: &Subject<'_>, tally: Option<&Tally<'_>>, is_in_latest: bool) -> bool {
     let minute = &subject.window.last_minute;
     let is_regression = regression(subject, failure_share(minute)).is_some();
     let percent_min = if is_regression { REGRESSION_PERCENT_MIN } else { PERCENT_MIN };
 
     let successes = tally.map_or(subject.window.latest.len(), clean_run) as u64;
     let is_short_burst = tally.is_some_and(|tally| tally.has_recovered() && tally.count() as u64 >= minute.failures);
-    is_frequent(minute.failures, minute.requests, percent_min)
+    let is_intermittent = !is_in_latest
+        && tally.is_some()
+        && minute.failures >= INTERMITTENT_FAILURES_MIN
+        && minute.failures.saturating_mul(100) >= minute.requests.saturating_mul(INTERMITTENT_PERCENT_MIN);
+
+    (is_intermittent || is_frequent(minute.failures, minute.requests, percent_min))
         && !has_recovered(minute.failures, minute.requests, successes)
         && !is_short_burst
 }
@@ -136,6 +171,7 @@ fn describe(subject: &Subject<'_>, share: String, tally: Option<&Tally<'_>>) -> 
 
     let since = window.failing_since.unwrap_or(subject.service.view.now);
     let mut symptom = Symptom::warning(kind, since, format!("{share} {effect}"), fix);
+    symptom.has_never_worked = subject.total.successes == 0;
     symptom.nodes = window.entry_nodes(RequestRecord::is_failure);
     symptom.paths = tally.map(Tally::path_names).unwrap_or_default();
     symptom.evidence.extend(tally.map(Tally::path_evidence));

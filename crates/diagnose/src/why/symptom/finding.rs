@@ -23,6 +23,27 @@ pub struct Symptom {
     pub nodes: Vec<NodeId>,
     /// The template that has had the symptom from its start, if the previous one did not have it.
     pub introduced_by: Option<Revision>,
+    /// The affected requests have never worked with this revision, so the cause may have been logged at its start.
+    pub has_never_worked: bool,
+    /// Set for a suspicion, which is reported only if the log has such a line.
+    pub confirmation: Option<Confirmation>,
+}
+
+/// The log lines that confirm a suspicion. From `Limit` on, each kind includes the previous one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Confirmation {
+    /// The end of a thread or of a connection. Unlike the others, it need not be repeated.
+    Halt,
+    /// A setting that makes the application reject valid requests.
+    Rejection,
+    /// An exhausted resource.
+    Limit,
+    /// A recognized error that no client can cause.
+    Fault,
+    /// An exception that shows a programming error.
+    Bug,
+    /// Any error or warning, if no line reports finished work.
+    AnyFailure,
 }
 
 /// The kinds of symptoms. Among those of equal severity, the first is the worst.
@@ -60,7 +81,13 @@ impl Symptom {
             paths: Vec::new(),
             nodes: Vec::new(),
             introduced_by: None,
+            has_never_worked: false,
+            confirmation: None,
         }
+    }
+
+    pub(super) fn if_confirmed_by(self, confirmation: Confirmation) -> Symptom {
+        Symptom { confirmation: Some(confirmation), ..self }
     }
 
     pub(super) fn critical_if(self, is_critical: bool) -> Symptom {

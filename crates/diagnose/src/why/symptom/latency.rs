@@ -1,15 +1,16 @@
 //! Responses that start late, and clients that stop waiting for them. Some endpoints wait by design, such as long polls
-//! and report generators. They are recognized by being the exception: one or two paths of a service that is otherwise
-//! quick.
+//! and report generators. They are recognized by their names, or by being the exception: one or two paths of a service
+//! that is otherwise quick.
 
 use std::time::Duration;
 
 use orca_model::human::{format_thousands, latency};
-use orca_model::report::requests::{QUICK_WAIT_MAX, RequestCounts, RequestRecord};
+use orca_model::report::requests::{QUICK_WAIT_MAX, RequestCounts, RequestPath, RequestRecord};
+use orca_model::report::symptoms::Throttling;
 use orca_model::report::traffic::Histogram;
 
 use super::finding::{Symptom, SymptomKind};
-use super::measurements::{COUNTING_PERIOD, Subject};
+use super::measurements::{COUNTING_PERIOD, NodeSymptoms, Subject};
 use super::tally::{Tally, is_from_user};
 
 /// A page that takes this long is slow whatever the service's past.
@@ -25,18 +26,46 @@ const AFFECTED_MIN: usize = 5;
 /// This many consecutive slow responses are unusual even for a service of which half the responses are slow.
 const LONG_RUN_MIN: usize = 15;
 const EXCEPTIONAL_PATHS_MAX: usize = 2;
+/// The fewest moderately slow pages that are reported without a comparison.
+const SLOW_PAGES_MIN: usize = 10;
+/// Five seconds of scheduler periods. A quiet service runs in few of them.
+const THROTTLED_PERIODS_MIN: u64 = 50;
+/// The starts of the words in paths that wait for an event.
+const WAITING_WORDS: &str =
+    "notification message change next inbox queue receive dequeue feed hold long tail poll wait event update";
+/// The same for paths whose work takes long.
+const LENGTHY_WORDS: &str = "report export download generat render convert import upload backup batch bulk completion \
+                             chat predict infer transcri pdf archive zip build analy";
 
 pub(super) fn judge(subject: &Subject<'_>) -> Option<Symptom> {
     let timed = subject.window.records().filter(|request| request.wait_us.is_some());
     let considered = timed.filter(|request| !request.is_failure() && !request.is_client_error());
     let requests: Vec<&RequestRecord> = considered.filter(|request| is_from_user(request)).collect();
 
-    let tally = very_slow(subject, &requests).or_else(|| slower_than_before(subject, &requests))?;
+    let tally = very_slow(subject, &requests)
+        .or_else(|| slower_than_before(subject, &requests))
+        .or_else(|| mostly_slow(subject, &requests))
+        .or_else(|| slow_while_throttled(subject, &requests))?;
     Some(describe(subject, &tally))
 }
 
 pub(super) fn is_delayed(request: &RequestRecord) -> bool {
     request.is_abandoned || request.wait() >= Some(NOTICEABLE_WAIT_MIN)
+}
+
+/// Whether the name of a path suggests a long poll.
+pub(super) fn may_wait(path: RequestPath) -> bool {
+    has_word(path, WAITING_WORDS)
+}
+
+/// Whether the name of a path suggests a long poll or lengthy work.
+pub(super) fn may_take_long(path: RequestPath) -> bool {
+    may_wait(path) || has_word(path, LENGTHY_WORDS)
+}
+
+fn has_word(path: RequestPath, starts: &str) -> bool {
+    let path = path.as_str().to_ascii_lowercase();
+    path.split(['/', '-', '_', '.']).any(|word| starts.split(' ').any(|start| word.starts_with(start)))
 }
 
 fn very_slow<'a>(subject: &Subject<'_>, requests: &[&'a RequestRecord]) -> Option<Tally<'a>> {
@@ -54,6 +83,30 @@ fn slower_than_before<'a>(subject: &Subject<'_>, requests: &[&'a RequestRecord])
     let is_widespread = tally.count() >= AFFECTED_MIN && (tally.is_majority() || tally.affected_run >= AFFECTED_MIN);
     let is_regression = was_quicker(subject, &tally) || was_previous_revision_quicker(subject, &tally);
     (is_widespread && is_regression && is_current(subject, requests, &tally)).then_some(tally)
+}
+
+fn mostly_slow<'a>(subject: &Subject<'_>, requests: &[&'a RequestRecord]) -> Option<Tally<'a>> {
+    let tally = Tally::new(requests, |request| !request.is_write && request.is_slow())?;
+    let is_widespread = tally.count() >= SLOW_PAGES_MIN && tally.count() * 4 >= tally.total * 3;
+    (is_widespread && is_current(subject, requests, &tally)).then_some(tally)
+}
+
+/// A shorter wait counts if the CPU limit explains it.
+fn slow_while_throttled<'a>(subject: &Subject<'_>, requests: &[&'a RequestRecord]) -> Option<Tally<'a>> {
+    let service = subject.service;
+    let tally = Tally::new(requests, |request| request.wait() >= Some(QUICK_WAIT_MAX))?;
+    let mut throttling = service.placements.iter().filter_map(|(id, placement)| {
+        NodeSymptoms::of(service.view, placement.node)?.symptoms.replicas.get(id)?.throttling
+    });
+
+    let is_widespread = tally.count() >= AFFECTED_MIN && tally.is_significant(false) && !tally.has_recovered();
+    (is_widespread && throttling.any(delays_requests)).then_some(tally)
+}
+
+/// Whether a replica has reached its CPU limit often enough in the last minute to explain slow responses.
+pub fn delays_requests(throttling: Throttling) -> bool {
+    let throttled = throttling.throttled.last_minute;
+    throttled >= THROTTLED_PERIODS_MIN && throttled >= throttling.periods.last_minute / 4
 }
 
 fn is_current(subject: &Subject<'_>, requests: &[&RequestRecord], tally: &Tally<'_>) -> bool {
@@ -81,6 +134,7 @@ fn is_slow_by_design(subject: &Subject<'_>, tally: &Tally<'_>, has_later_quick_r
     has_later_quick_response
         || (has_lasted && waits.count_from(QUICK_WAIT_MAX) < waits.total())
         || tally.affected.iter().all(|request| request.is_write)
+        || tally.affected.iter().all(|request| may_take_long(request.path) && !request.is_abandoned)
 }
 
 /// Whether the same revision used to respond much sooner.
@@ -121,11 +175,12 @@ fn describe(subject: &Subject<'_>, tally: &Tally<'_>) -> Symptom {
 
     let since = window.slow_since.unwrap_or(tally.first_at());
     let fix = format!(
-        "find out what it waits for: orca logs {} --tail 50; if `orca top` shows it busy, add replicas or CPU; if it \
-         is blocked: orca restart {}",
+        "find out what it waits for: orca logs {} --tail 50; add replicas or CPU if `orca top` shows it busy, or run \
+         `orca restart {}` if it is blocked",
         subject.log_source, subject.service.name
     );
     let mut symptom = Symptom::warning(kind, since, cause, fix);
+    symptom.has_never_worked = subject.total.waits.count_from(QUICK_WAIT_MAX) == subject.total.waits.total();
     symptom.paths = tally.path_names();
     symptom.nodes = window.entry_nodes(is_delayed);
     symptom.evidence.push(tally.path_evidence());
@@ -152,6 +207,6 @@ fn median_text(counts: &RequestCounts) -> String {
     wait_text(counts.waits.quantile(0.5).unwrap_or_default())
 }
 
-fn wait_text(wait: Duration) -> String {
+pub(super) fn wait_text(wait: Duration) -> String {
     latency(u64::try_from(wait.as_micros()).unwrap_or(u64::MAX))
 }

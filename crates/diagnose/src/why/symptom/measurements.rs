@@ -32,6 +32,7 @@ pub(super) struct Measurements<'a> {
     pub totals: BTreeMap<Revision, RequestCounts>,
     /// One entry for each node and path.
     pub paths: Vec<PathProblems>,
+    pub rejected_paths: Vec<PathProblems>,
     /// Since when a replica has been ready without interruption.
     pub ready_since: Option<Timestamp>,
 }
@@ -93,6 +94,7 @@ impl<'a> Measurements<'a> {
             unserved: RequestWindow::default(),
             totals: BTreeMap::new(),
             paths: Vec::new(),
+            rejected_paths: Vec::new(),
             ready_since,
         };
         for node in NodeSymptoms::all(view) {
@@ -120,12 +122,18 @@ impl<'a> Measurements<'a> {
             self.totals.entry(*revision).or_default().add(total);
         }
 
-        for path in &requests.paths {
+        let paths = self.current_paths(node, &requests.paths);
+        self.paths.extend(paths);
+        let rejected_paths = self.current_paths(node, &requests.rejected_paths);
+        self.rejected_paths.extend(rejected_paths);
+    }
+
+    fn current_paths(&self, node: NodeSymptoms<'_>, paths: &[PathProblems]) -> Vec<PathProblems> {
+        let converted = paths.iter().map(|path| {
             let [since, first, last] = [path.since, path.first, path.last].map(|at| node.to_view_time(at));
-            if self.was_running(path.revision, last) {
-                self.paths.push(PathProblems { since, first, last, ..*path });
-            }
-        }
+            PathProblems { since, first, last, ..*path }
+        });
+        converted.filter(|path| self.was_running(path.revision, path.last)).collect()
     }
 
     pub fn last_exit_at(&self, id: ReplicaId) -> Option<Timestamp> {
@@ -193,6 +201,19 @@ impl<'a> NodeSymptoms<'a> {
         let report = view.inventory.node_report(id).filter(|_| !view.inventory.is_unreachable(id, view.now))?;
         let received_at = view.inventory.last_report_at(id)?;
         Some(NodeSymptoms { id, symptoms: report.symptoms.as_deref()?, sent_at: report.at, received_at })
+    }
+
+    /// Whether the node has seen error lines, warnings or a problematic path of the service.
+    pub fn has_irregularity(self, view: View<'_>, name: &ServiceName) -> bool {
+        let Symptoms { requests, error_lines, warning_lines, idle_since, .. } = self.symptoms;
+        let mut replicas = error_lines
+            .keys()
+            .chain(warning_lines.keys())
+            .chain(idle_since.keys())
+            .filter_map(|id| view.state.placements.get(id));
+
+        requests.get(name).is_some_and(|requests| !requests.paths.is_empty() || !requests.rejected_paths.is_empty())
+            || replicas.any(|placement| placement.service == *name)
     }
 
     pub fn to_view_time(self, at: Timestamp) -> Timestamp {

@@ -64,15 +64,7 @@ pub(super) fn judge_redirects(subject: &Subject<'_>) -> Option<Symptom> {
         return None;
     }
 
-    let is_unusable = tally.affected.iter().all(|request| request.redirect == Some(RedirectTarget::Unusable));
-    let (target, fix) = match is_unusable {
-        true => ("to localhost or without a location", "set the application's public URL to its domain"),
-        false => (
-            "in a loop",
-            "set the application's public URL to its domain; if it redirects to HTTPS, make it trust X-Forwarded-Proto",
-        ),
-    };
-
+    let (target, fix) = describe_redirect(tally.affected.last()?.redirect?);
     let (status, _) = tally.main_status()?;
     let cause = format!("{} were redirected {target} (status {status}), and none succeeded", tally.share_text());
     describe(
@@ -81,6 +73,27 @@ pub(super) fn judge_redirects(subject: &Subject<'_>) -> Option<Symptom> {
         Symptom::warning(SymptomKind::RedirectLoop, tally.first_at(), cause, fix.to_owned()),
         true,
     )
+}
+
+/// Where a redirect leads, and the fix.
+pub(super) fn describe_redirect(target: RedirectTarget) -> (String, &'static str) {
+    const PUBLIC_URL_FIX: &str = "set the application's public URL to its domain";
+    match target {
+        RedirectTarget::SameHost(_) => (
+            "in a loop".to_owned(),
+            "set the application's public URL to its domain; if it redirects to HTTPS, make it trust X-Forwarded-Proto",
+        ),
+        RedirectTarget::Unusable => ("to localhost or without a location".to_owned(), PUBLIC_URL_FIX),
+        RedirectTarget::InternalHost => ("to an internal host that clients cannot reach".to_owned(), PUBLIC_URL_FIX),
+        RedirectTarget::OtherPort(port) => (
+            format!("to port {port}, which is not the port that clients use"),
+            "make it send relative redirects (nginx: absolute_redirect off), or set its public URL to its domain",
+        ),
+        RedirectTarget::PlainHttp => (
+            "from HTTPS to HTTP".to_owned(),
+            "make it trust X-Forwarded-Proto, because the proxy terminates TLS, or set its public URL to https://",
+        ),
+    }
 }
 
 pub(super) fn is_local_redirect(request: &RequestRecord) -> bool {
@@ -108,10 +121,16 @@ fn run_needed(request: &RequestRecord, usefulness: Usefulness) -> Option<usize> 
     let was_served = request.earlier_successes > 0;
 
     if needs_login(request) {
-        return (usefulness.has_lost_logins && was_served).then_some(LIKELY_RUN_MIN);
+        let refuses_every_token = request.has_credentials && !usefulness.has_served;
+        return (refuses_every_token || usefulness.has_lost_logins && was_served).then_some(LIKELY_RUN_MIN);
     }
     if !usefulness.has_purpose {
-        return Some(if is_missing && !request.path.is_root() { POSSIBLE_RUN_MIN } else { CERTAIN_RUN_MIN });
+        // An API has nothing at its root.
+        return Some(match (is_missing, request.path.is_root()) {
+            (true, true) => LIKELY_RUN_MIN,
+            (true, false) => POSSIBLE_RUN_MIN,
+            (false, _) => CERTAIN_RUN_MIN,
+        });
     }
 
     // Other IDs in the same position may well exist.
@@ -157,12 +176,13 @@ fn leads_nowhere(request: &RequestRecord, requests: &[&RequestRecord]) -> bool {
     redirect.is_some()
 }
 
-fn advice(status: u16) -> &'static str {
+pub(super) fn advice(status: u16) -> &'static str {
     match status {
         400 | 421 => "add its domain to the application's allowed hosts, and check `protocol`",
         401 | 407 => "check the credentials of its clients, and the keys with which it verifies them",
         403 => "check the application's allowed hosts and addresses, and the permissions of its files",
         404 | 405 | 410 => "check that the image has these paths, and whether the route needs `strip_prefix`",
+        413 => "raise the application's limit on request bodies (nginx: client_max_body_size)",
         429 => "make the application's rate limit use X-Forwarded-For, because all requests come from the proxy",
         _ => "check the application's configuration",
     }
@@ -181,6 +201,7 @@ fn describe(subject: &Subject<'_>, tally: &Tally<'_>, mut symptom: Symptom, is_c
     symptom.evidence.push(tally.path_evidence());
 
     let total = &subject.total;
+    symptom.has_never_worked = total.successes == 0;
     match subject.change {
         Some(change) if total.successes == 0 && change.previous_total.successes > 0 => {
             let before = change.previous_total;

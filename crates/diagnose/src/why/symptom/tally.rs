@@ -20,7 +20,7 @@ const RECOVERY_CHANCE_MAX: f64 = 0.01;
 const LISTED_PATHS_MAX: usize = 3;
 
 /// Parts of paths that scanners, crawlers and browsers request from every site.
-const GUESSED_PATHS: [&str; 15] = [
+const GUESSED_PATHS: [&str; 17] = [
     "/.",
     "/wp-",
     "/xmlrpc",
@@ -36,6 +36,8 @@ const GUESSED_PATHS: [&str; 15] = [
     "ads.txt",
     "/security.txt",
     "/autodiscover",
+    "/config.js",
+    "/env.js",
 ];
 
 /// The requests that a rule considers, and those among them that are affected.
@@ -153,10 +155,18 @@ pub(super) fn mean_interval(first: Timestamp, last: Timestamp, count: u64) -> Du
 /// Whether a request says something about the experience of users. Scanners fail on every site, and a health endpoint
 /// succeeds on a broken one.
 pub(super) fn is_from_user(request: &RequestRecord) -> bool {
-    if request.is_success() { !request.path.is_health_endpoint() } else { !is_guessed(request.path) }
+    match request.is_success() {
+        true => !request.path.is_health_endpoint(),
+        false => !is_from_scanner(request.path, request.status.unwrap_or(0)),
+    }
 }
 
-pub(super) fn is_guessed(path: RequestPath) -> bool {
+/// Only WordPress responds to its own paths with something else than a client error.
+pub(super) fn is_from_scanner(path: RequestPath, status: u16) -> bool {
+    is_guessed(path) && (matches!(status, 400..500) || !path.as_str().starts_with("/wp-"))
+}
+
+fn is_guessed(path: RequestPath) -> bool {
     let path = path.as_str().trim_end_matches("/...").to_ascii_lowercase();
     GUESSED_PATHS.iter().any(|part| path.contains(part))
 }

@@ -8,6 +8,7 @@ use orca_model::diagnosis::health::HealthSeverity::{self, Critical, Warning};
 use orca_model::id::{ReplicaId, Revision};
 
 use self::simulation::{START, Simulation};
+use super::Confirmation;
 use super::SymptomKind::{
     self, Abandoned, ClientErrors, ErrorLines, FailingPath, RedirectLoop, ServerErrors, Slow, Timeouts, Unreachable,
 };
@@ -32,7 +33,7 @@ const BROKEN_SITES: &[(&str, SymptomKind, HealthSeverity, &str)] = &[
         "200 every 20000: / 200 24x, /orders/17/pay 500 POST",
         FailingPath,
         Warning,
-        "8 of the last 8 requests for /orders/*/pay",
+        "8 of the last 8 write requests (such as POST) for /orders/*/pay",
     ),
     ("60 every 1000: /status 400", ClientErrors, Critical, "20 of its last 20 requests got status 400"),
     ("5 every 20000: / 403", ClientErrors, Critical, "5 of its last 5 requests got status 403"),
@@ -54,6 +55,25 @@ const BROKEN_SITES: &[(&str, SymptomKind, HealthSeverity, &str)] = &[
     ("200 every 500: / 200, /find 200; 200 every 500: / 200, /find 200 4000ms", Slow, Warning, "/find waited"),
     ("398 every 100: / 200 35000ms left", Abandoned, Critical, "clients gave up on 20 of its last 20 requests"),
     ("30 every 1000: / - 1000ms left", Abandoned, Critical, "clients gave up"),
+    ("60 every 1000: /# 200 9x, /# 500", ServerErrors, Warning, "requests in the last minute failed"),
+    ("700 every 100: /cart 200 24x, /cart 500 POST", FailingPath, Warning, "write requests (such as POST) for /cart"),
+    ("30 every 2000: /api/me 401 token", ClientErrors, Warning, "got status 401"),
+    ("60 every 1000: /login 200 POST, /me 401 token", ClientErrors, Warning, "although they had a token"),
+    ("60 every 1000: /login 200, /login 403 POST", ClientErrors, Warning, "for /login got status 403"),
+    ("60 every 1000: / 200 3x, /upload 413 POST", ClientErrors, Warning, "too large"),
+    ("60 every 1000: /socket.io/ 200, /socket.io/ 400 ws", ClientErrors, Warning, "no WebSocket connects"),
+    ("60 every 1000: / 200, /live-view 200 ws", ClientErrors, Warning, "no WebSocket connects"),
+    ("60 every 1000: / 200, /assets/a-4f9a27.js 404", ClientErrors, Warning, "/assets/*.js got status 404"),
+    ("60 every 1000: / 200, /app.js 200 html", ClientErrors, Warning, "/app.js got an HTML page"),
+    ("30 every 1000: / 200 empty, /index.php 200 empty", ServerErrors, Warning, "an empty body"),
+    ("60 every 1000: / 200, /api/cart 404 own", ClientErrors, Warning, "its own pages request that path"),
+    ("60 every 1000: / 200, /a 302 >/b, /b 302 >/a", RedirectLoop, Warning, "in a loop"),
+    ("60 every 1000: / 200, /wp-admin/ 302 >/wp-admin/", RedirectLoop, Warning, "in a loop"),
+    ("60 every 1000: / 200, /docs 301 >port", RedirectLoop, Warning, "to port 8080"),
+    ("20 every 3000: /# 200 3000ms", Slow, Warning, "waited about 3.0 s"),
+    ("60 every 1000: / 200 3x, /search 200 6000ms", Slow, Warning, "/search waited about 6.0 s"),
+    ("60 every 1000: / 200 3x, /signup 200 POST 10000ms", Slow, Warning, "/signup waited about 10.0 s"),
+    ("60 every 1000: / 200 7x, /export - 10000ms left", Abandoned, Warning, "for /export"),
 ];
 
 const NOISY_SITES: &[&str] = &[
@@ -63,6 +83,11 @@ const NOISY_SITES: &[&str] = &[
     "20 every 1000: /items/1 200; wait 120; 50 every 500: /items/99999 404",
     "10 every 1000: /api 200; wait 120; 10 every 30000: / 404",
     "10 every 1000: / 200; deploy; 50 every 500: /# 404",
+    "8 every 10000: / 404",
+    "200 every 500: / 200, /app.js 200, /old.js 404, /admin 403, /backup.zip 404, / 405 POST, /logo.png 404 own",
+    // Clients' mistakes.
+    "200 every 500: / 200 2x, /login 401 POST, /orders 422 POST",
+    "200 every 500: /me 200, /me 401 token 2x, /socket 101 ws, /socket 403 ws",
     // Callers without credentials.
     "100 every 500: /api 401",
     "1500 every 200: /api 401 30x, /api 200, / 404",
@@ -75,8 +100,11 @@ const NOISY_SITES: &[&str] = &[
     "50 every 1000: /updates 200 poll",
     "2 every 100: /next 200 25000ms, / 200; 200 every 1000: /next 200 25000ms 9x, / 200",
     "20 every 5000: /generate 200 12000ms POST",
+    "20 every 9000: /notifications 200 9000ms",
+    "100 every 1000: / 200 3x, /reports/sales 200 8000ms",
     "60 every 1000: /socket 101, /feed 200, /image.iso 200 100ms",
     "300 every 500: /# 200 3x, /# 200 1500ms 2x",
+    "60 every 1000: /beacon 200 empty",
     // Closed tabs.
     "200 every 300: / 200, / - 100ms",
     "200 every 300: / 200 9x, / 200 1200ms left",
@@ -103,6 +131,8 @@ const RECOVERED_SITES: &[&str] = &[
     "60 every 1000: / 301 >/; 1 every 1000: / 200",
     "20 every 1000: / 200 20000ms; 4 every 1000: / 200",
     "20 every 1000: / 502 unserved; wait 70",
+    "60 every 1000: / 200, /app.js 404; 10 every 1000: / 200, /app.js 200",
+    "60 every 1000: / 200, /login 403 POST; 10 every 1000: / 200, /login 302 POST",
     "log 30 every 2000: connection refused; wait 35",
     "log 30 every 2000: connection refused; deploy",
 ];
@@ -153,6 +183,25 @@ fn one_bad_replica_of_three_is_named() {
 }
 
 #[test]
+fn replicas_that_reject_what_another_accepts_are_named() {
+    let symptoms = Simulation::run(SITE, "60 every 1000: /me 200, /me 401 2x").symptoms();
+    assert_eq!(
+        symptoms[0].cause,
+        "its replicas disagree: requests for /me succeed on r10, and get status 401 on r11, r12"
+    );
+}
+
+#[test]
+fn sessions_that_reach_other_replicas_need_affinity() {
+    let script = "60 every 1000: /socket.io/ 200, /socket.io/ 400 POST";
+    let symptoms = Simulation::run(SITE, script).symptoms();
+    assert!(symptoms[0].cause.contains("got status 400; without session affinity"), "{}", symptoms[0].cause);
+
+    let expired = "60 every 1000: /socket.io/ 200 9x, /socket.io/ 400 POST";
+    assert!(Simulation::run(SITE, expired).symptoms().is_empty());
+}
+
+#[test]
 fn a_revision_is_blamed_only_if_it_has_had_the_symptom_from_its_start() {
     for bad in ["/ 500", "/ 404", "/ 302 >/", "/ 200 8000ms"] {
         for (before, after, expected) in [("/ 200", 0, Some(Revision(2))), ("/ 200", 100, None), (bad, 0, None)] {
@@ -186,6 +235,34 @@ fn continuous_error_lines_are_a_symptom_unless_they_are_part_of_normal_work() {
     ] {
         let alarm = Simulation::run(keys, script).first_alarm.map(|alarm| (alarm.kind, alarm.replica));
         assert_eq!(alarm, is_symptom.then_some((ErrorLines, Some(ReplicaId(10)))), "{script}");
+    }
+}
+
+#[test]
+fn error_lines_are_compared_with_those_of_the_previous_revision() {
+    const FAULTY: &str = "log 100 every 500: done | done | done | done | ERROR the invoice was rejected";
+    for (before, expected) in [("log 100 every 500: done", Some(Some(Revision(2)))), (FAULTY, None)] {
+        let symptoms = Simulation::run(WORKER, &format!("{before}; deploy; {FAULTY}")).symptoms();
+        assert_eq!(symptoms.first().map(|symptom| symptom.introduced_by), expected, "{before}");
+    }
+}
+
+#[test]
+fn measurements_that_are_often_normal_need_a_confirmation() {
+    for (keys, script, expected) in [
+        (SITE, "60 every 1000: / 200", None),
+        (SITE, "60 every 1000: / 200, /old 404", None),
+        (SITE, "60 every 1000: / 200, /login 422 POST", Some(Confirmation::Rejection)),
+        (SITE, "60 every 1000: / 200 3x, /reports 200 8000ms", Some(Confirmation::Fault)),
+        (SITE, "5 every 100: / 200; log 20 every 2000: TypeError: a is null", Some(Confirmation::Bug)),
+        (WORKER, "log 3 every 100: done | done | ERROR connection lost; wait 60", Some(Confirmation::Halt)),
+        (WORKER, "log 3 every 100: done | ERROR connection lost | reconnected; wait 60", None),
+        (DATABASE, "log 20 every 2000: ERROR:  out of shared memory", Some(Confirmation::Limit)),
+        (WORKER, "log 20 every 2000: WARN the job was rejected", Some(Confirmation::AnyFailure)),
+    ] {
+        let simulation = Simulation::run(keys, script);
+        assert_eq!(simulation.first_alarm, None, "{script}");
+        assert_eq!(simulation.suspicions().first().and_then(|symptom| symptom.confirmation), expected, "{script}");
     }
 }
 

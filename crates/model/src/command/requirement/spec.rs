@@ -17,6 +17,7 @@ use crate::spec::edge::{HeaderRules, Headers, RateLimit, Redirect, RedirectFrom,
 use crate::spec::gitops::GitOps;
 use crate::spec::host::is_monitoring_mount;
 use crate::spec::notify::Email;
+use crate::spec::public_dns::PublicDns;
 use crate::spec::template::Template;
 use crate::spec::{
     Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
@@ -35,6 +36,7 @@ pub fn settings(value: &Settings) -> Requirement {
         acme_email: _,
         acme_directory: _,
         acme,
+        public_dns,
         allow_host,
         allow_outbound,
         grants,
@@ -45,6 +47,7 @@ pub fn settings(value: &Settings) -> Requirement {
         tunnel_port,
         connections_per_second,
         proxy,
+        floating_address,
         gitops,
         ai,
         update,
@@ -62,11 +65,13 @@ pub fn settings(value: &Settings) -> Requirement {
         Requirement::when(tunnel_port.is_some(), ClusterVersion::V2, "`[network] tunnel_port`"),
         Requirement::when(connections_per_second.is_some(), ClusterVersion::V2, "`[network] connections_per_second`"),
         Requirement::when(proxy.is_some(), ClusterVersion::V2, "`[proxy]`"),
+        Requirement::when(floating_address.is_some(), ClusterVersion::V3, "`[floating_address]`"),
         Requirement::all(allow_host.iter().map(allowance)),
         Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
         Requirement::when(!grants.is_empty(), ClusterVersion::V3, "`[project]` in cluster.toml"),
         Requirement::all(gitops.iter().map(self::gitops)),
         Requirement::all(acme.as_deref().map(self::acme)),
+        Requirement::all(public_dns.as_deref().map(self::public_dns)),
         Requirement::all(ai.iter().map(self::ai)),
         Requirement::all(update.iter().map(self::update)),
         Requirement::all(backup.iter().map(self::backup)),
@@ -92,6 +97,13 @@ fn dns_zone(value: &DnsZone) -> Requirement {
             KeyAlgorithm::HmacSha256 | KeyAlgorithm::HmacSha384 | KeyAlgorithm::HmacSha512 => ACME,
         },
     }
+}
+
+pub(super) const PUBLIC_DNS: Requirement = Requirement::new(ClusterVersion::V3, "`[public_dns]`");
+
+fn public_dns(value: &PublicDns) -> Requirement {
+    let PublicDns { names: _, types: _, ttl_secs: _, allow_private: _, addresses: _ } = value;
+    PUBLIC_DNS
 }
 
 fn allowance(value: &Allowance) -> Requirement {
@@ -213,6 +225,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         EventKind::ProblemCleared => Requirement::new(ClusterVersion::V2, "the event `problem_cleared`"),
         EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled => super::AUDIT_EVENTS,
         EventKind::HostRepaired => Requirement::new(ClusterVersion::V3, "the event `host-repaired`"),
+        EventKind::PublicAddressChanged => Requirement::new(ClusterVersion::V3, "the event `public-address-changed`"),
         EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
         EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted
@@ -701,8 +714,14 @@ fn condition(value: &Condition) -> Requirement {
 }
 
 fn service_backup(value: &ServiceBackup) -> Requirement {
-    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout, is_disabled } = value;
+    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
+        value;
     Requirement::all([
+        Requirement::when(
+            *archives_wal || wal_spool_max.is_some(),
+            ClusterVersion::V3,
+            "`[service.backup] archive_wal`",
+        ),
         Requirement::when(*is_disabled, ClusterVersion::V3, "`[service.backup] enabled`"),
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
         Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),

@@ -12,6 +12,8 @@ pub(super) enum LineKind {
     /// An empty or indented line.
     Continuation,
     Normal,
+    /// A warning, or a line without a level that may report a problem.
+    Warning,
     Error,
     /// A failure of a dependency or of the system.
     SystemError,
@@ -25,6 +27,8 @@ enum Keyword {
     ErrorLevel,
     /// A word that marks an error in a line without a level.
     Error,
+    /// A word that often appears in the report of a problem.
+    Problem,
     SystemError,
     /// The line is about telemetry or a missing static file, on which the program's work does not depend.
     Harmless,
@@ -39,13 +43,15 @@ struct Word<'a> {
 }
 
 pub(super) fn classify(line: &[u8]) -> LineKind {
-    if line.first().is_none_or(u8::is_ascii_whitespace) {
+    // Node.js ends the fields of an error with a brace.
+    if line.first().is_none_or(u8::is_ascii_whitespace) || line.trim_ascii_end() == b"}" {
         return LineKind::Continuation;
     }
 
     let line = &line[..line.len().min(SCANNED_BYTES_MAX)];
     let mut level = None;
     let mut has_error = false;
+    let mut has_problem = false;
     let mut has_system_error = false;
     let mut position = 0;
     while let Some(word) = next_word(line, &mut position) {
@@ -54,6 +60,7 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
             Some(Keyword::Harmless) => return LineKind::Normal,
             Some(found @ (Keyword::WarningLevel | Keyword::ErrorLevel)) => level = level.or(Some(found)),
             Some(Keyword::Error) => has_error = true,
+            Some(Keyword::Problem) => has_problem = true,
             Some(Keyword::SystemError) => has_system_error = true,
             Some(Keyword::InfoLevel) | None => {}
         }
@@ -63,6 +70,8 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
         LineKind::SystemError
     } else if level.map_or(has_error, |level| level == Keyword::ErrorLevel) {
         LineKind::Error
+    } else if level.is_some() || has_problem {
+        LineKind::Warning
     } else {
         LineKind::Normal
     }
@@ -100,14 +109,26 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
     lowercase.make_ascii_lowercase();
 
     let (keyword, applies) = match &*lowercase {
+        // PHP-FPM forwards the errors of its workers as notices.
+        b"notice" if word.precedes(&[": php message"]) => return None,
         b"info" | b"inf" | b"debug" | b"dbg" | b"trace" | b"notice" => (Keyword::InfoLevel, word.is_level()),
-        b"warn" | b"wrn" | b"warning" => (Keyword::WarningLevel, word.is_level()),
+        b"warn" | b"wrn" | b"warning" if word.is_level() => (Keyword::WarningLevel, true),
         b"error" | b"err" | b"fatal" | b"crit" | b"critical" | b"severe" | b"emerg" | b"panic" if word.is_level() => {
             (Keyword::ErrorLevel, true)
         }
-        b"error" | b"failed" => (Keyword::Error, word.introduces_message()),
+        b"fail" if word.before.is_empty() => (Keyword::ErrorLevel, word.precedes(&[": "])),
+        b"error" | b"failed" if word.introduces_message() => (Keyword::Error, true),
+        b"could" => (Keyword::Error, word.precedes(&[" not "])),
+        b"denied" if word.follows(&["permission ", "access "]) => (Keyword::Error, true),
+        b"error" | b"failed" | b"failure" | b"exception" | b"warning" | b"denied" | b"rejected" | b"timeout"
+        | b"timed" | b"retrying" | b"reconnecting" | b"exceeded" | b"exhausted" | b"deadlock" | b"unavailable"
+        | b"unauthorized" | b"forbidden" | b"invalid" | b"expired" | b"killed" | b"dropping" | b"lost" => {
+            (Keyword::Problem, !word.is_count())
+        }
         b"traceback" | b"panicked" | b"unhandled" | b"uncaught" => (Keyword::Error, true),
         b"cannot" | b"unable" => (Keyword::Error, true),
+        b"level" if word.precedes(&["\":20", "\":30"]) => (Keyword::InfoLevel, true),
+        b"level" if word.precedes(&["\":40"]) => (Keyword::WarningLevel, true),
         b"level" => (Keyword::ErrorLevel, word.precedes(&["\":50", "\":60"])),
         b"econnrefused" | b"enotfound" | b"etimedout" | b"ehostunreach" | b"enetunreach" | b"enospc" | b"emfile"
         | b"erofs" | b"eacces" | b"misconf" | b"noauth" | b"wrongpass" => (Keyword::SystemError, true),
@@ -126,7 +147,7 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
         b"x509" => (Keyword::SystemError, word.precedes(&[": "])),
         b"statsd" | b"dogstatsd" | b"telemetry" | b"opentelemetry" | b"otel" | b"otlp" | b"jaeger" | b"zipkin"
         | b"datadog" | b"ddtrace" | b"sentry" => (Keyword::Harmless, true),
-        b"open" => (Keyword::Harmless, word.precedes(&["() \""])),
+        b"open" => (Keyword::Harmless, word.precedes(&["() \""]) && !word.is_followed_by(b"(13: ")),
         _ => return None,
     };
     applies.then_some(keyword)
@@ -158,6 +179,18 @@ impl Word<'_> {
         let is_negated = self.follows(&["no ", " 0 ", "without "]) || self.precedes(&[": none", ": null", ": nil"]);
         let has_text = matches!(self.after, [b':', b' ', next, ..] if !next.is_ascii_digit() && *next != b'<');
         !is_negated && (has_text || self.precedes(&[" to ", " while ", " connecting", " processing", " with "]))
+    }
+
+    /// Whether it names a number or an empty field: `0 failed`, `timeout=30`, `"error":null`.
+    fn is_count(&self) -> bool {
+        let value = self.after.iter().find(|byte| !matches!(byte, b':' | b'=' | b'"' | b' '));
+        let has_empty_value = self.precedes(&["\":null", "\": null", ": none", ": null", ": nil", "=none", "=<nil>"]);
+        let follows_number = matches!(self.before, [.., b' ', b'0'..=b'9', b' '] | [.., b'_']);
+        value.is_some_and(u8::is_ascii_digit) || has_empty_value || follows_number || self.follows(&["no ", "without "])
+    }
+
+    fn is_followed_by(&self, text: &[u8]) -> bool {
+        self.after.windows(text.len()).any(|window| window == text)
     }
 
     fn follows(&self, prefixes: &[&str]) -> bool {
@@ -197,7 +230,12 @@ mod tests {
         (LineKind::Normal, "epoch 3: error 0.012, mean squared error: 0.3"),
         (LineKind::Normal, r#"{"msg":"done","error":null,"ERROR":0}"#),
         (LineKind::Normal, "INFO retried after: connection refused"),
-        (LineKind::Normal, "WARNING failed to read the optional file"),
+        (LineKind::Normal, r#"{"level":30,"msg":"retried after: connection refused"}"#),
+        (LineKind::Warning, "WARNING failed to read the optional file"),
+        (LineKind::Warning, "job 71 timed out, retrying"),
+        (LineKind::Warning, "PHP Warning:  Undefined variable $cart"),
+        (LineKind::Error, "NOTICE: PHP message: PHP Fatal error:  Allowed memory size exhausted"),
+        (LineKind::Error, r#"[error] 7#7: *1 open() "/srv/a.png" failed (13: Permission denied)"#),
         (LineKind::Normal, r#"10.0.0.1 - - "GET /ERROR/ECONNREFUSED?error=1 HTTP/1.1" 200"#),
         (LineKind::Normal, r#"[error] 7#7: *1 open() "/srv/ads.txt" failed (2: No such file or directory)"#),
         (LineKind::Normal, "ERROR statsd: connection refused"),

@@ -52,6 +52,28 @@ struct ReplicaHistory {
 }
 
 impl RequestHistory {
+    /// Continues the latest requests and the totals that an earlier process has reported. `to_own_time` converts a time
+    /// on the clock of that process.
+    pub fn restore(
+        reported: BTreeMap<ServiceName, ServiceRequests>,
+        to_own_time: impl Fn(Timestamp) -> Timestamp,
+    ) -> RequestHistory {
+        let mut history = RequestHistory::default();
+        for (name, requests) in reported {
+            let mut service = ServiceHistory::default();
+            for (id, recent) in requests.replicas {
+                let replica = ReplicaHistory::restore(recent, &to_own_time);
+                service.last_request_at = service.last_request_at.max(replica.last_request_at().unwrap_or_default());
+                service.replicas.insert(Some(id), replica);
+            }
+            for (revision, total) in requests.totals {
+                service.totals.insert(revision, (service.last_request_at, total));
+            }
+            history.services.insert(name, service);
+        }
+        history
+    }
+
     /// Adds the samples that were taken at `now`, and returns the entries for the report.
     pub fn advance(
         &mut self,
@@ -83,22 +105,28 @@ impl ServiceHistory {
         self.last_request_at = now;
         self.refresh_at = now;
 
-        for (_, counts) in sample.paths.iter().filter(|(path, _)| path.is_health_endpoint()) {
-            sample.counts.successes = sample.counts.successes.saturating_sub(counts.successes);
+        let mut asset_successes = 0;
+        for (endpoint, counts) in &sample.paths {
+            if endpoint.path.is_health_endpoint() {
+                sample.counts.successes = sample.counts.successes.saturating_sub(counts.successes);
+            } else if endpoint.path.is_asset() {
+                asset_successes += counts.successes;
+            }
         }
 
         if let Some((_, revision)) = replica {
             let (last_request_at, total) = self.totals.entry(revision).or_default();
             *last_request_at = now;
             total.add(&sample.counts);
+            total.asset_successes = total.asset_successes.saturating_add(asset_successes);
 
-            for (path, counts) in &sample.paths {
-                self.paths.add(*path, revision, counts);
+            for (endpoint, counts) in &sample.paths {
+                self.paths.add(*endpoint, revision, counts);
             }
         }
 
         for request in sample.latest.iter_mut().filter(|request| request.is_client_error()) {
-            request.earlier_successes = u32::try_from(self.paths.successes(request.path)).unwrap_or(u32::MAX);
+            request.earlier_successes = u32::try_from(self.paths.successes(request.endpoint())).unwrap_or(u32::MAX);
         }
         self.replicas.entry(replica.map(|(id, _)| id)).or_default().add(sample, now);
     }
@@ -115,12 +143,15 @@ impl ServiceHistory {
         let is_active = now.since(self.last_request_at) < MINUTE;
         self.refresh_at = if is_active { now } else { now + EXPIRY_INTERVAL };
 
+        self.paths.advance(now);
+
         let replicas = self.replicas.iter().filter_map(|(id, replica)| Some(((*id)?, replica.recent.clone())));
         ServiceRequests {
             replicas: replicas.collect(),
             unserved: self.replicas.get(&None).map(|unserved| unserved.recent.clone()).unwrap_or_default(),
             totals: self.totals.iter().map(|(revision, (_, total))| (*revision, total.clone())).collect(),
-            paths: self.paths.advance(now),
+            paths: self.paths.problems(),
+            rejected_paths: self.paths.rejections(),
         }
     }
 
@@ -139,6 +170,16 @@ impl ServiceHistory {
 }
 
 impl ReplicaHistory {
+    fn restore(mut recent: RecentRequests, to_own_time: &impl Fn(Timestamp) -> Timestamp) -> ReplicaHistory {
+        for request in &mut recent.latest {
+            request.at = to_own_time(request.at);
+        }
+        for since in [&mut recent.failing_since, &mut recent.slow_since, &mut recent.unsuccessful_since] {
+            *since = since.map(to_own_time);
+        }
+        ReplicaHistory { samples: VecDeque::new(), recent }
+    }
+
     fn add(&mut self, sample: SampledRequests, now: Timestamp) {
         match self.samples.back_mut() {
             Some((at, counts)) if *at == now => counts.add(&sample.counts),
@@ -230,6 +271,20 @@ mod tests {
             assert!(history.advance(Vec::new(), start + minutes * MINUTE).is_shared_with(&idle));
         }
         assert!(history.advance(Vec::new(), start + RETENTION).is_empty());
+    }
+
+    #[test]
+    fn the_next_process_continues_the_latest_requests_and_the_totals() {
+        let start = Timestamp(1000);
+        let reported = RequestHistory::default().advance(failure(1, "/", start), start);
+        let stored = BTreeMap::from([(web(), ServiceRequests::clone(&reported[&web()]))]);
+
+        let now = start + 2 * MINUTE;
+        let reported = RequestHistory::restore(stored, |at| at + MINUTE).advance(failure(1, "/", now), now);
+        let replica = &reported[&web()].replicas[&ReplicaId(1)];
+        assert_eq!((replica.latest.len(), replica.last_minute.requests), (2, 1));
+        assert_eq!(replica.failing_since, Some(start + MINUTE));
+        assert_eq!(reported[&web()].totals[&Revision(1)].failures, 2);
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl RequestPath {
 
         let mut path = RequestPath { fingerprint: 0, length: 0, bytes: [0; LENGTH_MAX] };
         for segment in target.strip_prefix(b"/").unwrap_or(target).split(|byte| *byte == b'/') {
-            let segment: &[u8] = if is_name(segment) { segment } else { b"*" };
+            let segment: &[u8] = if is_name(segment) { segment } else { placeholder(segment) };
             if usize::from(path.length) + 1 + segment.len() > LENGTH_MAX - TRUNCATION_MARK.len() {
                 path.push(TRUNCATION_MARK);
                 break;
@@ -66,6 +66,12 @@ impl RequestPath {
     pub fn is_health_endpoint(&self) -> bool {
         let last_segment = self.as_str().trim_end_matches('/').rsplit('/').next().unwrap_or_default();
         HEALTH_SEGMENTS.contains(&last_segment)
+    }
+
+    /// Whether it names a script or a style sheet.
+    pub fn is_asset(&self) -> bool {
+        let bytes = &self.bytes[..usize::from(self.length)];
+        matches!(bytes, [.., b'.', b'j', b's'] | [.., b'.', b'm', b'j', b's'] | [.., b'.', b'c', b's', b's'])
     }
 
     fn push(&mut self, bytes: &[u8]) {
@@ -125,6 +131,15 @@ fn is_name(segment: &[u8]) -> bool {
     digits == 0 || (digits <= NAME_DIGITS_MAX && digits < segment.len() && !is_token)
 }
 
+/// Bundlers put a hash in the names of assets, which must remain recognizable.
+fn placeholder(segment: &[u8]) -> &'static [u8] {
+    match segment {
+        [.., b'.', b'j', b's'] => b"*.js",
+        [.., b'.', b'c', b's', b's'] => b"*.css",
+        _ => b"*",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,6 +150,8 @@ mod tests {
             ("", "/"),
             ("/?password=secret", "/"),
             ("/api/v2/orders/17/", "/api/v2/orders/*/"),
+            ("/assets/index-4f9a27c1.js", "/assets/*.js"),
+            ("/assets/*.css", "/assets/*.css"),
             ("/cart;jsessionid=abc", "/cart"),
             ("/reset/kJhgfTyu7iopLkjhgf", "/reset/*"),
             ("/users/ann@example.com", "/users/*"),

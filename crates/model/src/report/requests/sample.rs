@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::{LATEST_REQUESTS_MAX, PathCounts, RequestCounts, RequestPath, RequestRecord};
+use super::{Endpoint, LATEST_REQUESTS_MAX, PathCounts, RequestCounts, RequestRecord};
 use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::report::traffic::Histogram;
 use crate::time::Timestamp;
@@ -17,7 +17,7 @@ const PATHS_MAX: usize = 40;
 pub struct RequestSample {
     counts: RequestCounts,
     latest: VecDeque<RequestRecord>,
-    paths: Vec<(RequestPath, PathCounts)>,
+    paths: Vec<(Endpoint, PathCounts)>,
 }
 
 /// The destination of sampled requests.
@@ -33,7 +33,7 @@ pub struct SampleSource {
 pub struct SampledRequests {
     pub counts: RequestCounts,
     pub latest: Vec<RequestRecord>,
-    pub paths: Vec<(RequestPath, PathCounts)>,
+    pub paths: Vec<(Endpoint, PathCounts)>,
 }
 
 impl Default for RequestSample {
@@ -56,12 +56,14 @@ impl RequestSample {
         self.latest.push_back(*request);
 
         let paths_max = if request.is_failure() { PATHS_MAX } else { ANY_PATHS_MAX };
-        if let Some((_, counts)) = self.paths.iter_mut().find(|(path, _)| *path == request.path) {
+        let kind = request.kind();
+        let known = self.paths.iter_mut().find(|(endpoint, _)| endpoint.path == request.path && endpoint.kind == kind);
+        if let Some((_, counts)) = known {
             counts.record(request);
         } else if self.paths.len() < paths_max {
             let mut counts = PathCounts::default();
             counts.record(request);
-            self.paths.push((request.path, counts));
+            self.paths.push((request.endpoint(), counts));
         }
     }
 
@@ -96,6 +98,7 @@ fn empty_counts() -> RequestCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::requests::RequestPath;
 
     fn request(path: &str, status: u16) -> RequestRecord {
         RequestRecord { path: RequestPath::new(path.as_bytes()), status: Some(status), ..RequestRecord::default() }
@@ -112,7 +115,7 @@ mod tests {
             sample.record(&request("/checkout", status));
 
             let taken = sample.take(Timestamp(0), Timestamp(0)).unwrap();
-            let (_, counts) = taken.paths.iter().find(|(path, _)| path.as_str() == "/checkout").unwrap();
+            let (_, counts) = taken.paths.iter().find(|(endpoint, _)| endpoint.path.as_str() == "/checkout").unwrap();
             assert_eq!((counts.requests, counts.status), (1, status));
             assert_eq!((taken.counts.requests, taken.latest.len()), (33, LATEST_REQUESTS_MAX));
         }

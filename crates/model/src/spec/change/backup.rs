@@ -54,10 +54,10 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
     }
 }
 
-/// Compares `[service.backup]` and the `backup` key of each volume. Changing them replaces no replica.
+/// Compares `[service.backup]` and the `backup` key of each volume. Only `archive_wal` replaces replicas.
 pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
-    let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled } =
+    let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
         new.cloned().unwrap_or_default();
 
     change.compare(
@@ -70,6 +70,8 @@ pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Vol
     change.compare(Effect::Remember, "backup pause limit", &previous.pause, &pause, or_default);
     change.compare(Effect::Remember, "backup check", &command_text(&previous.check), &command_text(&check), or_none);
     change.compare(Effect::Remember, "backup check timeout", &previous.check_timeout, &check_timeout, or_default);
+    change.compare(Effect::Replace, "archive_wal", &previous.archives_wal, &archives_wal, bool::to_string);
+    change.compare(Effect::Remember, "wal_spool_max", &previous.wal_spool_max, &wal_spool_max, or_none);
 
     if previous.is_disabled != is_disabled {
         change.note(Effect::Remember, format!("backups are {}", if is_disabled { "disabled" } else { "enabled" }));

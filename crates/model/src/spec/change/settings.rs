@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Change, Effect, backup, or_none, proxy};
+use super::{Change, Effect, backup, or_none, proxy, public_dns};
 use crate::id::Label;
 use crate::network::overlay::{CONTAINER_CIDR, TunnelKind};
 use crate::spec::acme::is_staging;
@@ -22,6 +22,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         acme_email,
         acme_directory,
         acme,
+        public_dns,
         allow_host,
         allow_outbound,
         grants,
@@ -32,6 +33,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         tunnel_port: _,
         connections_per_second,
         proxy,
+        floating_address,
         gitops,
         ai,
         update,
@@ -72,11 +74,13 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     if old_acme == new_acme && old.acme != *acme {
         change.note(Effect::Remember, "[acme] credentials or DNS provider options");
     }
+    public_dns::compare(&mut change, old.public_dns.as_deref(), public_dns.as_deref());
 
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
     change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
     compare_grants(&mut change, &old.grants, grants);
     proxy::compare(&mut change, old.proxy.as_deref(), proxy.as_deref());
+    change.compare(Effect::Remember, "floating address", &old.floating_address, floating_address, or_none);
     if old.gitops != *gitops {
         compare_gitops(&mut change, &old.gitops.clone().unwrap_or_default(), &gitops.clone().unwrap_or_default());
     }

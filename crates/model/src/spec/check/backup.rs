@@ -79,11 +79,13 @@ impl SpecValidator {
 
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
     pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
-        let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled } = service_backup;
+        let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
+            service_backup;
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
-        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() && !is_disabled {
+        let mentions_wal = *archives_wal || wal_spool_max.is_some();
+        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() && !is_disabled && !mentions_wal {
             self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
                 .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
         }
@@ -94,6 +96,7 @@ impl SpecValidator {
         }
 
         self.check_backup_pause(*pause);
+        self.check_wal_archiving(service, service_backup);
 
         let timeout_key = KeyPath::of("backup").key("check_timeout_secs");
         if check_timeout.is_some() && check.is_empty() {

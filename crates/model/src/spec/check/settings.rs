@@ -1,7 +1,9 @@
 //! Validation of the cluster settings in `cluster.toml`.
 
 mod acme;
+mod floating_address;
 mod grant;
+mod public_dns;
 
 use super::edge::RATE_MAX;
 use super::registry::check_registries;
@@ -31,6 +33,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         acme_email,
         acme_directory,
         acme,
+        public_dns,
         service_cidr,
         xdp: _,
         container_cidr,
@@ -38,6 +41,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         tunnel_port,
         connections_per_second,
         proxy,
+        floating_address,
         gitops,
         ai,
         update,
@@ -70,6 +74,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     if let Some(acme) = acme {
         acme::check(acme, &mut validator);
     }
+    if let Some(public_dns) = public_dns {
+        public_dns::check(public_dns, settings, &mut validator);
+    }
     if let Some(problem) = service_cidr.and_then(network::service_range_problem) {
         validator.add("network.service_cidr", problem).with_hint(network::CIDR_HINT);
     }
@@ -91,6 +98,9 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     }
     if let Some(proxy) = proxy {
         validator.check_proxy_settings(proxy);
+    }
+    if let Some(floating) = floating_address {
+        floating_address::check(floating, settings, &mut validator);
     }
     if let Some(gitops) = gitops {
         check_gitops(gitops, &mut validator);

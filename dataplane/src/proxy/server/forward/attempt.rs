@@ -120,7 +120,9 @@ impl ProxyRequest<'_> {
         self.request_context.set_awaits_continue(outgoing.awaits_continue);
         let result = self
             .request_context
-            .await_response(service.response_timeout, connection.exchange(outgoing.upload(), options))
+            .await_response(service.response_timeout, connection.exchange(outgoing.upload(), options), || {
+                self.exchange.sample_abandonment()
+            })
             .await;
         self.request_context.set_awaits_continue(false);
         match result {
@@ -216,7 +218,7 @@ impl ProxyRequest<'_> {
         let pending_response = slot.exchange(head, body, side_channel);
         match self
             .request_context
-            .await_response(response_timeout, pending_response)
+            .await_response(response_timeout, pending_response, || self.exchange.sample_abandonment())
             .await
             .ok_or(AttemptError::TimedOut)?
         {
@@ -264,7 +266,10 @@ impl ProxyRequest<'_> {
             })?;
         self.hold.release_slot();
 
-        let result = self.request_context.await_response(service.response_timeout, pending_response).await;
+        let result = self
+            .request_context
+            .await_response(service.response_timeout, pending_response, || self.exchange.sample_abandonment())
+            .await;
         let mut response = result.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
         if response.status().is_informational() {
             return Err(AttemptError::InvalidResponse(ResponseDefect::Switch));

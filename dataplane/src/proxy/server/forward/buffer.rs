@@ -26,7 +26,8 @@ impl ProxyRequest<'_> {
         // Only the body timeout applies. A client that stalls during a wait for the response gets status 408.
         let worker = request_context.worker();
         let receiving = buffering.receive(request_context.track_upload(body), || worker.is_closing());
-        let received = request_context.await_response(Duration::MAX, receiving).await.ok_or(Refusal::IncompleteBody)?;
+        let received =
+            request_context.await_response(Duration::MAX, receiving, || {}).await.ok_or(Refusal::IncompleteBody)?;
         let buffered = received.map_err(|error| service.body_refusal(&error))?;
 
         match buffered.limit() {

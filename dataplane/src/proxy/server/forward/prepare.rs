@@ -193,11 +193,30 @@ impl ProxyRequest<'_> {
 
         let delivered = self.deliver(service, &mut outgoing, client_info.as_ref()).await;
         self.is_body_withheld = outgoing.is_body_withheld();
+        if let Ok(ProxyResponse::Response(response)) = &delivered
+            && (outgoing.may_upgrade || matches!(response.status().as_u16(), 301..=303 | 307..500))
+        {
+            self.record_details(&outgoing);
+        }
+
         match client_info {
             Some(client_info) => delivered
                 .map(|proxied| self.apply_response_rules(proxied, &client_info, outgoing.head.stripped_prefix())),
             None => delivered,
         }
+    }
+
+    /// Passes a request that was redirected or rejected to the diagnosis.
+    fn record_details(&mut self, outgoing: &OutgoingRequest) {
+        let headers = &outgoing.head.headers;
+        let (host, proto) = match &outgoing.proxy_headers {
+            Some(proxy_headers) => (proxy_headers.host.as_ref(), Some(&proxy_headers.proto)),
+            None => (headers.get(&X_FORWARDED_HOST), headers.get(&X_FORWARDED_PROTO)),
+        };
+
+        // A module has consumed the headers.
+        let Some(authority) = host.and_then(|host| host.to_str().ok()) else { return };
+        self.exchange.record_details(headers, authority, proto.is_some_and(|proto| proto == "https"));
     }
 
     /// The proxy's own response to an ACME challenge or a health check. Both take precedence over all routes.

@@ -182,7 +182,7 @@ async fn serve_requests(
             return Poll::Ready(StopReason::Aborted);
         }
 
-        if !is_closing && worker.is_closing() && channel.connection.is_busy() {
+        if !is_closing && worker.is_keep_alive_disabled() && channel.connection.is_busy() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
         }

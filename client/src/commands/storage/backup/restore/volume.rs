@@ -3,6 +3,7 @@
 use orca_wire::message::restore::VolumeRestore;
 
 use super::consistency::warn_if_inconsistent;
+use super::moment::describe_source;
 use crate::commands::storage::volume::{fetch_volumes, has_current_copy};
 use crate::exit::Failure;
 use crate::output::Output;
@@ -10,14 +11,18 @@ use crate::session::Session;
 
 /// Names the data that is replaced, and the services that stop.
 pub(super) async fn confirm(session: &Session, request: &VolumeRestore, output: &Output) -> Result<(), Failure> {
-    let VolumeRestore { source, into, target } = request;
-    warn_if_inconsistent(session, output, source.snapshot.as_deref(), |volume| volume.backup.volume == source.volume)
+    let VolumeRestore { source, into, target, at } = request;
+    if at.is_none() {
+        warn_if_inconsistent(session, output, source.snapshot.as_deref(), |volume| {
+            volume.backup.volume == source.volume
+        })
         .await;
+    }
 
     let volumes = fetch_volumes(session).await?;
     let existing = volumes.iter().find(|volume| volume.name == *into && has_current_copy(volume));
 
-    let backup = source.snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
+    let backup = describe_source(source.snapshot.as_deref(), *at);
     let backup = format!("{backup} of {}", source.volume);
     let destination = target.as_ref().map(|target| format!(" on {}", target.node)).unwrap_or_default();
 

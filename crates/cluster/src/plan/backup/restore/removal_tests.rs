@@ -21,7 +21,10 @@ const DEPLOYER: Rights = Rights { role: Role::Deployer, project: None };
 
 fn backup_of_volume(id: u64, at: u64) -> Snapshot {
     let lineage = Some(Lineage { id: VolumeId(id), generation: 1 });
-    Snapshot { origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1) }), ..snapshot("data", at) }
+    Snapshot {
+        origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1), wal: None }),
+        ..snapshot("data", at)
+    }
 }
 
 /// A project whose volumes have backups.

@@ -4,7 +4,7 @@
 //!
 //! - `COUNT every MILLIS: REQUEST, REQUEST` sends the listed requests in turn, to the three replicas in turn. A request is
 //!   `PATH STATUS`, with the status `-` if there is none, and any of `24x` (repeated), `POST`, `2000ms`, `poll`, `left`,
-//!   `unserved`, `>/target` and `>nowhere`. A `#` in the path is replaced with a different word each time.
+//!   `unserved`, `ws`, `token`, `own` (from its own page), `html`, `empty`, `>/target`, `>nowhere` and `>port`. A `#` in the path is replaced with a different word each time.
 //! - `log COUNT every MILLIS: LINE | LINE` makes the first replica log the lines in turn.
 //! - `wait SECONDS`, `deploy` (replaces the replicas with those of a new revision) and `crash` (restarts them in place).
 
@@ -20,7 +20,7 @@ use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
-use orca_model::report::error_lines::{ErrorLineHistory, LineCounts};
+use orca_model::report::error_lines::{ErrorLineHistory, LineCounts, ReplicaOutput};
 use orca_model::report::replica::{Exit, NodeReport, Phase, ReplicaReport};
 use orca_model::report::requests::{
     RedirectTarget, RequestHistory, RequestPath, RequestRecord, RequestSample, SampleSource,
@@ -30,7 +30,7 @@ use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
 use orca_model::time::Timestamp;
 
-use crate::why::symptom::{Symptom, summary, symptoms};
+use crate::why::symptom::{Symptom, summary, suspicions, symptoms};
 
 pub const START: Timestamp = Timestamp(1_000_000_000);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,6 +73,10 @@ impl Simulation {
 
     pub fn symptoms(&self) -> Vec<Symptom> {
         self.with_view(symptoms)
+    }
+
+    pub fn suspicions(&self) -> Vec<Symptom> {
+        self.with_view(suspicions)
     }
 
     pub fn summary(&self) -> String {
@@ -191,7 +195,7 @@ impl Simulation {
 
             let first_replica = self.replica(0);
             for node in &mut self.nodes {
-                node.sample(&self.name, first_replica, self.now);
+                node.sample(&self.name, first_replica, self.revision, self.now);
             }
             if self.first_alarm.is_none() {
                 self.first_alarm = self.symptoms().into_iter().next();
@@ -224,15 +228,25 @@ impl Simulation {
 }
 
 impl Node {
-    fn sample(&mut self, service: &ServiceName, logging_replica: ReplicaId, leader_time: Timestamp) {
+    fn sample(
+        &mut self,
+        service: &ServiceName,
+        logging_replica: ReplicaId,
+        revision: Revision,
+        leader_time: Timestamp,
+    ) {
         let now = leader_time + self.clock_ahead;
         let samples = self.samples.iter_mut().filter_map(|(replica, sample)| {
             Some((SampleSource { service: service.clone(), replica: *replica }, sample.take(now, now)?))
         });
         self.symptoms.requests = self.history.advance(samples.collect(), now);
 
-        let lines = BTreeMap::from([(logging_replica, std::mem::take(&mut self.lines))]);
-        self.symptoms.error_lines = self.error_lines.advance(&lines, now);
+        let output =
+            ReplicaOutput { replica: logging_replica, service, revision, counts: std::mem::take(&mut self.lines) };
+        let series = self.error_lines.advance(&[output], now);
+        self.symptoms.error_lines = series.errors;
+        self.symptoms.warning_lines = series.warnings;
+        self.symptoms.idle_since = series.idle_since;
     }
 }
 
@@ -245,6 +259,7 @@ fn parse_request(text: &str, at: Timestamp) -> RequestRecord {
     let millis = words.iter().find_map(|word| word.strip_suffix("ms")?.parse::<u64>().ok()).unwrap_or(40);
     let redirect = words.iter().find_map(|word| word.strip_prefix('>')).map(|target| match target {
         "nowhere" => RedirectTarget::Unusable,
+        "port" => RedirectTarget::OtherPort(8080),
         path => RedirectTarget::SameHost(RequestPath::new(path.as_bytes()).fingerprint()),
     });
 
@@ -254,6 +269,11 @@ fn parse_request(text: &str, at: Timestamp) -> RequestRecord {
         status: words[1].parse().ok(),
         wait_us: (!words.contains(&"poll")).then_some(millis * 1000),
         is_write: words.contains(&"POST"),
+        is_upgrade: words.contains(&"ws"),
+        has_credentials: words.contains(&"token"),
+        is_from_own_page: words.contains(&"own"),
+        has_wrong_type: words.contains(&"html"),
+        is_empty: words.contains(&"empty"),
         is_abandoned: words.contains(&"left"),
         redirect,
         ..RequestRecord::default()

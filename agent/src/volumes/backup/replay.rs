@@ -1,0 +1,184 @@
+//! Replays archived WAL on the staged copy of a PostgreSQL base backup.
+//!
+//! The server runs in a temporary container without a network, and with archiving disabled. It has only staged copies, so
+//! a failure or a crash leaves the live data as it is. The result is a promoted database that was shut down cleanly.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use orca_backup::{Outcome, Task};
+use orca_model::backup::VolumeName;
+use orca_model::desired::drill::Check;
+use orca_model::time::Timestamp;
+use orca_model::volume::Location;
+use orca_wire::message::backup::{BackupStep, WalReplay};
+use tokio::task::spawn_blocking;
+
+use super::error::{BackupError, path_error, unexpected_outcome};
+use super::postgres::list_directories;
+use super::{Backups, docker_volume_at, sibling_path};
+use crate::docker::cause_message;
+use crate::docker::storage::drill::CheckError;
+use crate::docker::storage::labels::STAGED_MARKER;
+
+const SCRIPT: &str = include_str!("replay/replay.sh");
+/// The path in the container of the volume with the WAL and the server's temporary files.
+const SCRATCH_PATH: &str = "/run/orca-replay";
+
+/// The data directory of a staged base backup.
+struct DataDirectory {
+    /// Relative to the root of its volume.
+    path: PathBuf,
+    uid: u32,
+    gid: u32,
+}
+
+impl Backups<'_> {
+    /// `copies` has the staged copy of each volume, and `root` is the directory of the one with the base backup. Returns
+    /// whether the archive continues after a gap that ended the replay.
+    pub(super) async fn replay_wal(
+        &self,
+        replay: &WalReplay,
+        copies: &BTreeMap<VolumeName, Location>,
+        root: PathBuf,
+    ) -> Result<bool, BackupError> {
+        let WalReplay { volume, snapshot, until, container } = replay;
+        let data = spawn_blocking(move || find_data_directory(&root)).await??;
+        let data_path = path_in_container(container, volume, &data.path)?;
+        if let Some((path, other)) = missing_mount(&container.mounts, copies, &data_path) {
+            return Err(BackupError::Replay(format!(
+                "{path} is in {other}, which is not restored with it; restore the whole service"
+            )));
+        }
+
+        let scratch = self.docker.create_scratch_volume(volume).await.map_err(BackupError::Engine)?;
+        let directory = self.directory_of(&scratch).await?;
+        self.workspace().claim_new(docker_volume_at(&directory));
+        fs::write(sibling_path(&directory, STAGED_MARKER), "").map_err(path_error(&directory))?;
+
+        let task = Task::FetchWal { snapshot: snapshot.clone(), until: *until, into: directory.join("wal") };
+        let fetched = match self.run_job(Some(volume), task).await? {
+            Outcome::WalFetched(fetched) => fetched,
+            other => return Err(unexpected_outcome(other)),
+        };
+        chown(&directory, Some(data.uid), Some(data.gid)).map_err(path_error(&directory))?;
+
+        let segments = orca_model::human::count(fetched.segments.len() as u64, "WAL segment");
+        self.report(BackupStep::Note(format!("{volume}: replaying {segments}"))).await;
+
+        let mut check = container.clone();
+        check.container.options.user = Some(format!("{}:{}", data.uid, data.gid));
+        check.command = replay_command(&data_path, *until, &container.command);
+        let run = self.docker.run_restore_check(&check, copies, Some((SCRATCH_PATH, &scratch)));
+        let last_commit = self.with_heartbeats(Box::pin(run)).await.map_err(replay_failure)?;
+        if !last_commit.is_empty() {
+            let note = format!("{volume}: the last replayed transaction ended at {last_commit}");
+            self.report(BackupStep::Note(note)).await;
+        }
+
+        // After a failure, the cleanup at the end of the operation deletes it.
+        let _ = self.docker.remove_scratch_volume(&docker_volume_at(&directory)).await;
+        Ok(until.is_none() && fetched.has_gap)
+    }
+}
+
+/// Only the server that was in backup mode has a `backup_label`. A volume can also have the data of an earlier release.
+fn find_data_directory(root: &Path) -> Result<DataDirectory, BackupError> {
+    let mut directories = list_directories(root);
+    directories.retain(|directory| ["PG_VERSION", "backup_label"].iter().all(|name| is_file(&directory.join(name))));
+    let [directory] = directories.as_slice() else {
+        let count = directories.len();
+        return Err(BackupError::Replay(format!("the backup must have one data directory, but has {count}")));
+    };
+
+    // The root of a volume can belong to another user than the files.
+    let version = fs::symlink_metadata(directory.join("PG_VERSION")).map_err(path_error(directory))?;
+    let path = directory.strip_prefix(root).expect("the search starts at the root").to_owned();
+    Ok(DataDirectory { path, uid: version.uid(), gid: version.gid() })
+}
+
+fn is_file(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file())
+}
+
+/// The path at which the service sees a directory of its volume.
+fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Result<PathBuf, BackupError> {
+    for (path, _) in check.mounts.iter().filter(|(_, mounted)| *mounted == volume) {
+        let declared = check.container.volumes.iter().find(|declared| declared.path == *path);
+        let subpath = declared.and_then(|declared| declared.subpath.as_deref()).unwrap_or_default();
+        if let Ok(relative) = directory.strip_prefix(subpath) {
+            return Ok(Path::new(path).components().chain(relative.components()).collect());
+        }
+    }
+
+    let directory = directory.display();
+    Err(BackupError::Replay(format!("the service does not mount the data directory `{directory}` of the backup")))
+}
+
+/// A volume without a staged copy that is mounted on a part of the database. It would hide the replayed files.
+fn missing_mount<'a>(
+    mounts: &'a BTreeMap<String, VolumeName>,
+    copies: &BTreeMap<VolumeName, Location>,
+    data: &Path,
+) -> Option<(&'a String, &'a VolumeName)> {
+    mounts.iter().filter(|(_, volume)| !copies.contains_key(*volume)).find(|(path, _)| {
+        let name = Path::new(path).strip_prefix(data).ok().and_then(|relative| relative.iter().next()?.to_str());
+        name.is_some_and(|name| matches!(name, "base" | "global") || (name.starts_with("pg_") && !name.contains('.')))
+    })
+}
+
+fn replay_command(data: &Path, until: Option<Timestamp>, options: &[String]) -> Vec<String> {
+    let target = until.map(|at| at.format_utc_second().replace(" UTC", &format!(".{:03}+00", at.0 % 1_000)));
+    let data = data.to_string_lossy();
+
+    let words = ["/bin/sh", "-c", SCRIPT, "replay", &data, SCRATCH_PATH, target.as_deref().unwrap_or_default()];
+    words.into_iter().map(str::to_owned).chain(options.iter().cloned()).collect()
+}
+
+fn replay_failure(error: CheckError) -> BackupError {
+    BackupError::Replay(match error {
+        CheckError::NotRun(cause) => format!("its container did not start: {}", cause_message(&cause)),
+        CheckError::TimedOut(limit) => format!("it did not finish within {} hours", limit.as_secs() / 3_600),
+        CheckError::Exited { code, output } if output.is_empty() => format!("its container exited with {code}"),
+        CheckError::Exited { output, .. } => output,
+        CheckError::NoResult => "Docker did not report its result".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_directory_is_the_one_that_was_in_backup_mode() {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["17/docker", "18/docker"] {
+            fs::create_dir_all(root.path().join(directory)).unwrap();
+            fs::write(root.path().join(directory).join("PG_VERSION"), "").unwrap();
+        }
+        assert!(find_data_directory(root.path()).is_err());
+
+        fs::write(root.path().join("18/docker/backup_label"), "").unwrap();
+        assert_eq!(find_data_directory(root.path()).unwrap().path, Path::new("18/docker"));
+    }
+
+    #[test]
+    fn a_volume_that_is_mounted_on_a_part_of_the_database_must_be_restored_too() {
+        let volume: VolumeName = "shop/other".parse().unwrap();
+        let staged = BTreeMap::from([(volume.clone(), Location::Docker("staged".to_owned()))]);
+
+        for (path, is_needed) in [("/data/pg_wal", true), ("/data/pg_hba.conf", false), ("/pg_wal", false)] {
+            let mounts = BTreeMap::from([(path.to_owned(), volume.clone())]);
+            assert_eq!(missing_mount(&mounts, &BTreeMap::new(), Path::new("/data")).is_some(), is_needed, "{path}");
+            assert_eq!(missing_mount(&mounts, &staged, Path::new("/data")), None);
+        }
+    }
+
+    #[test]
+    fn the_target_has_milliseconds_and_an_offset() {
+        let command = replay_command(Path::new("/data"), Some(Timestamp(61_007)), &["-N".to_owned()]);
+        assert_eq!(command[4..], ["/data", SCRATCH_PATH, "1970-01-01 00:01:01.007+00", "-N"]);
+    }
+}

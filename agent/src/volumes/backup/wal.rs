@@ -1,0 +1,190 @@
+//! Serves the leader's requests about [WAL archives](orca_model::backup::wal): it starts the uploads, reports their
+//! condition, and flushes an archive before a restore.
+
+mod uploads;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_backup::Access;
+use orca_backup::wal::{Marker, SpooledFile, list_spool};
+use orca_model::backup::wal::WalReport;
+use orca_model::id::VolumeId;
+use orca_model::volume::Location;
+use orca_wire::Stream;
+use orca_wire::message::backup::{ArchivedVolume, BackupStep};
+use orca_wire::stream::StreamError;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+pub use self::uploads::remove_unused_spools;
+use self::uploads::{STALL_MIN, UploadTarget, WalUploads};
+use super::postgres;
+use crate::docker::{Docker, SpoolDirectory};
+use crate::in_span;
+
+/// A restore waits for the flush.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(45);
+const FLUSH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The directory in which the server marks the segments that wait for the archive script.
+const STATUS_DIRECTORY: &str = "pg_wal/archive_status";
+/// Bounds a scan of that directory, which usually has fewer than a hundred entries.
+const STATUS_ENTRIES_MAX: usize = 100_000;
+
+/// The WAL archiving of a node; cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct WalArchiver {
+    uploads: WalUploads,
+    servers: Arc<Mutex<BTreeMap<VolumeId, Server>>>,
+}
+
+/// A running server, as of the last report.
+#[derive(Debug, Clone)]
+struct Server {
+    data_directory: PathBuf,
+    /// A server that has just started may have old segments that it is about to archive.
+    first_seen: Instant,
+}
+
+impl WalArchiver {
+    /// Uploads the spools from now on, and responds with a report for each volume.
+    pub(super) async fn archive(
+        &self,
+        docker: &Docker,
+        access: Access,
+        host: String,
+        volumes: Vec<ArchivedVolume>,
+        flushes: Option<VolumeId>,
+        stream: Stream,
+    ) -> Result<(), StreamError> {
+        let ids = volumes.iter().map(|volume| volume.archiving.source.volume).collect();
+        let target = UploadTarget { access, host: host.clone(), volumes: ids };
+        self.servers.lock().retain(|volume, _| target.volumes.contains(volume));
+        self.uploads.set_target(docker, target);
+
+        if let Some(volume) = volumes.iter().find(|volume| Some(volume.archiving.source.volume) == flushes) {
+            let flushed = timeout(FLUSH_TIMEOUT, Box::pin(self.flush(docker, volume))).await;
+            if let Err(reason) = flushed.unwrap_or_else(|_| Err("the upload did not finish in time".to_owned())) {
+                return stream.respond(&BackupStep::Failed { volume: None, reason }).await;
+            }
+        }
+
+        let mut reports = Vec::new();
+        for volume in volumes {
+            reports.extend(self.report(docker, &host, volume).await);
+        }
+        stream.respond(&BackupStep::WalReported(reports)).await
+    }
+
+    pub(super) fn stop(&self) {
+        self.uploads.stop();
+    }
+
+    async fn report(&self, docker: &Docker, host: &str, volume: ArchivedVolume) -> Option<WalReport> {
+        let directory = docker.spool_directory(volume.archiving.source.volume)?;
+        let root = match &volume.running_in {
+            Some(location) => Some(docker.directory_of(location).await.ok()?),
+            None => None,
+        };
+
+        let archiver = self.clone();
+        let host = host.to_owned();
+        in_span::spawn_blocking(move || archiver.inspect(&directory, root.as_deref(), &host, &volume)).await.ok()
+    }
+
+    /// `root` is the directory of the volume, if its server runs.
+    fn inspect(
+        &self,
+        directory: &SpoolDirectory,
+        root: Option<&Path>,
+        host: &str,
+        volume: &ArchivedVolume,
+    ) -> WalReport {
+        let source = volume.archiving.source;
+        let spool = self.uploads.spool_state(source.volume);
+        let files = directory.update_settings(&volume.archiving).and_then(|()| list_spool(&directory.spool()));
+        let upload_stall = match files {
+            Ok(files) => self.uploads.find_stall(source.volume, &files),
+            // The first container creates the spool.
+            Err(error) => root.map(|_| format!("its spool cannot be used: {error}; restart the service")),
+        };
+
+        let server = self.observe_server(source.volume, root);
+        let marker = server.as_ref().and_then(|server| Marker::read(&server.data_directory, host, source));
+        let archive = marker.map(|marker| marker.archive);
+        WalReport {
+            volume: source.volume,
+            archive,
+            discarded: marker.and_then(|marker| marker.discarded),
+            continuous_from: spool.tail.filter(|tail| Some(tail.archive) == archive).map(|tail| tail.first),
+            stall: upload_stall.or_else(|| server?.stall()),
+        }
+    }
+
+    fn observe_server(&self, volume: VolumeId, root: Option<&Path>) -> Option<Server> {
+        let previous = self.servers.lock().remove(&volume);
+        let root = root?;
+        let server = match previous.filter(|server| server.runs_in(root)) {
+            Some(server) => server,
+            None => Server { data_directory: postgres::find_data_directory(root)?, first_seen: Instant::now() },
+        };
+
+        self.servers.lock().insert(volume, server.clone());
+        Some(server)
+    }
+
+    /// Returns when all commits up to now are in the repository.
+    async fn flush(&self, docker: &Docker, volume: &ArchivedVolume) -> Result<(), String> {
+        let id = volume.archiving.source.volume;
+        // If the server fails, the segments that are already in the spool are still uploaded.
+        let switch_result = match &volume.running_in {
+            Some(location) => archive_current_segment(docker, location).await,
+            None => Ok(()),
+        };
+
+        let Some(directory) = docker.spool_directory(id) else { return switch_result };
+        let last_file = list_spool(&directory.spool()).unwrap_or_default().pop();
+        self.uploads.expedite(id);
+
+        while last_file.as_ref().is_some_and(SpooledFile::exists) {
+            if let Some((_, reason)) = self.uploads.spool_state(id).failure {
+                return Err(reason);
+            }
+            sleep(FLUSH_CHECK_INTERVAL).await;
+        }
+        switch_result
+    }
+}
+
+impl Server {
+    fn runs_in(&self, root: &Path) -> bool {
+        self.data_directory.starts_with(root) && self.data_directory.join("postmaster.pid").exists()
+    }
+
+    fn stall(&self) -> Option<String> {
+        let waited = longest_wait(&self.data_directory)?.min(self.first_seen.elapsed());
+        let reason =
+            "PostgreSQL cannot copy its segments to the spool, or writes them faster; see its log and CPU limit";
+        (waited >= STALL_MIN).then(|| reason.to_owned())
+    }
+}
+
+/// Returns when the script has processed the segment that the server is writing.
+async fn archive_current_segment(docker: &Docker, location: &Location) -> Result<(), String> {
+    let (wal_directory, segment) = postgres::switch_segment(docker, location).await?;
+    let status_file = wal_directory.join(format!("archive_status/{segment}.ready"));
+    while status_file.exists() {
+        sleep(FLUSH_CHECK_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The time for which the oldest segment has waited for the archive script.
+fn longest_wait(data_directory: &Path) -> Option<Duration> {
+    let entries = fs::read_dir(data_directory.join(STATUS_DIRECTORY)).ok()?.take(STATUS_ENTRIES_MAX).flatten();
+    let waiting = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".ready"));
+    waiting.filter_map(|entry| entry.metadata().ok()?.modified().ok()?.elapsed().ok()).max()
+}

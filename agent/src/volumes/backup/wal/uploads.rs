@@ -1,0 +1,236 @@
+//! Uploads the WAL spools of this node. The leader provides the repository's credentials, which stay in memory only. The
+//! uploads continue without a leader, and end when the leader requests none and no spool is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_backup::wal::{ArchiveTail, SpooledFile, UploadRequest, list_spool};
+use orca_backup::{Access, Job, Outcome, RunningJob, Task, WorkerMessage};
+use orca_model::id::VolumeId;
+use orca_wire::cause::error_chain;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+
+use crate::clock::now;
+use crate::docker::{Docker, SpoolDirectory};
+use crate::in_span;
+use crate::volumes::backup::OWN_BINARY;
+use crate::volumes::backup::error::{BackupError, unexpected_outcome};
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Each attempt starts a process and derives the repository's key.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Ends an upload whose repository hangs. The files that it has stored by then are not uploaded again.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const SLOW_REPOSITORY: &str = "the repository does not respond, or accepts WAL more slowly than it is written";
+/// A segment that waits this long is reported. Shorter outages of the repository are not worth a notification.
+pub const STALL_MIN: Duration = Duration::from_secs(60);
+/// A directory exists shortly before its container does.
+const UNUSED_AGE_MIN: Duration = Duration::from_secs(60);
+/// The files of a spool that no container has are deleted after this time, even if they could not be uploaded.
+const ABANDONED_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// The uploads of a node; cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct WalUploads {
+    state: Arc<Mutex<UploadState>>,
+    wake: Arc<Notify>,
+}
+
+/// Where to upload, and the volumes that the leader expects to be archived here.
+#[derive(Debug, Clone)]
+pub struct UploadTarget {
+    pub access: Access,
+    pub host: String,
+    pub volumes: BTreeSet<VolumeId>,
+}
+
+#[derive(Debug, Default)]
+struct UploadState {
+    target: Option<UploadTarget>,
+    is_running: bool,
+    spools: BTreeMap<VolumeId, SpoolState>,
+}
+
+/// The results of the uploads from one spool.
+#[derive(Debug, Clone, Default)]
+pub struct SpoolState {
+    pub tail: Option<ArchiveTail>,
+    /// The time and the cause of the last upload, if it failed.
+    pub failure: Option<(Instant, String)>,
+    /// Since when the spool has had files. After a restart of Orca, old files are not a sign of a stall.
+    nonempty_since: Option<Instant>,
+}
+
+impl WalUploads {
+    /// Starts the uploads unless they are running.
+    pub fn set_target(&self, docker: &Docker, target: UploadTarget) {
+        let mut state = self.state.lock();
+        if state.target.as_ref().is_none_or(|previous| !previous.has_same_archives(&target)) {
+            state.spools.clear();
+        }
+        state.target = Some(target);
+
+        if !std::mem::replace(&mut state.is_running, true) {
+            tokio::spawn(self.clone().run(docker.clone()));
+        }
+    }
+
+    /// Forgets the credentials. The spools are kept.
+    pub fn stop(&self) {
+        self.state.lock().target = None;
+    }
+
+    /// Starts the next upload without a delay.
+    pub fn expedite(&self, volume: VolumeId) {
+        self.update_spool(volume, |spool| spool.failure = None);
+        self.wake.notify_one();
+    }
+
+    pub fn spool_state(&self, volume: VolumeId) -> SpoolState {
+        self.state.lock().spools.get(&volume).cloned().unwrap_or_default()
+    }
+
+    /// Records the files of a spool, and returns why the oldest is overdue, if it is.
+    pub fn find_stall(&self, volume: VolumeId, files: &[SpooledFile]) -> Option<String> {
+        let mut state = self.state.lock();
+        let spool = state.spools.entry(volume).or_default();
+        spool.nonempty_since = spool.nonempty_since.or(Some(Instant::now())).filter(|_| !files.is_empty());
+        spool.stall(files)
+    }
+
+    async fn run(self, docker: Docker) {
+        loop {
+            let listed = docker.clone();
+            let spools = in_span::spawn_blocking(move || list_spools(&listed)).await.unwrap_or_default();
+            let Some(target) = self.continue_or_finish(&spools) else { return };
+
+            let mut has_uploaded = false;
+            for (directory, files) in &spools {
+                if !files.is_empty() {
+                    has_uploaded |= self.upload_unless_paused(&target, directory).await;
+                }
+                if !target.volumes.contains(&directory.volume) {
+                    remove_if_unused(&docker, directory, files).await;
+                }
+            }
+
+            if !has_uploaded {
+                // The timeout is the usual case.
+                let _ = timeout(SCAN_INTERVAL, self.wake.notified()).await;
+            }
+        }
+    }
+
+    /// Forgets the spools that no longer exist. Returns `None` if the uploads have ended.
+    fn continue_or_finish(&self, spools: &[(SpoolDirectory, Vec<SpooledFile>)]) -> Option<UploadTarget> {
+        let mut state = self.state.lock();
+        state.spools.retain(|volume, _| spools.iter().any(|(directory, _)| directory.volume == *volume));
+
+        state.target.take_if(|target| target.volumes.is_empty() && spools.is_empty());
+        state.is_running = state.target.is_some();
+        state.target.clone()
+    }
+
+    /// Returns whether files were uploaded.
+    async fn upload_unless_paused(&self, target: &UploadTarget, directory: &SpoolDirectory) -> bool {
+        let volume = directory.volume;
+        let SpoolState { tail, failure, .. } = self.spool_state(volume);
+        if failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) {
+            return false;
+        }
+
+        let request = UploadRequest { host: target.host.clone(), volume, spool: directory.spool(), tail };
+        let result = match timeout(UPLOAD_TIMEOUT, Box::pin(upload(target.access.clone(), request))).await {
+            Ok(result) => result.map_err(|error| error_chain(&error)),
+            Err(_) => Err(SLOW_REPOSITORY.to_owned()),
+        };
+        match (&result, failure) {
+            (Err(reason), None) => warn!(volume = volume.0, why = reason, "cannot upload WAL; retrying"),
+            (Ok(_), Some(_)) => info!(volume = volume.0, "WAL uploads have resumed"),
+            (Err(_), Some(_)) | (Ok(_), None) => {}
+        }
+
+        let is_current = self.state.lock().target.as_ref().is_some_and(|current| current.has_same_archives(target));
+        self.update_spool(volume, |spool| {
+            spool.tail = result.as_ref().ok().copied().flatten().filter(|_| is_current);
+            spool.failure = result.as_ref().err().map(|reason| (Instant::now(), reason.clone()));
+        });
+        result.is_ok()
+    }
+
+    fn update_spool(&self, volume: VolumeId, update: impl FnOnce(&mut SpoolState)) {
+        update(self.state.lock().spools.entry(volume).or_default());
+    }
+}
+
+impl UploadTarget {
+    fn has_same_archives(&self, other: &UploadTarget) -> bool {
+        self.access.repository == other.access.repository && self.host == other.host
+    }
+}
+
+impl SpoolState {
+    fn stall(&self, files: &[SpooledFile]) -> Option<String> {
+        let waited = now().since(files.first()?.closed_at).min(self.nonempty_since?.elapsed());
+        (waited >= STALL_MIN).then(|| match &self.failure {
+            Some((_, reason)) => reason.clone(),
+            None => SLOW_REPOSITORY.to_owned(),
+        })
+    }
+}
+
+fn list_spools(docker: &Docker) -> Vec<(SpoolDirectory, Vec<SpooledFile>)> {
+    let mut spools = Vec::new();
+    for directory in docker.spool_directories() {
+        // The report to the leader has the error of an unreadable spool.
+        let files = list_spool(&directory.spool()).unwrap_or_default();
+        spools.push((directory, files));
+    }
+    spools
+}
+
+async fn upload(access: Access, request: UploadRequest) -> Result<Option<ArchiveTail>, BackupError> {
+    let job = Job { access, task: Task::UploadWal(request) };
+    let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await?;
+    loop {
+        match worker.next().await? {
+            WorkerMessage::Ended(Outcome::WalUploaded(tail)) => return Ok(tail),
+            WorkerMessage::Ended(other) => return Err(unexpected_outcome(other)),
+            WorkerMessage::Failed(reason) => return Err(BackupError::JobFailed(reason)),
+            WorkerMessage::Warning(text) => warn!(why = text, "a WAL upload had a problem"),
+            _ => {}
+        }
+    }
+}
+
+/// Deletes the directories that a previous process has left behind.
+pub async fn remove_unused_spools(docker: Docker) {
+    let listed = docker.clone();
+    for (directory, files) in in_span::spawn_blocking(move || list_spools(&listed)).await.unwrap_or_default() {
+        remove_if_unused(&docker, &directory, &files).await;
+    }
+}
+
+/// Deletes the directory of a volume that is no longer archived here, after its last upload.
+async fn remove_if_unused(docker: &Docker, directory: &SpoolDirectory, files: &[SpooledFile]) {
+    let has_recent_files = files.last().is_some_and(|file| now().since(file.closed_at) < ABANDONED_AGE);
+    if has_recent_files || docker.is_spool_mounted(directory).await.unwrap_or(true) {
+        return;
+    }
+    if directory.age().is_some_and(|age| age < UNUSED_AGE_MIN) {
+        return;
+    }
+
+    // A server archives its last segment while it stops, which may have been after the listing.
+    if list_spool(&directory.spool()).is_ok_and(|current| current != files) {
+        return;
+    }
+    if let Err(error) = directory.remove() {
+        warn!(volume = directory.volume.0, %error, "cannot delete an unused WAL spool");
+    }
+}

@@ -1,0 +1,170 @@
+//! The leader's part of a point-in-time recovery: it selects the base backup, and describes the replay to the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::plan::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
+use orca_cluster::plan::volume_move;
+use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::State;
+use orca_wire::message::backup::WalReplay;
+use orca_wire::message::client::Refused;
+use orca_wire::message::restore::RecoveryTarget;
+use orca_wire::message::volume::{TransferReply, TransferRpc};
+
+use super::{ProgressSender, report_note, wal};
+use crate::core::Core;
+use crate::refusal::{conflict, not_found};
+use crate::volume::{pull_credentials, relay};
+
+/// Which backup a restore uses, and whether it replays WAL.
+#[derive(Debug, Clone, Copy)]
+pub struct RecoveryQuery<'a> {
+    pub volumes: &'a BTreeSet<VolumeName>,
+    /// The volumes that have no data to return to. Without a target or an ID, they get all archived WAL.
+    pub lost: &'a BTreeSet<VolumeName>,
+    pub target: Option<RecoveryTarget>,
+    pub id: Option<&'a str>,
+    pub is_cluster_admin: bool,
+}
+
+/// A base backup, and the end of the replay.
+#[derive(Debug, Clone)]
+pub struct Recovery {
+    pub base: Snapshot,
+    pub target: RecoveryTarget,
+}
+
+impl RecoveryQuery<'_> {
+    /// Uploads the WAL that is still on the nodes, which has the most recent commits. Returns warnings.
+    pub async fn flush(&self, core: &Core) -> Vec<String> {
+        match (self.target, self.id) {
+            (Some(_), _) => flush(core, self.volumes).await,
+            (None, None) => flush(core, self.lost).await,
+            (None, Some(_)) => Vec::new(),
+        }
+    }
+
+    /// `None` if the backup is restored as it is.
+    pub fn select(&self, state: &State, all: &[Snapshot]) -> Result<Option<Recovery>, Refused> {
+        let Some(target) = self.target else {
+            let history = History::new(state, all, self.lost);
+            let base = history.latest_base().ok().filter(|_| self.id.is_none());
+            let base = base.filter(|base| replaying_service(state, &base.volume).is_some());
+            return Ok(base.map(|base| Recovery { base: base.clone(), target: RecoveryTarget::Latest }));
+        };
+
+        let history = match self.id {
+            None => History::new(state, all, self.volumes),
+            Some(id) => {
+                let named = all.iter().filter(|named| self.volumes.contains(&named.volume) && named.id.starts_with(id));
+                // A refusal shows the period of the backup.
+                let visible = named.filter(|named| self.is_cluster_admin || !state.is_backup_of_earlier_project(named));
+                History::of_named(state, visible.cloned().collect())
+            }
+        };
+
+        let base = match target {
+            RecoveryTarget::Time(at) => history.base_for(at),
+            RecoveryTarget::Latest => history.latest_base(),
+        };
+        Ok(Some(Recovery { base: base.map_err(|error| self.refusal(&error))?.clone(), target }))
+    }
+
+    fn refusal(&self, error: &Unrecoverable) -> Refused {
+        let volumes = Vec::from_iter(self.volumes.iter().map(ToString::to_string)).join(", ");
+        let source = self.id.map(|id| format!(" from backup {id}")).unwrap_or_default();
+        let hint = match (error, self.id) {
+            (_, Some(_)) => "nothing was changed; without `--snapshot`, Orca selects the backup",
+            (Unrecoverable::NoBase, None) => {
+                "nothing was changed; `--at` needs `archive_wal = true` in [service.backup], and a backup after that"
+            }
+            (Unrecoverable::NewerBackup(_), None) => "nothing was changed; omit `--at` to restore the newest backup",
+            (Unrecoverable::OutsidePeriods { .. }, None) => {
+                "nothing was changed; `orca backup list` shows the periods, and `--at latest` replays all archived WAL"
+            }
+        };
+
+        not_found(format!("{volumes} cannot be recovered{source}: {error}"), Some(hint))
+    }
+}
+
+impl Recovery {
+    /// Gets the image onto the node, and describes the replay on the staged copy of `into`.
+    pub async fn prepare(
+        &self,
+        core: &Core,
+        state: &State,
+        node: NodeId,
+        into: &VolumeName,
+        progress: &ProgressSender,
+    ) -> Result<Box<WalReplay>, Refused> {
+        let source = &self.base.volume;
+        let user = [source, into].into_iter().find_map(|volume| Some((replaying_service(state, volume)?, volume)));
+        let found = user.and_then(|(service, volume)| Some((replay_container(state, &service)?, service, volume)));
+        let Some((mut container, service, mounted)) = found else {
+            let message = format!("no service uses {source}, so the PostgreSQL image that replays its WAL is unknown");
+            return Err(conflict(message, "nothing was changed; deploy the service, and repeat the command"));
+        };
+
+        // The copy takes the place of the volume that the service mounts.
+        container.mounts.retain(|_, volume| mounted == into || volume != into);
+        for volume in container.mounts.values_mut().filter(|volume| *volume == mounted) {
+            volume.clone_from(into);
+        }
+
+        // The node may have the image anyway.
+        if let Err(refused) = Box::pin(pull_images(core, state, node, &BTreeSet::from([service]))).await {
+            report_note(progress, format!("warning: {}", refused.message));
+        }
+
+        let until = self.target.time();
+        Ok(Box::new(WalReplay { volume: into.clone(), snapshot: self.base.id.clone(), until, container }))
+    }
+
+    /// The text of the event that records the result.
+    pub fn describe(&self, into: &VolumeName) -> String {
+        let end = self.target.time().or(self.base.recoverable_period().map(|period| period.to));
+        format!(
+            "replayed the WAL of {into} from backup {} up to {}; other files are as of that backup, {}",
+            self.base.short_id(),
+            end.unwrap_or(self.base.at).format_utc_second(),
+            self.base.at.format_utc_second()
+        )
+    }
+}
+
+/// The warning for a backup that is restored without the WAL that continues it.
+pub(super) fn unused_wal_warning(snapshot: &Snapshot) -> Option<String> {
+    let end = snapshot.recoverable_period()?.to.format_utc_second();
+    Some(format!("the WAL of {} up to {end} is archived, but not replayed without `--at`", snapshot.volume))
+}
+
+/// Returns a warning for each volume whose most recent WAL may not be in the repository.
+pub(super) async fn flush(core: &Core, volumes: &BTreeSet<VolumeName>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for volume in volumes {
+        if let Err(reason) = Box::pin(wal::flush(core, volume)).await {
+            warnings.push(format!("the most recent WAL of {volume} may not be archived: {reason}"));
+        }
+    }
+    warnings
+}
+
+/// Gets the images of the services onto a node, and returns its free disk space.
+pub(super) async fn pull_images(
+    core: &Core,
+    state: &State,
+    node: NodeId,
+    services: &BTreeSet<ServiceName>,
+) -> Result<u64, Refused> {
+    let replicas =
+        Vec::from_iter(services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)));
+    let secrets = pull_credentials(core, state, &replicas)?;
+
+    let request = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas, secrets };
+    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
+        return Err(relay::unexpected_reply(&state.node_name(node)).into());
+    };
+    Ok(free_bytes)
+}

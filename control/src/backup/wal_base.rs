@@ -1,0 +1,56 @@
+//! Takes the base backups that [WAL archives](orca_model::backup::wal) need.
+
+use orca_cluster::plan::backup::wal::{ArchivedDatabase, may_await_restore};
+use orca_model::backup::VolumeName;
+use orca_model::backup::wal::WalBase;
+use orca_wire::message::backup::BackupStep;
+use tokio::sync::mpsc;
+
+use super::create::create_base;
+use super::list;
+use crate::core::Core;
+use crate::operation::OperationFailure;
+
+/// Backs up a database. Fails with the reason unless the backup is a base.
+pub async fn take_base(core: &Core, database: &ArchivedDatabase) -> Result<(), String> {
+    if may_await_restore(&core.raft.state(), database) {
+        let listing = Box::pin(list(core)).await.map_err(|refused| refused.message)?;
+        if listing.snapshots.iter().any(|snapshot| snapshot.volume == database.volume) {
+            let service = &database.service;
+            return Err(format!(
+                "the repository has backups of earlier data with this name, which a base of the new database would \
+                 displace; restore them with `orca backup restore {service}`, or keep the new database with `orca backup \
+                 create {service}`"
+            ));
+        }
+    }
+
+    let previous_base = recorded_base(core, &database.volume);
+    let (progress, mut steps) = mpsc::channel(1);
+
+    let backup = async move { Box::pin(create_base(core, &database.service, &progress)).await };
+    let cause = async {
+        let mut cause = None;
+        while let Some(step) = steps.recv().await {
+            match step {
+                Ok(BackupStep::Failed { reason, .. }) => cause = Some(reason),
+                Ok(BackupStep::Note(text)) if text.contains("backup mode") => cause = Some(text),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        cause
+    };
+
+    match tokio::join!(backup, cause) {
+        _ if recorded_base(core, &database.volume).is_some_and(|base| Some(base) != previous_base) => Ok(()),
+        (_, Some(cause)) => Err(cause),
+        (Err(OperationFailure::Cancelled(refused) | OperationFailure::Failed(refused)), None) => Err(refused.message),
+        (Ok(()), None) => {
+            Err("the volume has no data directory of a PostgreSQL server that archives its WAL".to_owned())
+        }
+    }
+}
+
+fn recorded_base(core: &Core, volume: &VolumeName) -> Option<WalBase> {
+    core.raft.state().backups.volumes.get(volume)?.wal.as_ref()?.base
+}

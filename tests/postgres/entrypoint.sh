@@ -1,0 +1,82 @@
+#!/bin/sh
+# The entry point of the PostgreSQL test images. It has the documented behaviour of the official image:
+#
+# - Options alone are options of `postgres`. Any other program runs unchanged.
+# - As root, it prepares the directories and continues as `postgres`.
+# - An empty data directory gets a new database. A temporary server, which has the options of the final one but listens
+#   only on a socket, then creates POSTGRES_DB and runs the files in /docker-entrypoint-initdb.d.
+#
+# Unlike that image, it does not sync a new database, and supports neither `_FILE` variables nor compressed scripts.
+set -e
+
+prepare_directories() {
+    for directory in "$PGDATA" ${POSTGRES_INITDB_WALDIR:+"$POSTGRES_INITDB_WALDIR"}; do
+        mkdir -p "$directory"
+        chmod 700 "$directory" || true
+        if [ "$(id -u)" = 0 ]; then
+            chown -Rh postgres "$directory"
+        fi
+    done
+}
+
+create_cluster() {
+    if [ -z "$POSTGRES_PASSWORD" ] && [ "$POSTGRES_HOST_AUTH_METHOD" != trust ]; then
+        echo 'Error: Database is uninitialized and superuser password is not specified.' >&2
+        exit 1
+    fi
+
+    printf '%s\n' "$POSTGRES_PASSWORD" >/tmp/password
+    # shellcheck disable=SC2086 # a list of options
+    initdb --no-sync --username="$superuser" ${POSTGRES_PASSWORD:+--pwfile=/tmp/password} $POSTGRES_INITDB_ARGS \
+        ${POSTGRES_INITDB_WALDIR:+"--waldir=$POSTGRES_INITDB_WALDIR"}
+    rm /tmp/password
+    echo "host all all all ${POSTGRES_HOST_AUTH_METHOD:-scram-sha-256}" >>"$PGDATA/pg_hba.conf"
+}
+
+run_sql() {
+    PGHOST='' PGPASSWORD=$POSTGRES_PASSWORD psql -Xw -v ON_ERROR_STOP=1 --username="$superuser" "$@"
+}
+
+# The arguments are the command of the final server.
+fill_cluster() {
+    "$@" -c listen_addresses= &
+    server=$!
+    until grep -qs '^ready' "$PGDATA/postmaster.pid"; do
+        kill -0 "$server"
+        sleep 0.05
+    done
+
+    if [ "$database" != postgres ]; then
+        echo 'CREATE DATABASE :"name"' | run_sql --dbname=postgres --set=name="$database"
+    fi
+    for file in /docker-entrypoint-initdb.d/*; do
+        case $file in
+            *.sql) run_sql --dbname="$database" --file="$file" ;;
+            *.sh) sh -e "$file" ;;
+        esac
+    done
+
+    pg_ctl stop --mode=fast --no-wait
+    wait "$server"
+}
+
+case $1 in -*) set -- postgres "$@" ;; esac
+case $1:$2 in
+    postgres:--help | postgres:--version | postgres:-V) exec "$@" ;;
+    postgres:*) ;;
+    *) exec "$@" ;;
+esac
+
+prepare_directories
+if [ "$(id -u)" = 0 ]; then
+    # shellcheck disable=SC2016 # expanded by the new shell
+    exec su -p postgres -s /bin/sh -c 'exec "$0" "$@"' -- "$0" "$@"
+fi
+
+superuser=${POSTGRES_USER:-postgres}
+database=${POSTGRES_DB:-$superuser}
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    create_cluster
+    fill_cluster "$@"
+fi
+exec "$@"

@@ -1,0 +1,3 @@
+<?php
+usleep(1500000);
+echo 'Projects';
