@@ -43,7 +43,19 @@ under_traffic "Orca hangs on the holder n$target" 15 hang "$target"
 within 60 is_settled
 lacks_address "$target" || fail "the resumed node has taken the address"
 
+# A holder that can serve every route by itself is allowed to keep the address, so one route has no replica on it.
 target=$(holder)
+cat >>"$WORK/service.toml" <<END
+
+[[service]]
+name = "remote"
+image = "orca-test/app:1"
+port = 8080
+domain = "remote.test"
+tls = "off"
+placement = { node = "n$((target % 3 + 1))" }
+END
+setup orca deploy -y -f "$WORK/service.toml"
 under_traffic "cut the holder n$target off from the other nodes" 15 cut "$target"
 setup bed heal
 
