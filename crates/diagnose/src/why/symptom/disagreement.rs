@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use orca_model::id::ReplicaId;
-use orca_model::report::requests::{Endpoint, RequestRecord};
+use orca_model::report::requests::{Endpoint, RequestKind, RequestRecord};
 use orca_model::spec::edge::Sticky;
 
 use super::finding::{Symptom, SymptomKind};
@@ -53,8 +53,10 @@ fn judge_sessions(service: &Measurements<'_>) -> Option<Symptom> {
     Some(Symptom { paths: tally.path_names(), ..symptom })
 }
 
+/// A rejected upgrade does not count: if only those fail, the sessions reach their replicas.
 fn has_session(request: &RequestRecord) -> bool {
-    request.endpoint().path.as_str().split('/').any(|segment| SESSION_PROTOCOLS.contains(&segment))
+    let Endpoint { path, kind } = request.endpoint();
+    kind != RequestKind::Upgrade && path.as_str().split('/').any(|segment| SESSION_PROTOCOLS.contains(&segment))
 }
 
 fn judge_endpoint(service: &Measurements<'_>, endpoint: Endpoint) -> Option<Symptom> {
