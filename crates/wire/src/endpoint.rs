@@ -18,7 +18,7 @@ use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
 use parking_lot::RwLock;
 use quinn::crypto::rustls::HandshakeData;
-use quinn::{ConnectionError, IdleTimeout, TransportConfig, VarInt};
+use quinn::{ConnectionError, IdleTimeout, Runtime, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -28,6 +28,7 @@ use tracing::{debug, error, warn};
 pub use self::handshake_limit::network;
 use self::handshake_limit::{HandshakeDecision, HandshakeLimiter};
 use self::runtime::WatchedRuntime;
+use self::socket::ClosableSocket;
 use crate::connection::{Connection, close_reason, code};
 use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, certificate_info, has_expired, peer_certificate};
 use crate::stream::{CONNECTION_WINDOW, STREAM_WINDOW, SharedStreamState, Stream, StreamError};
@@ -37,6 +38,7 @@ use crate::{Plane, cause};
 mod handshake_limit;
 mod mesh;
 mod runtime;
+mod socket;
 mod tls;
 
 /// The planes that share a port.
@@ -205,6 +207,8 @@ pub struct Endpoint {
 #[derive(Debug)]
 struct Shared {
     quinn: quinn::Endpoint,
+    /// Set for the control planes, whose port a successor binds.
+    closable_socket: Option<Arc<ClosableSocket>>,
     access: RwLock<Access>,
     node_transport: Arc<TransportConfig>,
     client_transport: Arc<TransportConfig>,
@@ -267,7 +271,16 @@ impl Endpoint {
         config: quinn::EndpointConfig,
     ) -> Result<Endpoint, LocalError> {
         let (runtime, driver_exited) = WatchedRuntime::new();
-        let quinn = quinn::Endpoint::new(config, server, socket.into(), runtime).map_err(LocalError::Bind)?;
+        let mut socket = runtime.wrap_udp_socket(socket.into()).map_err(LocalError::Bind)?;
+        let mut closable_socket = None;
+        if planes == CONTROL_PLANES {
+            let closable = Arc::new(ClosableSocket::new(socket).map_err(LocalError::Bind)?);
+            closable_socket = Some(closable.clone());
+            socket = closable;
+        }
+
+        let quinn =
+            quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime).map_err(LocalError::Bind)?;
         let node_transport = Arc::new(transport_config(NODE_IDLE_TIMEOUT, Some(NODE_KEEP_ALIVE)));
         let client_transport = Arc::new(transport_config(CLIENT_IDLE_TIMEOUT, Some(CLIENT_KEEP_ALIVE)));
         let mesh_transport = Arc::new(mesh::transport_config());
@@ -276,6 +289,7 @@ impl Endpoint {
         Ok(Endpoint {
             shared: Arc::new(Shared {
                 quinn,
+                closable_socket,
                 access,
                 node_transport,
                 client_transport,
@@ -304,11 +318,15 @@ impl Endpoint {
         if *self.shared.driver_exited.borrow() { 0 } else { self.shared.quinn.open_connections() }
     }
 
-    /// Closes all connections and waits until the peers have been notified.
+    /// Closes all connections and waits until the peers have been notified. The port of a [server](Endpoint::server)
+    /// is then free, even if handles to the endpoint or its connections remain.
     pub async fn close(&self, reason: &str) {
         self.shared.quinn.close(code::DONE, reason.as_bytes());
         // The wait for unresponsive peers is limited to the handshake timeout.
         let _ = timeout(HANDSHAKE_DEADLINE, self.shared.quinn.wait_idle()).await;
+        if let Some(socket) = &self.shared.closable_socket {
+            socket.close();
+        }
     }
 
     /// Connects to `address` on a plane, and verifies that the server is the expected peer.

@@ -477,6 +477,19 @@ async fn a_client_finds_a_responsive_server_and_fails_over_when_it_closes() {
 }
 
 #[tokio::test]
+async fn a_closed_server_frees_its_port_while_handles_to_it_remain() {
+    let authority = authority();
+    let (server, address) = numbered_server(&authority, 1);
+    let endpoint = Endpoint::client(Access::Certificate(user(&authority))).unwrap();
+    let client = Client::new(endpoint, Plane::Client, vec![address]);
+    assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 1);
+
+    server.close("shutting down").await;
+    std::net::UdpSocket::bind(address).expect("the port is free");
+    assert_eq!(server.local_address().unwrap(), address);
+}
+
+#[tokio::test]
 async fn a_skipped_server_is_not_used_while_another_remains() {
     let authority = authority();
     let (_first, first_address) = numbered_server(&authority, 1);

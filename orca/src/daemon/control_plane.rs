@@ -31,7 +31,7 @@ use super::supervisor::{ControlPlaneState, Supervisor, start_failure};
 const ACME_ROOT_VARIABLE: &str = "ORCA_ACME_ROOT";
 /// Replaces the default of `min_healthy_secs`, for development and test clusters.
 const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
-/// A closed QUIC connection keeps its socket for three probe timeouts, which are long on a loaded machine.
+/// An earlier release keeps its socket until its last connection is dropped, which takes long on a loaded machine.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
