@@ -301,6 +301,25 @@ async fn a_half_closed_client_is_not_held_for_a_whole_replacement() {
 }
 
 #[tokio::test]
+async fn a_request_keeps_its_hold_when_the_new_replica_refuses_the_first_connection() {
+    let dataplane = start_dataplane(1, Limits { hold_time_max: Duration::from_millis(50), ..test_limits() });
+    let mut replacing = upstream(&[]);
+    replacing.hold = Some(DEADLINE * 10);
+    dataplane.apply(Arc::new(tables_with_upstream(replacing))).await;
+    let mut waiting = Client::connect(&dataplane).await;
+    waiting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    wait_until("it waits", || dataplane.held() == 1).await;
+
+    dataplane.apply(routing_tables(&[(1, unused_address().await)])).await;
+    let later = Client::connect(&dataplane).await.get("/").await;
+    assert_eq!(later.status, 503, "a request that arrives after the replacement has the default hold");
+    assert_eq!(dataplane.held(), 1);
+
+    dataplane.apply(routing_tables(&[(2, spawn_named_server("two").await)])).await;
+    assert_eq!(waiting.read_reply().await.unwrap().text(), "two");
+}
+
+#[tokio::test]
 async fn a_503_during_a_replica_replacement_states_that_reason() {
     let dataplane = start_proxy(&[]).await;
     let mut replacing = upstream(&[]);

@@ -24,6 +24,9 @@ pub(super) struct Hold<'a> {
     arrived_at: Instant,
     /// When the request started waiting, including a wait before it was interrupted.
     waiting_since: Option<Instant>,
+    /// The longest hold of its service so far. It still applies after the replacement has ended, because the first
+    /// connections to the new replica may fail.
+    service_hold: Option<Duration>,
     /// Held while the request waits.
     slot: Option<HoldSlot>,
     /// Held from the request's release until its response.
@@ -40,6 +43,7 @@ impl<'a> Hold<'a> {
             request_context,
             arrived_at,
             waiting_since: None,
+            service_hold: None,
             slot: None,
             pacing_permit: None,
             pause_count: 0,
@@ -70,9 +74,10 @@ impl<'a> Hold<'a> {
         }
 
         let waiting_since = *self.waiting_since.get_or_insert(now);
+        self.service_hold = self.service_hold.max(service.hold);
         // A request that is retried because its replica was replaced may be older than the hold limit without having
         // waited yet.
-        let until = match service.hold {
+        let until = match self.service_hold {
             Some(hold) => (self.arrived_at + hold).max(waiting_since + hold.min(limits.hold_time_max)),
             None => waiting_since + limits.hold_time_max,
         };
