@@ -83,7 +83,11 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     assert_ne!(viewer.send("GET", &service, &viewer_key).0, 200);
 
     assert_eq!(admin.send("POST", &scale, &key).0, 200);
-    wait_until("two ready replicas", WAIT_TIMEOUT, || node.status("web")["ready"] == 2);
+    // The replicas are ready before the rollout ends, and until then a rollback would cancel it.
+    wait_until("the end of the rollout to two replicas", WAIT_TIMEOUT, || {
+        let status = node.status("web");
+        status["ready"] == 2 && status["rollout"].is_null()
+    });
 
     // The only earlier revision differs in the number of replicas, which a plain rollback does not restore.
     assert!((400..500).contains(&admin.send("GET", &format!("{service}/rollback"), &key).0));
