@@ -19,6 +19,7 @@ jobs:
         task:
           - faults --rounds 3
           - sim --from ${{ github.run_number }}000
+          - sim --workload failover --seeds 100000 --from ${{ github.run_number }}00000
           - long upgrade
           - long lifecycle
           - long data

@@ -80,6 +80,7 @@ fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Er
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

@@ -38,6 +38,7 @@ mod reboot;
 mod records;
 mod registry_error;
 mod resolv_conf;
+mod role_directory;
 mod running;
 pub(crate) mod secrets;
 mod stats;
@@ -74,6 +75,9 @@ pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError,
 pub use self::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
 pub use self::network::{DnsMode, NetworkMember};
 pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
+pub use self::role_directory::{
+    ROLE_DIRECTORY_IN_CONTAINER, RoleDirectory, RoleSettings, plain_name, primary_conninfo, standby_names,
+};
 pub use self::running::{RunningContainer, StartedContainer};
 pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::stats::Measurements;
@@ -140,6 +144,7 @@ struct Inner {
     copy_labels: storage::labels::DesiredLabels,
     host_label_directory: std::sync::OnceLock<PathBuf>,
     wal_directory: std::sync::OnceLock<PathBuf>,
+    roles_directory: std::sync::OnceLock<PathBuf>,
     /// When any pull last made progress.
     last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
     pause_state: watch::Sender<pause::PauseState>,
@@ -174,6 +179,7 @@ impl Docker {
             copy_labels: storage::labels::DesiredLabels::default(),
             host_label_directory: std::sync::OnceLock::new(),
             wal_directory: std::sync::OnceLock::new(),
+            roles_directory: std::sync::OnceLock::new(),
             last_pull_progress: tokio::time::Instant::now().into(),
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),

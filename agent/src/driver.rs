@@ -90,6 +90,7 @@ impl Driver {
         let mut module_digests = BTreeSet::new();
 
         let mut checkpoint_queue = CheckpointQueue::new(self.checkpoint.clone());
+        let mut postgres_reports = self.executor.postgres_reports();
         self.configure();
 
         let mut scans = JoinSet::new();
@@ -206,6 +207,12 @@ impl Driver {
                 }
                 Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
                 Ok(()) = floating_reports.changed() => report_timer.handle_change(),
+                Ok(()) = postgres_reports.changed() => {
+                    let reports = postgres_reports.borrow_and_update().clone();
+                    for (replica, report) in reports {
+                        self.reconciler.handle_postgres_report(replica, report, monotonic_now());
+                    }
+                }
                 () = sleep_until(report_due) => {}
                 () = sleep_until_deadline(wake_at) => self.reconciler.handle_timeout(monotonic_now()),
             }

@@ -34,7 +34,7 @@ use orca_wasm::{KeyedLock, LoadError, module_files};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::{Span, debug, error, field, info, info_span, warn};
 use zeroize::Zeroizing;
 
@@ -50,6 +50,7 @@ use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
 use crate::network::expose::ExposedPorts;
 use crate::session::Session;
+use crate::standby::{PostgresReports, PostgresServers};
 use crate::{docker, in_span, write_error};
 
 /// A module's file name is its digest plus this suffix.
@@ -98,6 +99,7 @@ pub struct Executor {
     /// Why the last fetched module could not be saved.
     module_save_error: Mutex<Option<String>>,
     proxy_secrets: Mutex<ProxySecrets>,
+    postgres: PostgresServers,
     results: mpsc::UnboundedSender<(ActionId, ActionResult)>,
 }
 
@@ -113,6 +115,7 @@ impl Executor {
     pub fn new(config: ExecutorConfig) -> (Arc<Executor>, mpsc::UnboundedReceiver<(ActionId, ActionResult)>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let executor = Executor {
+            postgres: PostgresServers::new(config.docker.clone()),
             config,
             components: Mutex::default(),
             fetch_locks: KeyedLock::default(),
@@ -152,6 +155,11 @@ impl Executor {
         self.config.discovery.announce(desired.tables.number);
         self.config.collector.apply(desired);
         self.configure_log_export(desired);
+        self.postgres.configure(desired, || self.unseal_proxy_key(&KeyName::Edge, desired.keys.get(&KeyName::Edge)?));
+    }
+
+    pub(crate) fn postgres_reports(&self) -> watch::Receiver<PostgresReports> {
+        self.postgres.reports()
     }
 
     /// Configures log export from the desired state.
@@ -231,6 +239,12 @@ impl Executor {
     }
 
     async fn execute(&self, action: ActionId, task: Task) -> ActionResult {
+        if let Task::Create { replica, .. } | Task::Start { replica, .. } = &task
+            && let Err(cause) = Box::pin(self.postgres.store_role(*replica)).await
+        {
+            return ActionResult::Failed(cause);
+        }
+
         match task {
             Task::Fetch { replica, desired, secrets } => match &desired.workload {
                 Workload::Container(container) => {
@@ -308,6 +322,7 @@ impl Executor {
                 let removed = self.remove(replica, &service, desired.as_deref(), erase).await;
                 if removed == ActionResult::Removed {
                     self.config.secret_sets.remove(replica);
+                    self.postgres.remove_role(replica);
                     self.config.collector.notify_removed(replica);
                 }
                 removed

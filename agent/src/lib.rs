@@ -36,6 +36,7 @@ pub mod host;
 mod in_span;
 pub mod network;
 mod process_group;
+mod standby;
 #[cfg(test)]
 mod testing;
 pub mod update;

@@ -240,6 +240,7 @@ impl Agent {
         });
         docker.set_resolv_conf_directory(&directory.join("dns"));
         docker.set_wal_directory(&directory.join("wal"));
+        docker.set_roles_directory(&directory.join("roles"));
         if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }

@@ -50,6 +50,7 @@ pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

@@ -159,6 +159,7 @@ fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         ready_after_ms: Some(100),
         start_period_ms: None,
         is_probe_unconfirmed: false,
+        postgres: None,
         runs: BTreeMap::new(),
     }
 }

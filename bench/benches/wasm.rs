@@ -227,6 +227,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

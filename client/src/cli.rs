@@ -41,6 +41,7 @@ use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::commands::storage::backup::BackupCommand;
 use crate::commands::storage::operation::OperationCommand;
 use crate::commands::storage::snapshot::SnapshotCommand;
+use crate::commands::storage::standby::StandbyCommand;
 use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::web::WebArgs;
 use crate::host::{InstallArgs, RecoverArgs, ServerCommand, UninstallArgs};
@@ -204,6 +205,11 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: VolumeCommand,
     },
+    /// Make the standby of a PostgreSQL service its primary
+    Standby {
+        #[command(subcommand)]
+        command: StandbyCommand,
+    },
     /// Back up and restore volumes and the cluster state
     Backup {
         #[command(subcommand)]
@@ -292,6 +298,7 @@ impl Command {
             | ClientCommand::Redeploy(_)
             | ClientCommand::Status(_)
             | ClientCommand::Ps(_)
+            | ClientCommand::Standby { .. }
             | ClientCommand::Ls
             | ClientCommand::Down(_)
             | ClientCommand::Proxy(_)

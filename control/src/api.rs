@@ -28,6 +28,7 @@ pub mod rollback;
 pub mod secret;
 pub mod secret_inputs;
 pub mod service;
+pub mod standby;
 pub mod status;
 pub mod token;
 pub mod update;

@@ -25,7 +25,7 @@ use self::streaming::{reply, send_items, send_mapped_items};
 use crate::api::rollback::{RollbackMode, preview_project, roll_back_project, roll_back_service};
 use crate::api::{
     ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, operation, preview,
-    secret, service, status, token, update, volume,
+    secret, service, standby, status, token, update, volume,
 };
 use crate::auth::{self, Caller};
 use crate::backup::restore::RestorePoint;
@@ -187,6 +187,12 @@ async fn dispatch(
         Request::Start { service } => boxed(|| service::start(core, caller, service)).await,
         Request::SetMaintenance { service, enabled } => {
             boxed(|| service::set_maintenance(core, caller, service, enabled)).await
+        }
+        Request::SwitchOver { service, epoch } => {
+            boxed(|| standby::switch_over(core, caller, service, Some(epoch))).await
+        }
+        Request::ForcePromotion { service, epoch } => {
+            boxed(|| standby::force_promotion(core, caller, service, Some(epoch))).await
         }
         Request::Restart { service } => boxed(|| service::restart(core, caller, service)).await,
         Request::Redeploy { service } => boxed(|| service::redeploy(core, caller, service)).await,

@@ -111,6 +111,10 @@ pub fn blocker_to_error(error: VolumeMoveBlocker) -> Refused {
             return not_found(error.to_string(), Some("`orca volume ls` lists all volumes"));
         }
         VolumeMoveBlocker::Target(reason) => return unsuitable_target(reason),
+        VolumeMoveBlocker::HasStandby(service) => {
+            let hint = format!("run `orca standby switchover {service}`, or drain the node that should lose its copy");
+            return conflict(error.to_string(), &hint);
+        }
         VolumeMoveBlocker::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
         VolumeMoveBlocker::SourceUnreachable(_) => "`orca nodes` shows the status of each node",
         VolumeMoveBlocker::NoData { .. } | VolumeMoveBlocker::Scattered { .. } | VolumeMoveBlocker::Unselected(_) => {

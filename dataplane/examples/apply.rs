@@ -69,6 +69,7 @@ fn upstream(number: u64) -> Upstream {
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: BTreeMap::new(),

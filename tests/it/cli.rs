@@ -235,6 +235,10 @@ fn every_command_supports_json_output() {
         assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
     }
 
+    let refused = node.orca(&["--json", "standby", "switchover", &web]).assert_exit_code(6);
+    refused.assert_stderr_contains(&["\"type\":\"error\"", "has no standby"]);
+    covered.insert("standby".to_owned());
+
     node.get_body("web", "/log?hello");
     for (arguments, kind) in [
         (&["status"][..], "status"),

@@ -1,6 +1,9 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::{autoscale, floating, gpus, hang, links, operations, rollouts, run_seed};
+use orca_tests::sim::counts::Counts;
+use orca_tests::sim::invariant::acknowledged_commits::Violation;
+use orca_tests::sim::postgres::rule::Rule;
+use orca_tests::sim::{autoscale, failover, floating, gpus, hang, links, operations, rollouts, run_seed, standby};
 
 /// The nightly workflow runs 1,000 new seeds in an optimized build.
 #[test]
@@ -58,6 +61,71 @@ fn concurrent_operations_end_and_undo_their_changes() {
     for seed in 0..16 {
         operations::run_seed(seed);
     }
+}
+
+#[test]
+fn a_database_with_a_standby_keeps_its_commits_through_deploys_and_faults() {
+    let counts = standby::run_seed(0).counts;
+    assert!(counts.acknowledged_commits > 0, "{counts}");
+}
+
+#[test]
+fn combined_faults_lose_no_acknowledged_commit() {
+    let mut counts = Counts::default();
+    for seed in 0..200 {
+        let outcome = failover::run_seed(seed, None);
+        assert!(outcome.violation.is_none(), "{outcome}");
+        counts += outcome.counts;
+    }
+
+    assert!(counts.failovers > 0 && counts.switchovers > 0 && counts.state_restores > 0, "{counts}");
+}
+
+/// The search starts at a seed that is known to fail, and continues in case a change has made that seed pass.
+fn assert_rule_is_needed(rule: Rule, known_seed: u64) {
+    let seed = (known_seed..known_seed + 10_000).find(|seed| {
+        let violation = failover::run_seed(*seed, Some(rule)).violation;
+        matches!(violation, Some(Violation::LostCommit | Violation::TwoPrimaries))
+    });
+    let seed = seed.expect("the simulator detects the removal of the rule");
+
+    let with_rule = failover::run_seed(seed, None);
+    assert!(with_rule.violation.is_none(), "{with_rule}");
+}
+
+#[test]
+fn promoting_an_unprotected_standby_is_unsafe() {
+    assert_rule_is_needed(Rule::ProtectedOnly, 0);
+}
+
+#[test]
+fn releasing_commits_after_a_local_timeout_is_unsafe() {
+    assert_rule_is_needed(Rule::NoLocalTimeout, 0x4);
+}
+
+#[test]
+fn a_barrier_without_a_checkpoint_is_unsafe() {
+    assert_rule_is_needed(Rule::Barrier, 0xb);
+}
+
+#[test]
+fn using_reports_from_other_epochs_is_unsafe() {
+    assert_rule_is_needed(Rule::Epochs, 0x7);
+}
+
+#[test]
+fn acting_on_a_role_before_storing_it_is_unsafe() {
+    assert_rule_is_needed(Rule::StoreFirst, 0x1dd);
+}
+
+#[test]
+fn starting_a_restored_primary_before_both_copies_report_is_unsafe() {
+    assert_rule_is_needed(Rule::AwaitCopies, 0x14);
+}
+
+#[test]
+fn reusing_the_name_of_a_standby_is_unsafe() {
+    assert_rule_is_needed(Rule::UniqueNames, 0x6f);
 }
 
 #[test]

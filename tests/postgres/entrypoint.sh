@@ -3,11 +3,23 @@
 #
 # - Options alone are options of `postgres`. Any other program runs unchanged.
 # - As root, it prepares the directories and continues as `postgres`.
+# - A variable with the suffix `_FILE` names a file that has the value.
 # - An empty data directory gets a new database. A temporary server, which has the options of the final one but listens
 #   only on a socket, then creates POSTGRES_DB and runs the files in /docker-entrypoint-initdb.d.
 #
-# Unlike that image, it does not sync a new database, and supports neither `_FILE` variables nor compressed scripts.
+# Unlike that image, it does not sync a new database, and does not support compressed scripts.
 set -e
+
+read_variable_files() {
+    for name in POSTGRES_PASSWORD POSTGRES_USER POSTGRES_DB POSTGRES_INITDB_ARGS; do
+        eval "file=\$${name}_FILE"
+        if [ -n "$file" ]; then
+            value=$(cat "$file")
+            export "$name=$value"
+            unset "${name}_FILE"
+        fi
+    done
+}
 
 prepare_directories() {
     for directory in "$PGDATA" ${POSTGRES_INITDB_WALDIR:+"$POSTGRES_INITDB_WALDIR"}; do
@@ -67,6 +79,7 @@ case $1:$2 in
     *) exec "$@" ;;
 esac
 
+read_variable_files
 prepare_directories
 if [ "$(id -u)" = 0 ]; then
     # shellcheck disable=SC2016 # expanded by the new shell

@@ -16,7 +16,8 @@ if [ ! -x "$prefix/bin/postgres" ]; then
 fi
 
 mkdir -p "$files"/{bin,etc,docker-entrypoint-initdb.d,usr/local/{bin,lib,share}}
-install -d -m 1777 "$files"/{tmp,var/run/postgresql,var/lib/postgresql}
+install -d -m 1777 "$files"/{tmp,var/lib/postgresql}
+install -d -m 3777 "$files/var/run/postgresql"
 cp "$(command -v busybox)" "$files/bin"
 busybox --list | grep -vx busybox | xargs -I{} ln -s busybox "$files/bin/{}"
 printf 'root:x:0:0::/:/bin/sh\npostgres:x:999:999::/var/lib/postgresql:/bin/sh\n' >"$files/etc/passwd"

@@ -7,19 +7,24 @@
 mod agent;
 mod faults;
 mod leader;
+mod random;
 mod shutdown;
 mod traffic;
 
 pub mod autoscale;
+pub mod counts;
+pub mod failover;
 pub mod floating;
 pub mod gpus;
 pub mod hang;
 pub mod invariant;
 pub mod links;
 pub mod operations;
+pub mod postgres;
 pub mod renames;
 pub mod rollouts;
 pub mod runtime;
+pub mod standby;
 pub mod storage;
 pub mod workload;
 
@@ -50,6 +55,7 @@ use orca_model::volume::scan::VolumeReport;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::counts::Counts;
 use self::runtime::Runtime;
 
 /// Which faults may occur, and for how long.
@@ -100,6 +106,7 @@ pub struct World {
     next_leader_wakeup: Option<Timestamp>,
     pub nodes: BTreeMap<NodeId, Node>,
     pub invariants: invariant::Tracker,
+    pub counts: Counts,
     /// The event history, newest last. Printed on failure.
     pub trace: Vec<String>,
 }
@@ -287,6 +294,7 @@ impl World {
             next_leader_wakeup: None,
             nodes: BTreeMap::new(),
             invariants: invariant::Tracker::default(),
+            counts: Counts::default(),
             trace: Vec::new(),
         };
 
@@ -435,6 +443,7 @@ impl World {
         let entry = Entry { at: self.now, actor, source: None, command };
         let mut state = State::clone(&self.state);
         self.log.push(entry.clone());
+        self.counts.log_entries += 1;
         if let Command::ApplyPlan { steps, .. } = &entry.command {
             self.record(format!("the leader: {steps:?}").chars().take(300).collect());
         }
@@ -443,6 +452,7 @@ impl World {
         state.assert_invariants();
         let before = std::mem::replace(&mut self.state, Arc::new(state));
         if matches!(applied, CommandResult::Done { .. }) {
+            self.counts.add_command(&self.log[self.log.len() - 1].command);
             invariant::user_intent::check_entry(self, &before);
             invariant::min_healthy_time::check(self, &before);
         }
@@ -639,6 +649,7 @@ impl World {
 
                 let suffix = match placement.state {
                     PlacementState::Serve => "",
+                    PlacementState::Standby => " standby",
                     PlacementState::Prepare => " prepares",
                     PlacementState::Drain { .. } => " drains",
                     PlacementState::Stop { .. } => " stops",

@@ -99,7 +99,7 @@ impl Docker {
         };
 
         let options = &container.options;
-        let body = ContainerCreateBody {
+        let mut body = ContainerCreateBody {
             image: Some(image.to_owned()),
             // A single empty argument clears the entry point; an empty list selects the image's.
             entrypoint: environment.entrypoint.as_ref().map(|arguments| match arguments.as_slice() {
@@ -147,6 +147,10 @@ impl Docker {
                 .map(|name| NetworkingConfig { endpoints_config: Some(HashMap::from([(name, endpoint)])) }),
             ..Default::default()
         };
+
+        if container.postgres.is_some() {
+            Box::pin(self.add_start_script(replica, image, &mut body)).await?;
+        }
 
         let name = container_name(replica, desired);
         let created = Box::pin(self.create_container(&self.client()?, replica, &name, body)).await;

@@ -265,6 +265,11 @@ impl Docker {
         writable.any(|mount| locations.iter().any(|location| mount_overlaps(mount, location, is_in_this_cluster)))
     }
 
+    pub fn is_paused_by_backup(&self, replica: ReplicaId) -> bool {
+        let suffix = format!("-{replica}");
+        self.inner.pause_state.borrow().containers.values().any(|name| name.ends_with(&suffix))
+    }
+
     /// Returns a watcher for whether any containers are paused.
     pub fn pause_watcher(&self) -> PauseWatcher {
         PauseWatcher(self.inner.pause_state.subscribe())

@@ -91,6 +91,16 @@ impl Docker {
         Some(if exists { result } else { result.and(Err(exited_failure())) })
     }
 
+    /// The main process of a replica's container, if it is known without the engine.
+    pub fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
+        self.inner.processes.observed_pid(replica)
+    }
+
+    /// Whether the last known process of a replica's container has exited.
+    pub fn has_exited(&self, replica: ReplicaId) -> bool {
+        self.inner.processes.has_exited(replica)
+    }
+
     /// Whether the engine reports the replica as running, at this address if one is given.
     async fn is_running_at(&self, replica: ReplicaId, probed_address: Option<SocketAddr>) -> Result<bool, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(false) };

@@ -157,7 +157,7 @@ impl Docker {
     }
 }
 
-fn bind_mount(source: &Path, target: &str, read_only: bool) -> Mount {
+pub(super) fn bind_mount(source: &Path, target: &str, read_only: bool) -> Mount {
     Mount {
         target: Some(target.to_owned()),
         source: Some(source.to_string_lossy().into_owned()),

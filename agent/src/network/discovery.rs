@@ -46,6 +46,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
 pub use self::direct::DirectConnections;
+pub use self::name::PEERS_PREFIX;
 use self::records::ListenerCoverage;
 use self::service_range::ServiceRange;
 pub use self::socket_store::{NamedSockets, SocketStore};

@@ -7,11 +7,15 @@
 //! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
 //! replaced, it is held until the successor is ready.
 //!
+//! A connection to a PostgreSQL primary is reset when the standby has replaced it. That happens here for the mesh, and by
+//! address for the other paths.
+//!
 //! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
 //!
 //! Connections by name [outlive this process](persistent), unless they go through the mesh, to a module or to the proxy.
 
 mod by_name;
+mod database;
 mod datagrams;
 mod limit;
 mod module;
@@ -45,6 +49,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{debug, warn};
 
+use self::database::{wait_for_new_primary, wait_for_tunnel};
 pub use self::limit::PortLimiter;
 use self::limit::{ClientLimits, is_relayed};
 pub use self::persistent::{ConnectionStore, DescriptorStore};
@@ -279,9 +284,15 @@ impl Forwarder {
                     copy_remote(caller, replica, header, limits, None).await
                 }
             },
-            NextHop::Mesh(replica, selected) => {
-                copy_remote(caller, replica, header, limits, selected.mesh_runtime()).await
-            }
+            NextHop::Mesh(replica, selected) => tokio::select! {
+                result = copy_remote(caller, replica, header, limits, selected.mesh_runtime()) => result,
+                () = wait_for_new_primary(self.tables.clone(), &target.service, selected.replica()) => {
+                    Err(io::Error::other("the standby has replaced the primary"))
+                }
+                () = wait_for_tunnel(self.tables.clone(), &target) => {
+                    Err(io::Error::other("the standby can use the tunnel again"))
+                }
+            },
             NextHop::Module => module::serve(caller, target.service.clone(), self.services).await,
             // An unconnected next hop is used only for datagrams.
             NextHop::Datagram(..) => return reset(&caller),

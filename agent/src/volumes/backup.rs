@@ -9,7 +9,7 @@ mod error;
 mod find;
 mod image;
 mod partial;
-mod postgres;
+pub(crate) mod postgres;
 mod replay;
 mod repository;
 mod state;

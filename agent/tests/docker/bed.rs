@@ -77,6 +77,7 @@ impl TestBed {
                 options: Default::default(),
                 gpus: Vec::new(),
                 wal: None,
+                postgres: None,
             }),
             port: Some(8080),
             env: BTreeMap::new(),

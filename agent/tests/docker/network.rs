@@ -35,6 +35,7 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
     };

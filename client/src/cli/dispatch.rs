@@ -12,7 +12,7 @@ use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{certs, secrets, token};
 use crate::commands::service::{change, events, exec, export, job, logs, maintenance, proxy, status};
 use crate::commands::storage::snapshot::SnapshotCommand;
-use crate::commands::storage::{backup, operation, snapshot, volume};
+use crate::commands::storage::{backup, operation, snapshot, standby, volume};
 use crate::commands::{image, node, project, recovery, tui, web};
 use crate::exit::Failure;
 use crate::host::{Host, HostCommand};
@@ -65,6 +65,7 @@ pub async fn run(
             Box::pin(recovery::run(args, host.contains_server(), global, output)).await
         }
         ClientCommand::Volume { command } => volume::run(command, global, output).await,
+        ClientCommand::Standby { command } => Box::pin(standby::run(command, global, output)).await,
         ClientCommand::Operation { command } => operation::run(command, global, output).await,
         ClientCommand::Top(args) => status::top(args, global, output).await,
         ClientCommand::Why(args) => status::why(args, global, output).await,

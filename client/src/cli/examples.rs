@@ -129,6 +129,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("volume rename", &["orca volume rename shop/data pgdata"]),
     ("volume use", &["orca volume use copy-1f3a9c07"]),
     ("volume move", &["orca volume move shop/db --to n2"]),
+    ("standby switchover", &["orca standby switchover shop/db"]),
+    ("standby promote", &["orca standby promote shop/db --force"]),
     ("undrain", &["orca undrain n3"]),
     ("recover", &["orca recover", "orca recover -y --data-dir /srv/orca"]),
     ("rebalance", &["orca rebalance --dry-run", "orca rebalance -y --timeout 10m"]),

@@ -15,7 +15,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Job and Access", &["run", "job", "exec", "proxy"]),
     ("Monitoring", &["status", "ps", "logs", "events", "history", "export", "top", "tui", "web"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
-    ("Storage", &["volume", "backup", "operation", "snapshot", "cleanup"]),
+    ("Storage", &["volume", "standby", "backup", "operation", "snapshot", "cleanup"]),
     ("Security", &["secrets", "token", "certs"]),
     ("Integration", &["webhooks", "notify"]),
     ("Cluster", &["nodes", "node", "drain", "undrain", "rebalance", "recover", "dataplane"]),
@@ -152,7 +152,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "install-service" | "join" | "witness" | "tui" | "web" => exits.extend(connection_exits),
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(connection_exits.into_iter().chain([Exit::Conflict])),
-        "node add" | "volume rename" => {
+        "node add" | "volume rename" | "standby switchover" | "standby promote" => {
             exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits))
         }
         "rebalance" | "secrets generate" => exits.extend(connection_exits.into_iter().chain(change_exits)),

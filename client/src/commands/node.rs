@@ -4,6 +4,7 @@
 pub mod add;
 pub mod dataplane;
 pub mod rebalance;
+mod standby;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -22,6 +23,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use self::add::arguments::NodeAddArgs;
+use self::standby::{Databases, is_replicated, join_names};
 use super::storage::volume;
 use super::wait::{StopReason, WaitLimit};
 use super::{connect_session, connect_session_for_wait, exit_success, report_change, report_interrupted};
@@ -132,6 +134,7 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     };
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
+    volumes.retain(|volume| !is_replicated(volume, &status.services));
 
     let change =
         session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Drain }).await?;
@@ -266,7 +269,12 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
     let status = session.status(None).await?;
     let NodeStatus { name: node, replicas, cluster_version, .. } = find_node(&status, &node)?.clone();
 
-    let volumes = if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    let mut volumes =
+        if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    // A forced removal does not wait until a standby has every commit.
+    let mut databases = status.services.clone();
+    databases.retain(|service| !force || service.standby.as_ref().is_some_and(|standby| standby.protected));
+    volumes.retain(|volume| !is_replicated(volume, &databases));
     if !volumes.is_empty() {
         output.warn(&format!(
             "the only current copy of these volumes is on {node}: {}; if the node is reachable, move them first: orca \
@@ -363,14 +371,15 @@ impl NodeDrain<'_> {
 }
 
 /// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
-async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Result<(), Failure> {
+/// Returns the databases whose standby stays on it.
+async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Result<Vec<ServiceName>, Failure> {
     let NodeDrain { node, availability, .. } = *drain;
     let mut last_progress = None;
     let mut is_failure_shown = false;
 
     loop {
         match session.status(None).await {
-            Ok(status) => {
+            Ok(mut status) => {
                 if drain.is_cancelled(&status) {
                     let operation = if availability == Availability::Leave { "removal" } else { "drain" };
                     let message = format!("another command cancelled the {operation} of {node}");
@@ -378,14 +387,27 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
                 }
 
                 let progress = DrainProgress::of(&status, node, output);
-                let is_finished = match availability {
-                    Availability::Leave => progress.remaining_replicas.is_none(),
-                    Availability::Drain | Availability::Serve => progress.remaining_replicas.unwrap_or(0) == 0,
-                };
-                if is_finished {
-                    return Ok(());
+                let databases = Databases::on_node(&status.services, node);
+                let has_only_databases = databases.are_alone(progress.remaining_replicas.unwrap_or(0));
+                if has_only_databases && !databases.blocked.is_empty() {
+                    return Err(Failure::new(
+                        Exit::TimedOut,
+                        format!("{node} still runs {}", join_names(&databases.blocked)),
+                    )
+                    .with_cause("no other node has or can run a standby that could take over")
+                    .with_fix("add or undrain a node, and the switchover follows automatically")
+                    .with_fix(format!("or cancel: orca undrain {node}")));
                 }
 
+                let is_finished = match availability {
+                    Availability::Leave => progress.remaining_replicas.is_none(),
+                    Availability::Drain | Availability::Serve => has_only_databases,
+                };
+                if is_finished {
+                    return Ok(databases.standbys);
+                }
+
+                status.services.retain(|service| !databases.contains(&service.name));
                 if let Some(names) = blocking_services(&status.services, node, &drain.volume_users) {
                     // Scripts may rely on the exit code of a drain that waits until its timeout, so use the same one.
                     return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
@@ -430,7 +452,7 @@ async fn wait(
     }
 
     let NodeDrain { node, availability, .. } = *drain;
-    match limit.run(Box::pin(follow(session, output, drain))).await {
+    let standbys = match limit.run(Box::pin(follow(session, output, drain))).await {
         Ok(followed) => followed?,
         Err(reason) => {
             if reason == StopReason::Interrupted {
@@ -441,13 +463,20 @@ async fn wait(
                 .with_fix("follow it with `orca nodes`")
                 .with_fix(format!("or cancel: orca undrain {node}")));
         }
-    }
+    };
 
     if availability == Availability::Leave {
         show_rejoin_notice(output, node);
     }
     if output.json {
-        output.print_json("node", &DrainResult { node, availability, replicas: 0 });
+        let replicas = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
+        output.print_json("node", &DrainResult { node, availability, replicas });
+    } else if !standbys.is_empty() {
+        output.print(&format!(
+            "{node} is drained and can be shut down. It keeps the standby of {}, because no other node can take it. To \
+             allow replicas again, run `orca undrain {node}`.\n",
+            join_names(&standbys)
+        ));
     } else {
         output.print(&match availability {
             Availability::Leave => format!("Removed {node}.\n"),

@@ -1,7 +1,8 @@
-//! Commands for volumes, backups and snapshots of the cluster state.
+//! Commands for volumes, standbys, backups and snapshots of the cluster state.
 
 pub mod backup;
 pub mod operation;
 pub mod recovery_file;
 pub mod snapshot;
+pub mod standby;
 pub mod volume;

@@ -10,8 +10,10 @@ use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, PullSum
 use orca_model::report::traffic::{InFlight, TrafficBaseline};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::spec::Strategy;
+use orca_model::standby::Mode;
 use orca_model::state::{Availability, Evidence, NodeRole, Outcome, Receipt, RolloutFailure, Window};
 use orca_model::status::backup::VolumeBackup;
+use orca_model::status::standby::{DatabaseRole, StandbyStatus};
 use orca_model::status::{
     NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
@@ -62,6 +64,7 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         registry_error: None,
         ready_after_ms: None,
         is_one_off: false,
+        role: None,
     }
 }
 
@@ -85,6 +88,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        standby: None,
         autoscale: None,
         outdated_secrets: Vec::new(),
         diagnosis: None,
@@ -95,6 +99,30 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         schedules: BTreeMap::new(),
         backups: Vec::new(),
         unprotected_volumes: Vec::new(),
+    }
+}
+
+/// A protected database whose primary is on n1.
+pub fn database() -> ServiceStatus {
+    let primary = ReplicaStatus { role: Some(DatabaseRole::Primary), ..replica(1, 1, Phase::Ready) };
+    let role = Some(DatabaseRole::Standby);
+    let standby = ReplicaStatus { node: NodeId(2), node_name: "n2".to_owned(), role, ..replica(2, 1, Phase::Ready) };
+    let status = StandbyStatus {
+        state: Mode::Protected,
+        protected: true,
+        serving: true,
+        epoch: 3,
+        primary_node: "n1".to_owned(),
+        standby_node: Some("n2".to_owned()),
+        lag_bytes: Some(64 << 10),
+        copied_bytes: None,
+        reason: None,
+    };
+
+    ServiceStatus {
+        replicas: vec![primary, standby],
+        standby: Some(Box::new(status)),
+        ..service("shop/db", "postgres:18", 1)
     }
 }
 

@@ -18,11 +18,12 @@ use orca_model::human::short_source;
 use orca_model::id::{Label, NodeId};
 use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::{Cause, Engine, HostFacts, Phase};
-use orca_model::report::waiting::WaitReason;
+use orca_model::report::waiting::{StandbyWait, WaitReason};
 use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
 use orca_model::state::{Availability, Evidence, LastRun, NodeRole, Run, RunOutcome, ScheduleRecord, Window};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
+use orca_model::status::standby::StandbyStatus;
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_wire::message::client::RevisionInfo;
@@ -73,6 +74,10 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         lines.push(Text::styled(TextStyle::Bold, project.as_str()));
         lines.extend(project_table(screen, &status.nodes, &services));
         for service in services {
+            if let Some(standby) = &service.standby {
+                let label = Text::styled(TextStyle::Dim, format!("    {}: ", service.name.service));
+                lines.push(label.concat(standby_text(standby)));
+            }
             lines.extend(problem_lines(service));
             let label = Text::styled(TextStyle::Yellow, format!("    {}: ", service.name.service));
             lines.extend(outdated_secrets_line(service).map(|text| label.concat(text)));
@@ -142,6 +147,12 @@ pub fn render_checks(checks: &[HealthCheck]) -> Vec<Text> {
             .append(TextStyle::Plain, format!("{}: {reason}", names.join(", ")))
     });
     passed.into_iter().chain(unknown).collect()
+}
+
+/// `protected: primary on n1, standby on n2, no lag`.
+pub fn standby_text(standby: &StandbyStatus) -> Text {
+    let style = if standby.protected { TextStyle::Green } else { TextStyle::Yellow };
+    Text::styled(style, standby.label()).append(TextStyle::Plain, format!(": {}", standby.describe_copies()))
 }
 
 pub fn outdated_secrets_line(service: &ServiceStatus) -> Option<Text> {
@@ -514,6 +525,12 @@ pub fn render_service(
     if let Some(text) = outdated_secrets_line(service) {
         push_field("secrets", text);
     }
+    if let Some(standby) = &service.standby {
+        push_field("standby", standby_text(standby));
+        if let Some(reason) = standby.reason.as_ref().filter(|_| service.diagnosis.is_none()) {
+            push_field("", Text::plain(reason));
+        }
+    }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
         push_field("pinned", text.append(TextStyle::Dim, format!("; {}", pin.hint)));
@@ -703,7 +720,7 @@ pub fn phase_appearance(replica: &ReplicaStatus) -> (TextStyle, String) {
         Phase::Unknown => "unknown, no recent report",
         phase => phase_label(phase),
     };
-    (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
+    (style, replica.with_role(replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string())))
 }
 
 /// `pulling 12.4 of 80.1 MB, 9s`.
@@ -834,6 +851,13 @@ fn describe_wait_reason(
         WaitReason::ForStop { replica } => format!("for {replica} to stop"),
         WaitReason::ForImageCopy { error: None } => "for a copy of the image on a second node".to_owned(),
         WaitReason::ForImageCopy { error: Some(error) } => format!("for a copy of the image on a second node: {error}"),
+        WaitReason::ForStandby { awaited } => match awaited {
+            StandbyWait::Node => "for a node that can run its standby",
+            StandbyWait::Copy => "for the first copy of its standby",
+            StandbyWait::Protection => "for its standby to start and catch up",
+            StandbyWait::Switchover => "for the switchover to its standby",
+        }
+        .to_owned(),
         WaitReason::ForProxies => "for the proxies to apply the new routes".to_owned(),
         WaitReason::ForRouteHandover { route, service } => {
             format!("for {service} to become ready and take over {}", route.0)

@@ -98,7 +98,10 @@ async fn find_running_replica(
     let mut running: Vec<(bool, bool, ReplicaId, NodeId)> = overview
         .state
         .placements_of(service)
-        .filter(|(id, _)| replica.is_none_or(|requested| requested == *id))
+        // A PostgreSQL standby is read-only, so it is used only if it is named.
+        .filter(|(id, placement)| {
+            replica.map_or(placement.state != PlacementState::Standby, |requested| requested == *id)
+        })
         .filter_map(|(id, placement)| {
             let report = overview.inventory.replica(placement.node, id)?;
             let is_running = matches!(report.phase, Phase::Starting | Phase::Ready | Phase::Unready);

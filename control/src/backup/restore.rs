@@ -228,6 +228,7 @@ impl<'a> RestoreSteps<'a> {
         }
 
         plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
+        warnings.extend(plan.standby_warnings(state));
         if is_default {
             warnings.extend(plan.missing_backup_warnings(requested, &all));
             warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));

@@ -57,9 +57,11 @@ async fn request(
     databases: &[ArchivedDatabase],
     flushes: Option<VolumeId>,
 ) -> Result<Vec<WalReport>, String> {
-    let local = databases.iter().filter(|database| database.node == node);
-    let volumes =
-        local.map(|database| ArchivedVolume { archiving: database.archiving, running_in: database.running_in.clone() });
+    let local = databases.iter().filter(|database| database.node == node || database.standby_node == Some(node));
+    let volumes = local.map(|database| ArchivedVolume {
+        archiving: database.archiving,
+        running_in: database.running_in.clone().filter(|_| database.node == node),
+    });
     let task = BackupTask::ArchiveWal { host: cluster_name(&core.raft.state()), volumes: volumes.collect(), flushes };
 
     let mut reports = Vec::new();

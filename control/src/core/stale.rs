@@ -88,6 +88,10 @@ pub fn mask_service(service: &mut ServiceStatus) {
     service.diagnosis.take_if(|why| !matches!(why.code, Code::Stopped | Code::Removing));
     service.waiting.clear();
     service.requests = None;
+    if let Some(standby) = &mut service.standby {
+        standby.protected = false;
+        standby.reason = Some("the cluster has no quorum, so no failover is possible".to_owned());
+    }
 }
 
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.

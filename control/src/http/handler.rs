@@ -4,6 +4,7 @@ pub mod job;
 pub mod log_search;
 pub mod operation;
 pub mod project;
+pub mod standby;
 pub mod storage;
 
 use std::collections::BTreeMap;

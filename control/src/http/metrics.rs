@@ -4,6 +4,7 @@
 mod certificates;
 mod jobs;
 mod resources;
+mod standby;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use serde::Serialize;
 use self::certificates::write_certificates;
 use self::jobs::{write_jobs, write_schedules};
 use self::resources::{write_abandoned_requests, write_node_resources, write_replica_resources};
+use self::standby::write_standbys;
 use self::writer::{MetricsWriter, service_labels, with_label};
 use crate::api::health::{LogWait, evaluate};
 use crate::auth::Caller;
@@ -56,6 +58,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     write_exposed_ports(&mut page, overview);
     write_replicas(&mut page, overview);
     write_replica_resources(&mut page, view);
+    write_standbys(&mut page, view);
     write_jobs(&mut page, view);
     write_schedules(&mut page, view);
     write_nodes(&mut page, overview);

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
 
 use super::body::{JSON, NDJSON, TEXT};
-use super::handler::{job, operation, storage};
+use super::handler::{job, operation, standby, storage};
 use super::{handler, webhook};
 use crate::core::Core;
 
@@ -220,6 +220,16 @@ pub fn routes() -> Vec<Route> {
             "/api/v1/services/{project}/{service}/maintenance/off",
             "Turn off the maintenance page of a service.",
             handler::maintenance_off,
+        ),
+        Route::post(
+            "/api/v1/services/{project}/{service}/standby/switchover",
+            "Start a switchover to the standby. `standby` in the service's status shows the result.",
+            standby::switch_over,
+        ),
+        Route::post(
+            "/api/v1/services/{project}/{service}/standby/force-promotion",
+            "Promote the standby of a primary that is down, although it may lack commits.",
+            standby::force_promotion,
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/restart",

@@ -135,6 +135,8 @@ impl Supervisor<'_> {
 
     async fn collect_reports(&mut self, access: Access, databases: &[ArchivedDatabase]) -> Vec<WalReport> {
         self.nodes.extend(databases.iter().map(|database| database.node));
+        let standby_nodes = BTreeSet::from_iter(databases.iter().filter_map(|database| database.standby_node));
+        self.nodes.extend(&standby_nodes);
         let nodes = self.nodes.clone();
         let results = join_all(nodes.iter().map(|node| request_reports(self.core, *node, &access, databases))).await;
         self.last_access = Some(access);
@@ -143,7 +145,7 @@ impl Supervisor<'_> {
         for (node, result) in nodes.into_iter().zip(results) {
             let local = Vec::from_iter(databases.iter().filter(|database| database.node == node));
             match result {
-                Ok(_) if local.is_empty() => _ = self.nodes.remove(&node),
+                Ok(_) if local.is_empty() && !standby_nodes.contains(&node) => _ = self.nodes.remove(&node),
                 Ok(reported) => reports.extend(
                     reported
                         .into_iter()

@@ -86,6 +86,8 @@ async fn a_project_is_deployed_operated_and_removed() {
     let rolled_back = send("POST", "/api/v1/services/shop/web/rollback", "{\"to\":1}").await;
     assert_eq!(rolled_back.status, 200, "{}", rolled_back.body);
     assert_eq!(send("POST", "/api/v1/services/shop/web/promote", "").await.status, 409);
+    assert_eq!(send("POST", "/api/v1/services/shop/web/standby/switchover", "").await.status, 409);
+    assert_eq!(send("POST", "/api/v1/services/shop/other/standby/force-promotion", "").await.status, 404);
 
     let text = send("GET", "/api/v1/services/shop/web/logs?tail=2", "").await.body;
     assert_eq!(text.lines().count(), 2, "{text}");

@@ -342,6 +342,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
             ready_after_ms: Some(1),
             start_period_ms: None,
             is_probe_unconfirmed: false,
+            postgres: None,
             runs: BTreeMap::new(),
         };
         (*id, Arc::new(report))

@@ -24,6 +24,7 @@ pub mod rollback_preview;
 mod secret;
 pub mod secret_warning;
 pub mod service;
+pub mod standby;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -68,6 +69,7 @@ impl Apply for State {
 
         match change.execute(command) {
             Ok(Some(detail)) => {
+                change.retire_obsolete_standbys();
                 let now = change.wall_time();
                 self.allocate_overlay();
                 volume::protect_mounted_seeds(self);
@@ -186,6 +188,10 @@ impl StateChange<'_> {
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
             self.emit_for_replica(kind, service.as_ref(), replica, text);
+            // This event is the only entry that `orca recover` applies to the state.
+            if kind == EventKind::ClusterRecovered {
+                self.stop_pairs_after_recovery();
+            }
         }
         Ok(Some(CommandDetail::None))
     }

@@ -140,6 +140,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             options: Box::new(spec.container.clone()),
             gpus: Vec::new(),
             wal: None,
+            postgres: None,
         }),
         Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),

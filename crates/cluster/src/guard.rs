@@ -1,12 +1,13 @@
 //! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a second writer
 //! to a volume, unless the project's configuration files declare both (`writer`), or if a service would start without its
-//! data (`loss`).
+//! data (`loss`), or if a PostgreSQL standby could not follow it (`standby`).
 //!
 //! The check precedes the proposal, because the result of a log entry must not change with the rules. The planner
 //! makes a new writer wait for removed ones.
 
 mod loss;
 mod proposal;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod versions;
@@ -70,6 +71,7 @@ pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<St
 
     let mut conflicts = writer::conflicts(&proposal);
     conflicts.extend(versions::missing_versions(&proposal));
+    conflicts.extend(standby::conflicts(&proposal));
     if !conflicts.is_empty() {
         return Err(combine(&conflicts));
     }

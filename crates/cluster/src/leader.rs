@@ -206,7 +206,8 @@ impl Leader {
             && self.state.nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
             && self.active_services(&self.state).into_iter().all(|(name, deployed)| {
                 let mut placements = self.state.placements_of(name);
-                let is_serving = placements.all(|(_, placement)| placement.state == PlacementState::Serve);
+                let is_serving = placements
+                    .all(|(_, placement)| matches!(placement.state, PlacementState::Serve | PlacementState::Standby));
                 let is_complete = deployed.receipts.back().is_none_or(|receipt| receipt.after.is_some());
                 is_serving && is_complete && deployed.rollout.is_none() && deployed.removal.is_none()
             })
@@ -252,6 +253,7 @@ impl Leader {
             self.decision_due.map(|at| (at, "a decision is pending")),
             self.inventory.deadline(live_nodes, now).map(|at| (at, "a node's heartbeat times out")),
             plan::deadline(view, &self.active_services(&self.state)),
+            plan::standby::deadline(view),
             preview::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
@@ -464,6 +466,7 @@ fn drains(state: &State, services: &ServiceList<'_>) -> Vec<(ReplicaId, Generati
     let drains = placements.filter_map(|(id, placement)| match placement.state {
         PlacementState::Drain { since, .. } => Some((id, since)),
         PlacementState::Serve
+        | PlacementState::Standby
         | PlacementState::Prepare
         | PlacementState::Stop { .. }
         | PlacementState::RunOnce { .. } => None,

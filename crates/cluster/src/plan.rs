@@ -24,6 +24,7 @@ pub mod route;
 pub mod schedule;
 pub mod seed;
 pub mod spread;
+pub mod standby;
 pub mod steady;
 pub mod version;
 mod versions;
@@ -86,7 +87,11 @@ pub fn plan_active<'a>(
     plan.update_tunnel_keys(view);
     plan.update_node_labels(view);
     plan.steps.extend(floating_address::next(view));
-    let mut volume_steps = volume::next(view);
+    // A promotion comes first, because it also replaces a missing volume.
+    let mut volume_steps = standby::next(view);
+    if volume_steps.is_empty() {
+        volume_steps = volume::next(view);
+    }
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
         plan.is_partial = true;

@@ -461,6 +461,7 @@ mod tests {
             created: Timestamp(1),
             retained: Vec::new(),
             copy_history: orca_model::volume::copy_history::CopyHistory::default(),
+            standby: orca_model::standby::StandbyRecord::default(),
         };
         state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
         assert_eq!(copy(&state, &default_params()).unwrap().project.services[&label("web")].replicas, 0);

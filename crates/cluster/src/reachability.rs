@@ -7,6 +7,7 @@
 //! A node computes the value from its own probes, and the leader computes the same value from that node's report.
 
 pub mod isolation;
+pub mod primary;
 #[cfg(test)]
 mod tests;
 pub mod withdrawal;

@@ -21,6 +21,7 @@ mod replicas;
 mod run;
 mod scan;
 mod shutdown;
+pub mod start_script;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ use orca_model::report::replica::{Cause, Phase, PullProgress, ReplicaReport, Rep
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::shared::{CowMap, changed_keys};
 use orca_model::spec::registry::RegistryLogin;
+use orca_model::standby::report::PostgresReport;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
 
@@ -266,6 +268,20 @@ impl Reconciler {
                 replica.usage = usage;
             }
         }
+    }
+
+    /// Records the state of a PostgreSQL server that has a role.
+    pub fn handle_postgres_report(&mut self, id: ReplicaId, report: PostgresReport, now: Timestamp) {
+        let Some(before) = self.replicas.get(&id).map(|replica| replica.postgres.as_deref()) else { return };
+        if before == Some(&report) {
+            return;
+        }
+
+        self.changed |= before.is_none_or(|before| report.differs_for_planning(before));
+        if let Some(replica) = self.replicas.get_mut(&id) {
+            replica.postgres = Some(Box::new(report));
+        }
+        self.reconcile(now);
     }
 
     /// The scan of the node's volumes to begin now, if one is due. Drivers call this at least once per report interval, and
@@ -559,6 +575,9 @@ impl Reconciler {
             Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_) => replica.enter(Stage::Stopped, now),
             // The exit arrived before the result of a pending start or restart, and is handled with that result.
             Stage::Busy(_, PendingOperation::Starting | PendingOperation::Restarting) => {
+                replica.record_early_exit(exited)
+            }
+            Stage::Busy(_, PendingOperation::Stopping) if replica.may_start_after_stop() => {
                 replica.record_early_exit(exited)
             }
             Stage::Busy(..) | Stage::Pending | Stage::BackOff { .. } | Stage::Stopped | Stage::Ended | Stage::Gone => {}

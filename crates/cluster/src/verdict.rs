@@ -248,6 +248,7 @@ pub(crate) mod tests {
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),
+            standby: None,
             autoscale: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,

@@ -31,6 +31,7 @@ mod resources;
 mod revision;
 mod services;
 mod spread;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -75,6 +76,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
 
     record_in_scope(&mut health, inputs, Some(requests::check(inputs)));
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
+    record_in_scope(&mut health, inputs, standby::check(inputs));
     record_in_scope(&mut health, inputs, backups::check(inputs));
     record_in_scope(&mut health, inputs, wal::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));

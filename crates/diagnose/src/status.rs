@@ -5,6 +5,7 @@ pub mod attempt;
 pub mod backup;
 pub mod certificate;
 pub mod moves;
+pub mod standby;
 pub mod volume;
 pub mod volume_list;
 
@@ -19,6 +20,7 @@ use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKin
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Source, Strategy};
+use orca_model::standby::report::PostgresReport;
 use orca_model::state::{DeployedService, Direction, Node, PlacementState, Receipt, State};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::{
@@ -156,7 +158,7 @@ pub fn service(
     let has_unreachable_node = view.state.placements_of(name).any(|(_, placement)| {
         placement.state == PlacementState::Serve && view.inventory.is_unreachable(placement.node, view.now)
     });
-    let ready = replicas.iter().filter(|replica| !replica.leaving && replica.phase == Phase::Ready).count();
+    let ready = replicas.iter().filter(|replica| is_ready(view, replica)).count();
     let ready = u32::try_from(ready).unwrap_or(u32::MAX);
 
     let ready_timeout = ready_timeout(view, name, deployed);
@@ -189,6 +191,7 @@ pub fn service(
         digest: deployed.target_record().digest.clone(),
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
         pinned_by: volume::pinning_volumes(view.state, name, deployed),
+        standby: standby::status(view, name).map(Box::new),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
         completed_replicas: deployed.completed_replicas(),
@@ -209,6 +212,15 @@ pub fn service(
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
+}
+
+/// Whether a replica receives new requests. A database may pass its probe before it accepts clients.
+fn is_ready(view: View<'_>, replica: &ReplicaStatus) -> bool {
+    let postgres = view.inventory.replica(replica.node, replica.id).and_then(|report| report.postgres.as_deref());
+    !replica.leaving
+        && !replica.is_standby()
+        && replica.phase == Phase::Ready
+        && postgres.is_none_or(PostgresReport::accepts_clients)
 }
 
 /// The time that a starting replica of the service has to become ready, including the start period of its image.
@@ -246,7 +258,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
         revision: placement.revision,
         phase: if is_unknown { Phase::Unknown } else { report.map_or(Phase::Pending, |report| report.phase) },
         leaving: match placement.state {
-            PlacementState::Serve | PlacementState::Prepare => false,
+            PlacementState::Serve | PlacementState::Standby | PlacementState::Prepare => false,
             // These replicas receive no new requests.
             PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => true,
         },
@@ -270,6 +282,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
         registry_error: report.and_then(|report| report.registry_error.clone()),
         ready_after_ms: report.and_then(|report| report.ready_after_ms),
         is_one_off: matches!(placement.state, PlacementState::RunOnce { .. }),
+        role: standby::role(view.state, placement),
     }
 }
 
@@ -318,7 +331,7 @@ fn service_state(
         return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
 
-    let serving = replicas.iter().filter(|replica| !replica.leaving);
+    let serving = replicas.iter().filter(|replica| !replica.leaving && !replica.is_standby());
     let is_crash_looping =
         serving.clone().any(|replica| replica.failures >= CRASH_LOOP_AFTER && replica.phase != Phase::Ready);
     let has_errors = serving.clone().any(|replica| {

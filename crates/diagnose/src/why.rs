@@ -16,6 +16,7 @@ mod output;
 mod probe;
 mod reboot;
 mod replica;
+pub(crate) mod standby;
 pub mod symptom;
 #[cfg(test)]
 mod tests;
@@ -169,6 +170,16 @@ pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReaso
         }));
     }
 
+    standby::with_blocked_promotion(view, name, diagnose_outage(view, name, deployed, waiting))
+}
+
+/// Explains why a service that is not being removed lacks ready replicas.
+fn diagnose_outage(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> Option<Diagnosis> {
     if !view.state.backups.stopped.contains(name)
         && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed)
     {
@@ -333,8 +344,12 @@ fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Di
 fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let mut diagnosis = match placement.state {
-            PlacementState::Serve | PlacementState::Prepare | PlacementState::RunOnce { .. } => return None,
+            PlacementState::Serve
+            | PlacementState::Standby
+            | PlacementState::Prepare
+            | PlacementState::RunOnce { .. } => return None,
             PlacementState::Drain { since, at } => diagnose_stuck_drain(view, id, since, at)?,
+            PlacementState::Stop { .. } if standby::is_replaced(view, placement) => return None,
             PlacementState::Stop { erase } => diagnose_stuck_stop(view, name, deployed, id, placement, erase)?,
         };
         diagnosis.replica = Some(id);
@@ -923,6 +938,7 @@ fn diagnose_waiting(
         | WaitReason::ForVolume { .. }
         | WaitReason::ForRouteHandover { .. }
         | WaitReason::ForMinHealthy { .. }
+        | WaitReason::ForStandby { .. }
         | WaitReason::ForPromotion { .. }
         | WaitReason::ForMeasurement { .. } => None,
     }

@@ -38,6 +38,7 @@ use crate::spec::{
 };
 use crate::time::Timestamp;
 use crate::volume::scan::{DesiredVolumes, Mount};
+use crate::volume::standby::role::DesiredPostgres;
 
 /// How late a scheduled run may start. This leaves time to declare an unreachable node dead and have another replica
 /// ready elsewhere.
@@ -212,6 +213,10 @@ pub struct Container {
     /// Present for a PostgreSQL server that archives its WAL. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<Box<WalArchiving>>,
+    /// The role of a PostgreSQL server that has or is a standby. It is absent for a replica that stops, which never
+    /// releases the commits that wait for a standby. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postgres: Option<Box<DesiredPostgres>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

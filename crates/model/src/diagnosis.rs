@@ -135,6 +135,17 @@ pub enum Code {
     Slow,
     /// Its replicas are ready, but log errors continuously.
     ErrorsLogged,
+    // Problems of a database with a standby.
+    /// Only the primary is known to have every commit.
+    Unprotected,
+    /// No second node can run the standby.
+    NoStandbyNode,
+    /// The image or its configuration does not support a standby.
+    StandbyUnsuitable,
+    /// A setting of the server lets commits finish without the standby.
+    StandbyBypassed,
+    /// The primary is down, and the standby cannot safely replace it.
+    PromotionBlocked,
 }
 
 impl fmt::Display for Code {

@@ -178,6 +178,14 @@ pub enum EventKind {
     HostRepaired,
     /// The DNS records of a public name have changed, or the floating address has moved.
     PublicAddressChanged,
+    /// The standby of a database has every commit, and can be promoted.
+    StandbyProtected,
+    /// The primary of a database no longer waits for its standby, so new commits are on one node.
+    StandbyLost,
+    /// A standby is being created or removed, or a switchover has started or was abandoned.
+    StandbyChanged,
+    /// A standby was promoted by a switchover, a failover or an admin.
+    PrimaryChanged,
     /// `orca recover` made one server the only voter.
     ClusterRecovered,
     /// A finding of the diagnosis engine has persisted.
@@ -350,6 +358,10 @@ impl fmt::Display for EventKind {
             EventKind::NodeCloned => "node-cloned",
             EventKind::HostRepaired => "host-repaired",
             EventKind::PublicAddressChanged => "public-address-changed",
+            EventKind::StandbyProtected => "standby-protected",
+            EventKind::StandbyLost => "standby-lost",
+            EventKind::StandbyChanged => "standby-changed",
+            EventKind::PrimaryChanged => "primary-changed",
             EventKind::ClusterRecovered => "cluster-recovered",
             EventKind::ProblemFound => "problem-found",
             EventKind::ProblemCleared => "problem-cleared",

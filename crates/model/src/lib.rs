@@ -40,3 +40,5 @@ pub mod time;
 pub mod version;
 pub mod volume;
 pub mod webhook;
+
+pub use self::volume::standby;

@@ -221,6 +221,9 @@ pub struct Upstream {
     /// The service's data is on one node, so no other node can replace its replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
+    /// The service has a PostgreSQL standby. Its only backend is the primary, whose connections are reset when it is replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_standby: bool,
 }
 
 impl Upstream {

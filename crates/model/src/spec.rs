@@ -153,6 +153,9 @@ pub struct Service {
     /// How its image is built. The deploy sets `source` to the name of the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<Box<BuildSpec>>,
+    /// Whether the service is a PostgreSQL server with a synchronous standby, which `replicas` does not count.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// The code that a service runs.

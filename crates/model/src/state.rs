@@ -33,6 +33,7 @@ mod secrets;
 mod seeds;
 mod services;
 pub mod spread;
+mod standby;
 pub mod verification;
 pub mod volume_move;
 mod volumes;
@@ -397,6 +398,8 @@ pub struct Placement {
 pub enum PlacementState {
     /// The replica receives requests as soon as it is ready.
     Serve,
+    /// The replica is a PostgreSQL [standby](crate::standby), which receives no requests. From cluster version 3.
+    Standby,
     /// The replica is prepared but not started, because a predecessor that must exit first still serves.
     Prepare,
     /// The replica receives no new requests. `since` is the generation that started the drain, which every proxy must
@@ -467,6 +470,7 @@ impl State {
                 PlacementState::Drain { at, .. } => Some(at),
                 PlacementState::Prepare
                 | PlacementState::Serve
+                | PlacementState::Standby
                 | PlacementState::Stop { .. }
                 | PlacementState::RunOnce { .. } => None,
             };
@@ -484,7 +488,8 @@ impl State {
         });
 
         let previews = self.previews.values().map(|preview| Some(preview.since));
-        placements.chain(services).chain(previews).flatten().max().unwrap_or_default()
+        let standbys = self.volumes.values().map(|record| Some(record.standby.since));
+        placements.chain(services).chain(previews).chain(standbys).flatten().max().unwrap_or_default()
     }
 
     pub fn placements_of<'a>(&'a self, service: &'a ServiceName) -> impl Iterator<Item = (ReplicaId, &'a Placement)> {

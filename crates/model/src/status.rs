@@ -12,6 +12,7 @@ pub mod public_dns;
 pub mod rebalance;
 pub mod requests;
 pub mod rollback;
+pub mod standby;
 pub mod traffic;
 pub mod volume;
 
@@ -206,6 +207,9 @@ pub struct ServiceStatus {
     /// Image volumes and host directories whose data keeps the service on one node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_by: Vec<PinnedBy>,
+    /// Present if the service is a database with `standby = true`. `ready` and `wanted` do not count the standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Box<standby::StandbyStatus>>,
     /// The diagnosis; null if the service runs as deployed.
     #[serde(rename = "why")]
     pub diagnosis: Option<Diagnosis>,
@@ -329,4 +333,22 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "once")]
     pub is_one_off: bool,
+    /// Present if the service has a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<standby::DatabaseRole>,
+}
+
+impl ReplicaStatus {
+    /// Whether it is a standby, which receives no connections even if it is ready.
+    pub fn is_standby(&self) -> bool {
+        self.role == Some(standby::DatabaseRole::Standby)
+    }
+
+    /// Adds the replica's role, if it has one, to the label of its phase.
+    pub fn with_role(&self, label: String) -> String {
+        match self.role {
+            Some(role) => format!("{label}, {role}"),
+            None => label,
+        }
+    }
 }

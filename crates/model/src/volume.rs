@@ -8,6 +8,7 @@ pub mod copy_history;
 pub mod history;
 pub mod label;
 pub mod scan;
+pub mod standby;
 pub mod step;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use self::copy_history::CopyHistory;
 use self::scan::DesiredCopy;
+use self::standby::StandbyRecord;
 use crate::backup::VolumeName;
 pub use crate::id::VolumeId;
 use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
@@ -46,6 +48,9 @@ pub struct VolumeRecord {
     /// From cluster version 3.
     #[serde(default, skip_serializing_if = "CopyHistory::is_empty")]
     pub copy_history: CopyHistory,
+    /// From cluster version 3.
+    #[serde(default, skip_serializing_if = "StandbyRecord::is_empty")]
+    pub standby: StandbyRecord,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,9 +146,11 @@ impl VolumeRecord {
         DesiredCopy { id: self.id, generation: self.generation, location: self.location.clone(), delete }
     }
 
-    /// Whether this is the current copy or a retained one.
+    /// Whether this is the current copy, a retained one or that of the standby.
     pub fn has_copy(&self, node: NodeId, location: &Location) -> bool {
-        self.is_current_copy(node, location) || self.retained_copy(node, location).is_some()
+        self.is_current_copy(node, location)
+            || self.retained_copy(node, location).is_some()
+            || self.standby.has_copy_at(node, location)
     }
 }
 

@@ -73,7 +73,7 @@ pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
         phase => phase_label(phase),
     };
 
-    (style, replica.pulling.map_or_else(|| label.to_owned(), |pulling| pulling.to_string()))
+    (style, replica.with_role(replica.pulling.map_or_else(|| label.to_owned(), |pulling| pulling.to_string())))
 }
 
 /// A node's condition, such as `alive` or `unreachable (12s)`, and whether the node is draining.

@@ -9,7 +9,9 @@ use expect_test::{Expect, expect};
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::event::EventKind;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
+use orca_model::standby::Mode;
 use orca_model::state::Role;
+use orca_model::status::standby::{DatabaseRole, StandbyStatus};
 use orca_tui::{
     CertificateRow, Change, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
     SecretRow, Stream,
@@ -856,4 +858,32 @@ fn the_largest_cluster_is_filtered_and_sorted() {
             | enter logs  d why  esc back  / filter  : go to  ? help
         "#]],
     );
+}
+
+#[test]
+fn a_database_shows_its_protection_its_lag_and_the_role_of_its_replica() {
+    let mut status = shop();
+    status.services.retain(|service| service.diagnosis.is_none() && !service.replicas.is_empty());
+    status.services.truncate(1);
+    status.services[0].replicas[0].role = Some(DatabaseRole::Primary);
+    status.services[0].standby = Some(Box::new(StandbyStatus {
+        state: Mode::Protected,
+        protected: true,
+        serving: true,
+        epoch: 3,
+        primary_node: "n1".to_owned(),
+        standby_node: Some("n2".to_owned()),
+        lag_bytes: Some(0),
+        copied_bytes: None,
+        reason: None,
+    }));
+    let mut model = model(Role::Viewer);
+    model.apply_update(ModelUpdate::Status(status));
+
+    let services = render(&mut model, 80, 24);
+    assert!(services.contains("protected: primary on n1, standby on n2, no lag"), "{services}");
+
+    press(&mut model, ":replicas<enter>");
+    let replicas = render(&mut model, 80, 24);
+    assert!(replicas.contains("ready, primary"), "{replicas}");
 }

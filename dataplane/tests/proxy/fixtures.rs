@@ -43,6 +43,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

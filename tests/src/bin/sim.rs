@@ -4,12 +4,16 @@
 
 #![expect(clippy::print_stdout, reason = "a program that reports what it did")]
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use orca_tests::sim::{self, World, autoscale, floating, gpus, hang, links, operations, rollouts};
+use orca_tests::sim::counts::Counts;
+use orca_tests::sim::postgres::rule::Rule;
+use orca_tests::sim::{self, World, autoscale, failover, floating, gpus, hang, links, operations, rollouts, standby};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
@@ -17,6 +21,8 @@ fn main() -> ExitCode {
     let mut first_seed = 0;
     let mut single_seed = None;
     let mut print_trace = false;
+    let mut is_failover = false;
+    let mut removed_rule = None;
     let mut run_seed: fn(u64) -> World = sim::run_seed;
 
     while let Some(argument) = arguments.next() {
@@ -26,6 +32,14 @@ fn main() -> ExitCode {
             "--from" => first_seed = next_number().unwrap_or(first_seed),
             "--seed" => single_seed = next_number(),
             "--story" => print_trace = true,
+            "--without" => {
+                let name = arguments.next();
+                removed_rule = Rule::ALL.into_iter().find(|rule| Some(rule.name()) == name.as_deref());
+                if removed_rule.is_none() {
+                    println!("--without must be one of {}", Rule::ALL.map(Rule::name).join(", "));
+                    return ExitCode::from(2);
+                }
+            }
             "--workload" => match arguments.next().as_deref() {
                 Some("general") => run_seed = sim::run_seed,
                 Some("rollouts") => run_seed = rollouts::run_seed,
@@ -35,9 +49,11 @@ fn main() -> ExitCode {
                 Some("gpus") => run_seed = gpus::run_seed,
                 Some("autoscale") => run_seed = autoscale::run_seed,
                 Some("operations") => run_seed = operations::run_seed,
+                Some("standby") => run_seed = standby::run_seed,
+                Some("failover") => is_failover = true,
                 Some(_) | None => {
                     println!(
-                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `autoscale` or `operations`"
+                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `autoscale`, `operations`, `standby` or `failover`"
                     );
                     return ExitCode::from(2);
                 }
@@ -53,11 +69,20 @@ fn main() -> ExitCode {
             }
             other => {
                 println!(
-                    "`{other}` is not known; --workload NAME, --seeds N, --from N, --seed N, --story, --tell FILE are"
+                    "`{other}` is not known; --workload NAME, --seeds N, --from N, --seed N, --story, --without RULE, --tell FILE are"
                 );
                 return ExitCode::from(2);
             }
         }
+    }
+
+    if is_failover {
+        let seeds = single_seed.map_or(first_seed..first_seed + seeds, |seed| seed..seed + 1);
+        return run_failover(seeds, removed_rule, print_trace);
+    }
+    if removed_rule.is_some() {
+        println!("--without needs --workload failover");
+        return ExitCode::from(2);
     }
 
     if let Some(seed) = single_seed {
@@ -70,19 +95,43 @@ fn main() -> ExitCode {
     }
 
     let started = std::time::Instant::now();
-    let entries = run_seeds(first_seed..first_seed + seeds, run_seed);
-    println!(
-        "{seeds} seeds from {first_seed}, {entries} log entries, {:.1} s: every promise held",
-        started.elapsed().as_secs_f64()
-    );
+    let counts = run_seeds(first_seed..first_seed + seeds, |seed| run_seed(seed).counts);
+    println!("{seeds} seeds from {first_seed}, {counts}, {:.1} s: every promise held", started.elapsed().as_secs_f64());
 
     ExitCode::SUCCESS
 }
 
-/// Runs the seeds on all cores in numerical order, and returns the total length of the logs.
-fn run_seeds(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
+/// Runs all seeds even if some fail, and prints the events of the first failure.
+fn run_failover(seeds: Range<u64>, removed_rule: Option<Rule>, print_trace: bool) -> ExitCode {
+    let started = std::time::Instant::now();
+    let failed = Mutex::new(BTreeSet::new());
+    let counts = run_seeds(seeds.clone(), |seed| {
+        let outcome = failover::run_seed(seed, removed_rule);
+        if outcome.violation.is_some() {
+            failed.lock().expect("no thread panics with the lock").insert(seed);
+        }
+        outcome.counts
+    });
+
+    let failed = failed.into_inner().expect("no thread panics with the lock");
+    if let Some(seed) = failed.first().copied().or(print_trace.then_some(seeds.start)) {
+        println!("{}", failover::run_seed(seed, removed_rule));
+    }
+    println!(
+        "{} seeds from {}, {counts}, {:.1} s: {} failed",
+        seeds.end - seeds.start,
+        seeds.start,
+        started.elapsed().as_secs_f64(),
+        failed.len()
+    );
+
+    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the seeds on all cores in numerical order, and returns the sum of their counts.
+fn run_seeds(seeds: Range<u64>, run_seed: impl Fn(u64) -> Counts + Sync) -> Counts {
     let next = AtomicU64::new(seeds.start);
-    let entries = AtomicU64::new(0);
+    let total = Mutex::new(Counts::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..cores {
@@ -92,13 +141,14 @@ fn run_seeds(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
                     if seed >= seeds.end {
                         return;
                     }
-                    entries.fetch_add(run_seed(seed).log.len() as u64, Relaxed);
+                    let counts = run_seed(seed);
+                    *total.lock().expect("no thread panics with the lock") += counts;
                 }
             });
         }
     });
 
-    entries.into_inner()
+    total.into_inner().expect("no thread panics with the lock")
 }
 
 /// Parses a decimal number, or a hexadecimal one with the prefix `0x`.

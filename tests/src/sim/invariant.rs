@@ -26,8 +26,10 @@
 //! | 30 a revision that crashes within `min_healthy_secs` never settles | [`min_healthy_time`] |
 //! | 31 to 34 long operations exclude each other, end, and undo their changes | [`operations`] |
 //! | 35 incremental results equal the complete ones | asserted by the leader itself, and by the simulated agent |
+//! | 36 and 37 the recorded primary has every acknowledged commit, and at most one copy can acknowledge commits | [`acknowledged_commits`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`no_busy_loop`] |
 
+pub mod acknowledged_commits;
 pub mod address_consistency;
 pub mod convergence;
 pub mod data_safety;

@@ -31,6 +31,9 @@ use super::storage::Storage;
 /// shorter than the time without progress after which the simulator considers the cluster idle.
 const LARGE_PULL_MILLIS: u64 = 25_000;
 const STALLED_PULL_MILLIS: u64 = 30_000;
+/// The exit codes of a container that was stopped, and of one whose machine lost power.
+pub const STOP_CODE: i64 = 143;
+pub const POWER_LOSS_CODE: i64 = 255;
 /// The subnet that Docker chooses.
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 0);
 
@@ -79,7 +82,7 @@ pub struct Container {
     pub one_off_exit_code: Option<i64>,
     /// Counts starts, so that events for an earlier start do not affect the current one.
     pub start_count: u64,
-    last_exit_code: i64,
+    pub last_exit_code: i64,
 }
 
 #[derive(Debug, Clone)]
@@ -265,7 +268,7 @@ impl Runtime {
             }
             Task::Stop { replica, .. } => {
                 if let Some(container) = self.containers.get_mut(replica) {
-                    container.exit(143);
+                    container.exit(STOP_CODE);
                 }
                 self.requests.retain(|_, request| request.replica != *replica);
                 (rng.random_range(5..500), ActionResult::Stopped)
@@ -408,7 +411,7 @@ impl Runtime {
     /// Simulates a power cut: all containers stop and keep their on-disk state.
     pub fn cut_power(&mut self, _now: Timestamp) {
         for container in self.containers.values_mut() {
-            container.exit(255);
+            container.exit(POWER_LOSS_CODE);
         }
         self.reset_proxy();
     }

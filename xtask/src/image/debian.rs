@@ -52,11 +52,12 @@ fn build_redis(output: &Path) -> Result<()> {
 /// Starts like the official image. It declares no volume, so that a test has only the volumes that it configures.
 fn build_postgres(root: &Path, output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/postgres:15";
-    const PROGRAMS: [&str; 11] = [
+    const PROGRAMS: [&str; 12] = [
         "bin/postgres",
         "bin/initdb",
         "bin/psql",
         "bin/pg_basebackup",
+        "bin/pg_controldata",
         "bin/pg_ctl",
         "bin/pg_isready",
         "bin/pg_dump",

@@ -55,13 +55,19 @@ impl Docker {
     /// Labels the copies that a container is about to use. Fails for one that the node knows to be superseded.
     pub(crate) async fn label_mounted_copies(&self, container: &Container) -> Result<(), Cause> {
         for mount in container.mounts.values() {
-            let Some(desired) = self.inner.copy_labels.0.lock().get(&mount.location).cloned() else { continue };
+            self.label_copy(&mount.location).await?;
+        }
+        Ok(())
+    }
 
-            let stored = self.update_label(&mount.location, desired.clone()).await?;
-            if stored.is_some_and(|stored| stored.forbids_start(&desired)) {
-                let reason = format!("the {} was superseded by a newer copy; see `orca volume ls`", mount.location);
-                return Err(Cause::Refused { reason });
-            }
+    /// Like [`label_mounted_copies`](Docker::label_mounted_copies), for one copy.
+    pub(crate) async fn label_copy(&self, location: &Location) -> Result<(), Cause> {
+        let Some(desired) = self.inner.copy_labels.0.lock().get(location).cloned() else { return Ok(()) };
+
+        let stored = self.update_label(location, desired.clone()).await?;
+        if stored.is_some_and(|stored| stored.forbids_start(&desired)) {
+            let reason = format!("the {location} was superseded by a newer copy; see `orca volume ls`");
+            return Err(Cause::Refused { reason });
         }
         Ok(())
     }

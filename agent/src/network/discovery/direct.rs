@@ -14,12 +14,13 @@ mod stale;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use orca_cluster::reachability::primary::Primaries;
 use orca_cluster::reachability::withdrawal::Withdrawals;
 use orca_dataplane::Services;
 use orca_dataplane::l4::direct::{Direct as ConnectHooks, Service};
@@ -123,6 +124,7 @@ impl DirectConnections {
             networks: Networks::new(),
             drains: Drains::default(),
             withdrawals: Withdrawals::default(),
+            primaries: Primaries::default(),
             destinations,
         };
 
@@ -193,6 +195,7 @@ struct DirectTask {
     drains: Drains,
     legacy: LegacyAddresses,
     withdrawals: Withdrawals,
+    primaries: Primaries,
     destinations: watch::Sender<Destinations>,
 }
 
@@ -204,7 +207,8 @@ impl DirectTask {
             tokio::select! {
                 _ = switch_checks.tick() => {
                     self.check_switch().await;
-                    self.reset_withdrawn_connections();
+                    let withdrawn = self.withdrawals.poll_resets(&self.paths.reachability(), monotonic_now());
+                    self.reset_connections(withdrawn);
                 }
                 Ok(()) = self.attached.changed(), if self.has_tables => self.apply().await,
                 request = requests.recv() => match request {
@@ -230,6 +234,9 @@ impl DirectTask {
                 }
                 let has_legacy_changed = self.legacy.update(&self.tables).await;
                 self.apply().await;
+                // Clients reconnect immediately, so the hooks must already select the new primary.
+                let replaced = self.primaries.handle_tables(&self.tables);
+                self.reset_connections(replaced);
                 if has_legacy_changed {
                     self.admit_legacy_clients().await;
                 }
@@ -347,8 +354,7 @@ impl DirectTask {
         });
     }
 
-    fn reset_withdrawn_connections(&mut self) {
-        let addresses = self.withdrawals.poll_resets(&self.paths.reachability(), monotonic_now());
+    fn reset_connections(&self, addresses: BTreeSet<IpAddr>) {
         if addresses.is_empty() {
             return;
         }

@@ -11,6 +11,8 @@ use crate::network::callers::Caller;
 
 /// The prefix of the name that lists a service's replicas, as in Docker Swarm.
 const TASKS_PREFIX: &str = "tasks.";
+/// The prefix of the same list without the caller. A PostgreSQL standby finds its primary there, ready or not.
+pub const PEERS_PREFIX: &str = "peers.tasks.";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Resolution<'a> {
@@ -28,6 +30,8 @@ pub(super) struct NamedService<'a> {
     pub upstream: &'a Upstream,
     /// The query is for `tasks.NAME`.
     pub lists_replicas: bool,
+    /// The query is for `peers.tasks.NAME`.
+    pub omits_caller: bool,
 }
 
 /// `name` is in lower case and has no final dot.
@@ -38,9 +42,11 @@ pub(super) fn resolve<'a>(name: &str, tables: &'a Tables, caller: &Caller) -> Re
         return Resolution::Service(service);
     }
 
-    let tasks = relative.strip_prefix(TASKS_PREFIX).and_then(|name| find_service(name, tables, caller));
+    let peers = relative.strip_prefix(PEERS_PREFIX);
+    let tasks =
+        peers.or_else(|| relative.strip_prefix(TASKS_PREFIX)).and_then(|name| find_service(name, tables, caller));
     if let Some(service) = tasks.filter(|service| caller.is_in(&service.name.project)) {
-        return Resolution::Service(NamedService { lists_replicas: true, ..service });
+        return Resolution::Service(NamedService { lists_replicas: true, omits_caller: peers.is_some(), ..service });
     }
 
     if service.is_some() || tasks.is_some() || relative != name || name == SEARCH_DOMAIN {
@@ -63,7 +69,7 @@ pub(super) fn find_service<'a>(name: &str, tables: &'a Tables, caller: &Caller) 
         let aliased =
             in_project.find(|(_, upstream)| upstream.dotted_aliases.iter().any(|alias| alias.as_str() == name));
         if let Some((name, upstream)) = aliased {
-            return Some(NamedService { name, upstream, lists_replicas: false });
+            return Some(NamedService { name, upstream, lists_replicas: false, omits_caller: false });
         }
     }
 
@@ -71,7 +77,7 @@ pub(super) fn find_service<'a>(name: &str, tables: &'a Tables, caller: &Caller) 
     let name = tables.aliases.get(&name).filter(|_| caller.is_in(&name.project)).unwrap_or(&name);
     let (name, upstream) = tables.services.get_key_value(name)?;
 
-    Some(NamedService { name, upstream, lists_replicas: false })
+    Some(NamedService { name, upstream, lists_replicas: false, omits_caller: false })
 }
 
 /// Parses `service.project`, or `service` in the caller's project.

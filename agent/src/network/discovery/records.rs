@@ -41,6 +41,7 @@ pub(super) fn addresses(
         // The tables do not list a replica that has only just started.
         let mut all = all_replicas(service, network, tables, coverage);
         all.extend(caller_address);
+        all.retain(|address| !service.omits_caller || Some(*address) != caller_address);
         return Vec::from_iter(all);
     }
 

@@ -369,6 +369,10 @@ pub(super) mod tests {
 
         let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &ListenerCoverage::default());
         assert_eq!(listed, "[10.212.255.252, 172.18.0.5, 172.18.0.9]");
+
+        let caller = Some([172, 18, 0, 5].into());
+        let peers = addresses("peers.tasks.cache.", caller, &tables, &ListenerCoverage::default());
+        assert_eq!(peers, "[10.212.255.252]");
     }
 
     #[test]

@@ -141,7 +141,7 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
         }
         Reply::Addresses(query) => {
             let caller_address = own_address(origin.client, query.service, state).await;
-            if caller_address.is_none() {
+            if caller_address.is_none() || query.service.omits_caller {
                 admission::admit(origin.client, &caller, state).await;
             }
 

@@ -58,7 +58,7 @@ impl Forwarding {
                 Some(l4::Node { id: id.0, address, weight: *weight })
             })
             .collect();
-        let restriction = relay_restriction(exposed, ephemeral_ports);
+        let restriction = relay_restriction(tables, exposed, ephemeral_ports);
 
         // Outside a canary all weights are 1.
         if backends.iter().all(|backend| backend.weight <= 1) {
@@ -114,7 +114,13 @@ fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
 }
 
 /// Why the kernel may not relay the port's clients to other nodes.
-fn relay_restriction(exposed: &Exposed, ephemeral_ports: &RangeInclusive<u16>) -> Option<String> {
+fn relay_restriction(tables: &Tables, exposed: &Exposed, ephemeral_ports: &RangeInclusive<u16>) -> Option<String> {
+    if tables.services.get(&exposed.service).is_some_and(|upstream| upstream.has_standby) {
+        return Some(
+            "the kernel could not reset a relayed connection when the standby replaces the primary".to_owned(),
+        );
+    }
+
     // The other node could not check whether the client is allowed.
     if !exposed.exposure.from.is_empty() {
         return Some("a port with `from` is not relayed to other nodes".to_owned());
@@ -207,6 +213,13 @@ mod tests {
         let mut canary = canary_tables();
         canary.nat_peers.insert(NodeId(2), peer);
         assert!(plan(&canary, EPHEMERAL_PORTS).reason().unwrap().contains("NAT separates"));
+    }
+
+    #[test]
+    fn the_kernel_relays_no_client_to_a_primary_that_has_a_standby() {
+        let mut tables = tables(&[(2, 1)]);
+        Arc::make_mut(tables.services.values_mut().next().unwrap()).has_standby = true;
+        assert!(matches!(plan(&tables, EPHEMERAL_PORTS), Forwarding::LocalOnly { .. }));
     }
 
     fn canary_tables() -> Tables {

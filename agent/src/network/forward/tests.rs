@@ -3,6 +3,7 @@ use orca_dataplane::{Config, DataPlane, NoModules};
 use orca_model::id::{Label, NodeId, ReplicaId};
 use orca_model::network::SERVICE_CIDR;
 use orca_model::route::{BackendLocation, Endpoint, Upstream};
+use orca_model::spec::Exposure;
 
 use super::*;
 use crate::testing::upstream;
@@ -203,5 +204,100 @@ async fn a_closed_undeclared_port_is_not_reported_as_a_failure() {
     for (target, count) in [(undeclared, 0), (declared, 1)] {
         assert!(forwarder.connect_to_replica(&target, Channel::Stream).await.is_none());
         assert_eq!(dataplane.take_observations().count(&refused), count);
+    }
+}
+
+/// A node that accepts every connection and never responds.
+#[derive(Debug, Default)]
+struct HangingPeer {
+    streams: parking_lot::Mutex<Vec<tokio::io::DuplexStream>>,
+}
+
+impl MeshConnector for HangingPeer {
+    fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
+        let (near, far) = tokio::io::duplex(64);
+        self.streams.lock().push(far);
+        Box::pin(async { Ok(Box::new(near) as Box<dyn Duplex>) })
+    }
+}
+
+/// Tables that expose a database with a standby. `primary` is the number of its ready replica and of that replica's node.
+fn tables_with_primary(port: ExposedPort, primary: Option<u64>) -> Arc<Tables> {
+    let locations: Vec<_> = primary.into_iter().map(|number| BackendLocation::Remote(NodeId(number))).collect();
+    let mut database = Upstream { has_standby: true, ..Upstream::clone(&upstream(Default::default(), &locations)) };
+    for (backend, number) in database.backends.iter_mut().zip(primary) {
+        backend.replica = ReplicaId(number);
+    }
+
+    let service: ServiceName = "shop/db".parse().unwrap();
+    let exposure =
+        Exposure { to: port.number, from: Default::default(), proxy_protocol: false, limits: Default::default() };
+    Arc::new(Tables {
+        services: [(service.clone(), Arc::new(database))].into(),
+        exposed: [(port, Exposed::new(service, exposure))].into(),
+        ..Tables::default()
+    })
+}
+
+#[tokio::test]
+async fn a_connection_through_the_mesh_is_reset_when_the_standby_replaces_its_primary() {
+    use futures_util::FutureExt as _;
+    use tokio::io::AsyncReadExt as _;
+
+    let mesh: Arc<dyn MeshConnector> = Arc::new(HangingPeer::default());
+    let http = vec![([127, 0, 0, 1], 0).into()];
+    let config = Config { http, workers: 1, mesh: Some(Arc::clone(&mesh)), ..Config::default() };
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    let port = ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp };
+    dataplane.apply(tables_with_primary(port, Some(2))).await;
+
+    // The forwarder's tables lag behind those of the data plane.
+    let (tables, receiver) = watch::channel(tables_with_primary(port, Some(1)));
+    let forwarder = Forwarder {
+        ingress: Ingress::Port(port, Arc::default()),
+        services: dataplane.services(),
+        tables: receiver,
+        forwarded: ForwardedConnections::default(),
+        assigned_count: Arc::default(),
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (caller, from) = listener.accept().await.unwrap();
+    let unassigned = forwarder.forwarded.unassigned.token();
+    let mut forwarding = Box::pin(forwarder.forward(caller, from, unassigned));
+
+    for primary in [Some(1), Some(2), None, Some(2)] {
+        tables.send_replace(tables_with_primary(port, primary));
+        assert!(forwarding.as_mut().now_or_never().is_none(), "the connection stays open with {primary:?}");
+    }
+
+    tables.send_replace(tables_with_primary(port, Some(3)));
+    assert!(forwarding.now_or_never().is_some());
+    assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn only_the_connection_of_a_standby_leaves_the_mesh_when_the_tunnel_returns() {
+    use futures_util::FutureExt as _;
+
+    let port = ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp };
+    let service: ServiceName = "shop/db".parse().unwrap();
+    let with_mesh = tables_with_primary(port, Some(1));
+    let mut with_tunnel = Tables::clone(&with_mesh);
+    let database = Arc::make_mut(with_tunnel.services.get_mut(&service).unwrap());
+    database.backends[0].overlay_address = Some(([10, 224, 1, 2], 5432).into());
+    let with_tunnel = Arc::new(with_tunnel);
+
+    for (eligible, is_reset) in [(Eligible::Only(ReplicaId(1)), true), (Eligible::Ready, false)] {
+        let service = service.clone();
+        let target = ForwardTarget { service, port: None, eligible, expects_proxy_header: false, is_relayed: false };
+        let (tables, receiver) = watch::channel(Arc::clone(&with_tunnel));
+        let mut waiting = Box::pin(wait_for_tunnel(receiver, &target));
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        tables.send_replace(Arc::clone(&with_mesh));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        tables.send_replace(Arc::clone(&with_tunnel));
+        assert_eq!(waiting.now_or_never().is_some(), is_reset);
     }
 }

@@ -4,6 +4,7 @@
 //! container. `psql` exits when its input closes, so nothing remains in a server if the backup is cancelled or this
 //! process is killed. If a server cannot use backup mode, its files are backed up like any others.
 
+mod client;
 mod completeness;
 mod discovery;
 mod session;
@@ -20,7 +21,8 @@ use orca_wire::cause::error_chain;
 use tokio::time::sleep;
 use tracing::warn;
 
-pub(super) use self::discovery::list_directories;
+pub use self::client::{Connection, ConnectionError, ReadyServer};
+pub use self::discovery::list_directories;
 use self::session::Session;
 use crate::docker::{self, Docker};
 use crate::in_span;

@@ -74,7 +74,10 @@ impl Readiness<'_> {
             return Some("a proxy has not applied its routes".to_owned());
         }
 
-        let mut serving = service.replicas.iter().filter(|replica| !replica.leaving && replica.phase == Phase::Ready);
+        let mut serving = service
+            .replicas
+            .iter()
+            .filter(|replica| !replica.leaving && !replica.is_standby() && replica.phase == Phase::Ready);
         serving.find_map(|replica| {
             let period = self.required_period(&service.name, replica);
             let is_too_short = confirmed_ready_time(status, replica) < period;

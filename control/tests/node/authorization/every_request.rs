@@ -107,6 +107,8 @@ fn samples() -> Vec<(Role, Request)> {
         Request::PlanProjectRollback { .. } =>
             (Deployer, Request::PlanProjectRollback { project: label(), allow_empty_volumes: false }),
         Request::SetMaintenance { .. } => (Deployer, Request::SetMaintenance { service: service(), enabled: true }),
+        Request::SwitchOver { .. } => (Deployer, Request::SwitchOver { service: service(), epoch: 1 }),
+        Request::ForcePromotion { .. } => (Admin, Request::ForcePromotion { service: service(), epoch: 1 }),
         Request::Remove { .. } => (Deployer, Request::Remove { service: service(), volumes: false }),
         Request::RunOnce { .. } => (Deployer, run_once(Vec::new())) and (Deployer, run_once(vec!["sh".to_owned()])),
         Request::Attach { .. } => (Deployer, Request::Attach { service: service(), attempt: 1, resume: None }),

@@ -54,6 +54,7 @@ impl StateChange<'_> {
             Step::Place { service, node } => self.place(&service, node, PlacementState::Serve),
             Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
             Step::PlaceSettled { service, node } => self.place_settled(&service, node),
+            Step::PlaceStandby { service, node } => self.place_standby(&service, node),
             Step::AssignGpus { gpus } => self.assign_gpus(gpus),
             Step::Autoscale { service, replicas, load } => self.autoscale(&service, replicas, load),
             Step::Start { replica } => self.start(replica),
@@ -130,6 +131,18 @@ impl StateChange<'_> {
     fn place_settled(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let revision = self.state.services.get(service)?.settled_record()?.template;
         self.place_revision(service, revision, node, PlacementState::Serve);
+        Some(())
+    }
+
+    fn place_standby(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
+        let revision = self.state.services.get(service)?.template();
+        let replica = self.new_replica(service, revision, node, PlacementState::Standby);
+        let name = self.state.node_name(node);
+        self.emit(
+            EventKind::RolloutStep,
+            Some(service),
+            format!("{replica} ({revision}) placed on {name} as the standby"),
+        );
         Some(())
     }
 

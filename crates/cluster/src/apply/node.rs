@@ -163,6 +163,9 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
     super::version::raise_to_newest(state);
     state.allocate_overlay();
     state.mark_all_volumes_lost(now);
+    for record in state.volumes.values_mut() {
+        super::standby::await_copies(record, now);
+    }
     for (previous_id, previous) in previous_nodes {
         state.record_removed_node(previous_id, previous.name);
     }

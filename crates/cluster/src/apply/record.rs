@@ -161,6 +161,7 @@ impl StateChange<'_> {
                 record.retained.retain(|copy| copy.node != node || copy.location != location);
                 record.copy_history.remove_conflict(node, &location);
             }
+            VolumeStep::Standby(step) => self.apply_standby_step(name, &step)?,
             VolumeStep::Copy(step) => self.apply_copy_step(name, *step)?,
         }
 

@@ -54,6 +54,7 @@ impl StateChange<'_> {
             VolumeUpdate::DeleteUnrecorded(copy) => self.delete_unrecorded_copy(&copy)?,
             VolumeUpdate::Use(copies) => return self.use_copies(copies),
             VolumeUpdate::Rename { volume, to } => self.rename_volume(&volume, &to)?,
+            VolumeUpdate::Standby { volume, epoch, request } => self.request_role_change(&volume, epoch, request)?,
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
@@ -187,6 +188,7 @@ impl StateChange<'_> {
             let next_generation = record.next_generation();
             record.generation = next_generation;
             record.status = VolumeStatus::Ready;
+            record.standby.awaited_copies.clear();
             if from != node {
                 self.state.override_pins_to_lost_nodes(&volume);
                 let from = self.state.node_name(from);

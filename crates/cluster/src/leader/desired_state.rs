@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use orca_model::backup::VolumeName;
 use orca_model::desired::{
-    DesiredPhase, DesiredReplica, DesiredState, LogDestinations, ProbeTimeoutPolicy, ShutdownStep, Workload, copies_on,
-    labels_on,
+    Container, DesiredPhase, DesiredReplica, DesiredState, LogDestinations, ProbeTimeoutPolicy, ShutdownStep, Workload,
+    copies_on, labels_on,
 };
 use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId};
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
-use orca_model::spec::VolumeSource;
 use orca_model::spec::image::is_mutable_tag;
+use orca_model::spec::{Service, VolumeSource};
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Placement, PlacementState, RevisionRecord};
 use orca_model::time::Timestamp;
@@ -229,7 +229,7 @@ impl Leader {
         newest: &RevisionRecord,
     ) -> DesiredReplica {
         let phase = match placement.state {
-            PlacementState::Serve | PlacementState::Drain { .. } => DesiredPhase::Run,
+            PlacementState::Serve | PlacementState::Standby | PlacementState::Drain { .. } => DesiredPhase::Run,
             PlacementState::Prepare => DesiredPhase::Prepare,
             PlacementState::RunOnce { stop: false } => DesiredPhase::RunOnce,
             PlacementState::Stop { erase: false } | PlacementState::RunOnce { stop: true } => DesiredPhase::Stop,
@@ -285,6 +285,7 @@ impl Leader {
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
             if attempt.is_none() {
                 container.wal = self.state.wal_archiving(&placement.service, &template.spec).map(Box::new);
+                self.set_postgres_role(container, placement, &template.spec);
             }
         }
 
@@ -297,6 +298,24 @@ impl Leader {
                 desired_attempt(desired, release.map(|release| release.command.as_slice()))
             }
         }
+    }
+
+    /// Gives a primary or a standby its role. A replica that stops gets none, because it may be a replaced primary.
+    fn set_postgres_role(&self, container: &mut Container, placement: &Placement, spec: &Service) {
+        let volume = self.state.standby_volume_in(&placement.service, spec);
+        let Some(record) = volume.and_then(|volume| self.state.current_volume(&volume)) else { return };
+
+        let role = match placement.state {
+            PlacementState::Standby => {
+                container.mount_standby_copy(record);
+                record.desired_standby()
+            }
+            PlacementState::Serve | PlacementState::Prepare | PlacementState::Drain { .. } => {
+                Some(record.desired_primary())
+            }
+            PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => None,
+        };
+        container.postgres = role.map(Box::new);
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u6
     for placement in state.placements.values() {
         let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
         let counts = match placement.state {
-            PlacementState::Serve | PlacementState::Prepare => serving,
+            PlacementState::Serve | PlacementState::Standby | PlacementState::Prepare => serving,
             PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => leaving,
         };
         *counts.entry(placement.revision).or_default() += 1;
@@ -181,6 +181,7 @@ fn service_bytes(
         honors_grpc_deadlines: target.spec.honors_grpc_deadlines(),
         // Counting it would change which stored commands are accepted.
         is_pinned: false,
+        has_standby: false,
         edge: target.spec.edge.clone(),
         revision_overrides: serving.keys().filter_map(rewrite).collect(),
         secrets: target

@@ -66,6 +66,10 @@ pub enum FailureCause<'a> {
     },
     /// During the canary, the service acquired a volume that only one container may use at a time.
     CanaryInterrupted,
+    /// A PostgreSQL standby of the new revision cannot replace the primary.
+    Switchover {
+        reason: &'a str,
+    },
 }
 
 /// The requests that one revision received.

@@ -20,7 +20,7 @@
 //!
 //! The replicas of a drained node are replaced like those of an old revision, unless a rollout is already replacing
 //! them: their successors start on other nodes first. A service with volumes on that node stays, because no other node
-//! has its data.
+//! has its data, unless it has a PostgreSQL standby; see `standby`.
 
 mod canary;
 mod capacity;
@@ -34,6 +34,7 @@ mod removal;
 mod replica;
 mod scaling;
 pub mod shutdown;
+mod standby;
 mod verification;
 mod volumes;
 
@@ -42,7 +43,7 @@ use std::time::Duration;
 use orca_model::command::step::Step;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
-use orca_model::report::waiting::WaitReason;
+use orca_model::report::waiting::{StandbyWait, WaitReason};
 use orca_model::route::Tables;
 use orca_model::spec::{Service, Strategy};
 use orca_model::state::attempt::AttemptPurpose;
@@ -77,6 +78,8 @@ struct RolloutPass<'a> {
     terminating: Vec<PlacedReplica<'a>>,
     /// The service's one-off containers, which `plan/job.rs` manages.
     attempts: Vec<PlacedReplica<'a>>,
+    /// The PostgreSQL standby, which is in none of the groups above.
+    standby: Option<PlacedReplica<'a>>,
     /// The service's data is on one node.
     is_pinned: bool,
     /// Two of the service's containers must not run at the same time.
@@ -108,6 +111,7 @@ pub fn next<'a>(
         outdated: Vec::new(),
         terminating: Vec::new(),
         attempts: Vec::new(),
+        standby: None,
         is_pinned: view.state.is_pinned(name),
         is_exclusive: is_exclusive(view, name, deployed) || !removed_writers.is_empty(),
         removed_writers,
@@ -124,7 +128,7 @@ pub fn next<'a>(
     pass.pin_digest();
     pass.advance_terminating(tables);
     pass.complete_receipts();
-    if pass.waits_for_scan() {
+    if pass.waits_for_switchover() || pass.waits_for_scan() {
         return pass.plan;
     }
 
@@ -144,7 +148,7 @@ pub fn next<'a>(
         return pass.plan;
     }
 
-    if pass.waits_for_volume() {
+    if pass.waits_for_volume() || pass.maintain_standby(capacity) {
         return pass.plan;
     }
 
@@ -166,6 +170,7 @@ pub fn next<'a>(
         None => pass.maintain_replicas(capacity),
     }
 
+    pass.stop_standby_with_primary();
     pass.plan
 }
 
@@ -205,6 +210,7 @@ impl<'a> RolloutPass<'a> {
                 PlacementState::Prepare => self.terminating.push(replica),
                 PlacementState::Drain { .. } | PlacementState::Stop { .. } => self.terminating.push(replica),
                 PlacementState::RunOnce { .. } => self.attempts.push(replica),
+                PlacementState::Standby => self.standby = Some(replica),
             }
         }
     }
@@ -218,8 +224,8 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        let others =
-            self.attempts.iter().chain(&self.outdated).filter(|replica| replica.placement.revision == template);
+        let others = self.attempts.iter().chain(&self.outdated).chain(&self.standby);
+        let others = others.filter(|replica| replica.placement.revision == template);
         let reported = self
             .updated
             .iter()
@@ -321,6 +327,9 @@ impl<'a> RolloutPass<'a> {
             self.maintain_settled_replicas(None, capacity);
             return;
         }
+        if self.updates_standby_first(rollout, capacity) {
+            return;
+        }
 
         let desired = self.deployed.runnable_replicas() as usize;
         let strategy = self.strategy();
@@ -409,6 +418,8 @@ impl<'a> RolloutPass<'a> {
                 self.deployed.target_record().local_image.as_ref().filter(|local| !local.is_replicated);
             if let Some(local) = unreplicated_image.filter(|_| rollout.direction == Direction::Forward) {
                 self.wait(WaitReason::ForImageCopy { error: local.copy_error.clone() });
+            } else if self.awaits_protection(rollout) {
+                self.wait_for_standby(StandbyWait::Protection);
             } else if self.view.all_nodes_use_latest_tables() {
                 let outcome = match rollout.direction {
                     Direction::Forward => Outcome::Done,
@@ -537,7 +548,7 @@ pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp
     for (deployed, id, placement) in replicas {
         let deploy = &deployed.spec().deploy;
         match placement.state {
-            PlacementState::Serve | PlacementState::Prepare => {
+            PlacementState::Serve | PlacementState::Standby | PlacementState::Prepare => {
                 let report = view.inventory.replica(placement.node, id);
                 let ready = report.is_some_and(|report| report.phase == Phase::Ready);
                 if deployed.rollout.is_some() && !ready {

@@ -172,6 +172,30 @@ impl<'a> Capacity<'a> {
         Ok(())
     }
 
+    /// The best node for a new PostgreSQL standby. It is never that of the primary, and never a drained or dead one.
+    pub fn node_for_standby(
+        &self,
+        name: &ServiceName,
+        spec: &Service,
+        primary: NodeId,
+    ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
+        let (_, node) = self.best_node_with_volumes(name, spec, Some(primary), &BTreeSet::new())?;
+        Ok(node)
+    }
+
+    /// Reserves resources for a standby on the node that has or gets its copy.
+    pub fn place_standby_on(
+        &mut self,
+        node: NodeId,
+        name: &'a ServiceName,
+        spec: &Service,
+    ) -> Result<(), NodeRejection> {
+        let usage = self.nodes.get(&node).ok_or(NodeRejection::Unreachable)?;
+        self.check_node(node, usage, (name, spec), &BTreeSet::from([node]))?;
+        self.reserve_with_gpus(node, name, spec);
+        Ok(())
+    }
+
     /// Moves a replica that stays from this node to a better one, if there is one. Its memory and CPU remain reserved
     /// on both, since it runs until its successor is ready.
     pub fn relocate(
@@ -221,14 +245,23 @@ impl<'a> Capacity<'a> {
         spec: &Service,
         except: Option<NodeId>,
     ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NodeRejection>> {
+        self.best_node_with_volumes(name, spec, except, &self.volume_nodes(name, spec))
+    }
+
+    fn best_node_with_volumes(
+        &self,
+        name: &ServiceName,
+        spec: &Service,
+        except: Option<NodeId>,
+        volume_nodes: &BTreeSet<NodeId>,
+    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NodeRejection>> {
         let mut refused = BTreeMap::new();
         let mut best: Option<(bool, Rank, NodeId)> = None;
         let preferred = self.nodes_of_host_paths(name, spec);
         let label_counts = self.spread(name, spec);
-        let volume_nodes = self.volume_nodes(name, spec);
 
         for (node, usage) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
-            match self.check_node(*node, usage, (name, spec), &volume_nodes) {
+            match self.check_node(*node, usage, (name, spec), volume_nodes) {
                 Ok(node_report) => {
                     let rank = usage.rank(node_report, (name, spec), &label_counts);
                     best = best.into_iter().chain([(!preferred.contains(node), rank, *node)]).min();
@@ -399,6 +432,8 @@ impl<'a> Capacity<'a> {
             Availability::Drain | Availability::Leave
                 if volume_nodes.contains(&id) && (state.is_stopped_for_move(name) || state.is_switching_copy(name)) => {
             }
+            // A standby on a drained node is better than none, and its primary must run to switch over.
+            Availability::Drain if volume_nodes.contains(&id) && state.standby_volume_in(name, spec).is_some() => {}
             Availability::Drain | Availability::Leave => return Err(NodeRejection::Drained),
         }
 
@@ -504,7 +539,10 @@ impl<'a> NodeUsages<'a> {
                     _ if stays => missing = missing.saturating_sub(1),
                     PlacementState::Serve => old.push((placement.node, usage.load_of(spec))),
                     PlacementState::RunOnce { .. } => usage.transient_load += usage.load_of(spec),
-                    PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
+                    PlacementState::Standby
+                    | PlacementState::Prepare
+                    | PlacementState::Drain { .. }
+                    | PlacementState::Stop { .. } => {}
                 }
             }
             // The oldest are replaced first.
@@ -621,7 +659,9 @@ impl<'a> NodeUsage<'a> {
 fn spec_of<'a>(view: View<'a>, placement: &Placement) -> Option<(&'a Service, bool)> {
     let deployed = view.state.services.get(&placement.service)?;
     let stays = match placement.state {
-        PlacementState::Serve | PlacementState::Prepare => placement.revision == deployed.template(),
+        PlacementState::Serve | PlacementState::Standby | PlacementState::Prepare => {
+            placement.revision == deployed.template()
+        }
         PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => false,
     };
     deployed.revisions.get(&placement.revision).map(|record| (&record.spec, stays))

@@ -39,7 +39,9 @@ pub fn is_steady(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
         || attempts.active().next().is_some()
         || next_retry_at(deployed).is_some();
     let is_moving = view.state.moves.get(name).is_some_and(|moves| moves.iter().any(Move::is_open));
-    if !is_rolled_out || has_open_receipt || has_runs || is_moving || *is_down {
+    // A standby is replaced after a delay, and waits for capacity that other services release.
+    let has_standby = deployed.spec().standby;
+    if !is_rolled_out || has_standby || has_open_receipt || has_runs || is_moving || *is_down {
         return false;
     }
 

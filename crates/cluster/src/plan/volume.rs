@@ -164,7 +164,11 @@ fn retained_copy_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeSte
         if presence == Some(&Presence::Absent) || copy.deleting && is_unreachable {
             return Some(VolumeStep::ForgetCopy { node, location });
         }
-        let has_expired = !copy.deleting && copy.expires.is_some_and(|expires| view.wall_time() >= expires);
+        // While a primary is unavailable, the copy of an earlier primary or standby may be the only one.
+        let is_primary_up = record.status == VolumeStatus::Ready && current_report(view, record.node).is_some();
+        let is_needed = !record.standby.is_empty() && record.status != VolumeStatus::Absent && !is_primary_up;
+        let has_expired =
+            !copy.deleting && !is_needed && copy.expires.is_some_and(|expires| view.wall_time() >= expires);
         has_expired.then_some(VolumeStep::Expire { node, location })
     })
 }
@@ -222,7 +226,7 @@ fn data_source_filter<'a>(
 
     move |id, placement| match placement.state {
         PlacementState::Serve => Some(placement.revision) == oldest,
-        PlacementState::Prepare => false,
+        PlacementState::Standby | PlacementState::Prepare => false,
         PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => {
             let is_command = deployed
                 .attempts

@@ -26,6 +26,8 @@ pub enum VolumeMoveBlocker {
     NoData { volume: VolumeName, status: VolumeStatus },
     #[error("volume {0} is waiting for a switch to another copy")]
     Unselected(VolumeName),
+    #[error("{0} has a standby, which can take over on another node without a move")]
+    HasStandby(ServiceName),
     #[error("{one} and {other} are used together but are on different nodes")]
     Scattered { one: VolumeName, other: VolumeName },
     #[error("the data is on {0}, which is unreachable")]
@@ -83,6 +85,10 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
         }
     }
 
+    if let Some(service) = group.services.iter().find(|service| is_running_with_standby(state, service)) {
+        return Err(VolumeMoveBlocker::HasStandby(service.clone()));
+    }
+
     let to = match to {
         Some(to) if to == from => to,
         _ if !is_reachable(view, from) => return Err(VolumeMoveBlocker::SourceUnreachable(state.node_name(from))),
@@ -93,6 +99,10 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
 
     let VolumeGroup { volumes, services } = group;
     Ok(MovePlan { volumes, services, from: state.node_name(from), to: state.node_name(to), from_id: from, to_id: to })
+}
+
+fn is_running_with_standby(state: &State, service: &ServiceName) -> bool {
+    state.standby_volume(service).is_some() && state.services[service].desired_replicas() > 0
 }
 
 pub(super) fn is_reachable(view: View<'_>, node: NodeId) -> bool {

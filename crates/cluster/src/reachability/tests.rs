@@ -11,6 +11,7 @@ use orca_model::spec::{Protocol, ProxySettings};
 use orca_model::time::Timestamp;
 
 use super::isolation::fails_health_path;
+use super::primary::Primaries;
 use super::withdrawal::{GRACE_PERIOD, Withdrawals};
 use super::*;
 
@@ -98,6 +99,7 @@ fn upstream(number: u8, replica: u8) -> Upstream {
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
     }
 }
 
@@ -268,4 +270,50 @@ fn connections_are_reset_when_an_alias_leaves_a_dead_node() {
         tables
     });
     assert_eq!(resets(&dotted, &hanging()), [address(2, 1).ip()]);
+}
+
+/// The tables of a database with a standby, whose primary is given as its node and its number.
+fn with_primary(primary: Option<(u8, u8)>) -> Tables {
+    let mut tables = tables(&[("db", 2, 1)]);
+    let database = service_mut(&mut tables, "db");
+    database.has_standby = true;
+    database.backends = primary.map(|(number, replica)| upstream(number, replica).backends).unwrap_or_default();
+    tables
+}
+
+/// The addresses that the last of these tables resets. The earlier ones must reset none.
+fn primary_resets(earlier: &[Tables], last: &Tables) -> Vec<IpAddr> {
+    let mut primaries = Primaries::default();
+    for tables in earlier {
+        assert!(primaries.handle_tables(tables).is_empty());
+    }
+
+    let addresses = primaries.handle_tables(last);
+    assert!(primaries.handle_tables(last).is_empty());
+    addresses.into_iter().collect()
+}
+
+#[test]
+fn connections_to_a_primary_are_reset_when_its_successor_is_ready() {
+    let promoted = with_primary(Some((3, 2)));
+    for number in [LOCAL, 2] {
+        let before = with_primary(Some((number, 1)));
+        assert_eq!(primary_resets(&[before, with_primary(None)], &promoted), [address(number, 1).ip()]);
+    }
+
+    let mut through_mesh = with_primary(Some((2, 1)));
+    service_mut(&mut through_mesh, "db").backends[0].overlay_address = None;
+    assert_eq!(primary_resets(&[with_primary(Some((2, 1))), through_mesh], &promoted), [address(2, 1).ip()]);
+}
+
+#[test]
+fn a_primary_that_returns_or_whose_address_is_reused_keeps_its_connections() {
+    let before = with_primary(Some((2, 1)));
+    assert!(primary_resets(&[before.clone(), with_primary(None)], &before).is_empty());
+
+    let mut reused = before.clone();
+    service_mut(&mut reused, "db").backends[0].replica = ReplicaId(9);
+    assert!(primary_resets(&[before], &reused).is_empty());
+
+    assert!(primary_resets(&[tables(&[("db", 2, 1)])], &tables(&[("db", 3, 2)])).is_empty(), "it has no standby");
 }

@@ -3,6 +3,7 @@
 
 mod events;
 mod operation;
+mod postgres;
 mod probing;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, ShutdownStep, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Exit, Phase, PullProgress, PullSummary, ReplicaError, ReplicaReport, ReplicaUsage};
+use orca_model::standby::report::PostgresReport;
 use orca_model::time::Timestamp;
 
 use super::health::Health;
@@ -66,6 +68,8 @@ pub struct Replica {
     last_exit: Option<Exit>,
     pub error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
+    /// The last report of a PostgreSQL server that has a role.
+    pub postgres: Option<Box<PostgresReport>>,
     ready_after_ms: Option<u64>,
     /// When it was taken out of service because the machine is shutting down.
     pub withdrawn_at: Option<Timestamp>,
@@ -190,6 +194,7 @@ impl Replica {
             last_exit: None,
             error: None,
             usage: ReplicaUsage::default(),
+            postgres: None,
             ready_after_ms: None,
             withdrawn_at: None,
             is_stopped_by_shutdown: false,
@@ -202,7 +207,10 @@ impl Replica {
     }
 
     pub fn desired_phase(&self) -> DesiredPhase {
-        self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.phase)
+        match self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.phase) {
+            DesiredPhase::Run if self.is_demoted() => DesiredPhase::Prepare,
+            phase => phase,
+        }
     }
 
     pub fn shutdown_step(&self) -> Option<ShutdownStep> {
@@ -408,6 +416,7 @@ impl Replica {
             start_period_ms: self.start_period().and_then(|period| u64::try_from(period.as_millis()).ok()),
             is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.has_unconfirmed_probe()),
             runs: BTreeMap::new(),
+            postgres: self.postgres_report(),
         }
     }
 }

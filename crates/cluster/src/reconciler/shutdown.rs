@@ -91,9 +91,12 @@ impl Reconciler {
         self.is_shutting_down() && self.has_discovered && !is_any_running
     }
 
-    /// Whether the shutdown replaces the replica's ordinary operations. One that the leader has stopped is removed as usual.
+    /// Whether the shutdown replaces the replica's ordinary operations. One that the leader has stopped is removed as usual,
+    /// and a primary is stopped for its switchover.
     pub(super) fn is_suspended(&self, replica: &Replica) -> bool {
-        self.is_shutting_down() && !matches!(replica.desired_phase(), DesiredPhase::Stop | DesiredPhase::StopAndErase)
+        self.is_shutting_down()
+            && !(replica.is_demoted() && matches!(replica.stage, Stage::Running(_)))
+            && !matches!(replica.desired_phase(), DesiredPhase::Stop | DesiredPhase::StopAndErase)
     }
 
     /// Whether the node must remove the replica from its tables, because no leader does.

@@ -41,6 +41,7 @@ pub(super) fn container() -> DesiredReplica {
         options: Default::default(),
         gpus: Vec::new(),
         wal: None,
+        postgres: None,
     });
 
     DesiredReplica { workload, ..module_replica(&[]) }
@@ -181,6 +182,7 @@ pub(super) fn add_serving_replica(desired: &mut DesiredState, replica: u64, addr
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,
+        has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         revision_overrides: Default::default(),

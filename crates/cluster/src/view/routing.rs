@@ -45,7 +45,9 @@ impl View<'_> {
     /// [reachable](View::is_replica_reachable).
     pub fn serving_report(&self, replica: ReplicaId, placement: &Placement) -> Option<&ReplicaReport> {
         let report = self.inventory.replica(placement.node, replica)?;
-        let is_ready = placement.state == PlacementState::Serve && report.phase == Phase::Ready;
+        let is_ready = placement.state == PlacementState::Serve
+            && report.phase == Phase::Ready
+            && report.postgres.as_ref().is_none_or(|postgres| postgres.accepts_clients());
         (is_ready && self.is_replica_reachable(placement, report.address)).then_some(report)
     }
 

@@ -55,6 +55,7 @@ pub(super) fn section(service: &Service) -> Section {
         conditions,
         backup,
         build,
+        standby,
     } = service;
 
     let mut table = Section::default();
@@ -84,6 +85,7 @@ pub(super) fn section(service: &Service) -> Section {
         table.set_strings("triggers", schedules.iter().map(|schedule| format!("cron:{}", schedule.cron)));
     }
 
+    table.set_unless_default("standby", *standby, false);
     write_routes(&mut table, service);
     table.set_strings("command", command);
     write_dependencies(&mut table, depends_on, conditions);

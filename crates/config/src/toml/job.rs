@@ -11,7 +11,7 @@ use super::table::Table;
 use super::{service, timezone};
 
 /// Service keys that do not apply to a container that runs to completion.
-const SERVICE_ONLY_KEYS: [&str; 19] = [
+const SERVICE_ONLY_KEYS: [&str; 20] = [
     "aliases",
     "autoscale",
     "basic_auth",
@@ -30,6 +30,7 @@ const SERVICE_ONLY_KEYS: [&str; 19] = [
     "release",
     "replicas",
     "routes",
+    "standby",
     "triggers",
 ];
 

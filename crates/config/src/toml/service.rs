@@ -159,6 +159,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         conditions,
         backup: backup::service_backup(table),
         build: build::read(table),
+        standby: table.flag("standby").unwrap_or_default(),
     };
 
     // `port` defaults to the first exposed TCP port in the file, so exposing another one later replaces no replicas.

@@ -12,6 +12,7 @@ mod properties;
 mod proxy;
 mod public_dns;
 mod scheduling;
+mod standby;
 mod templates;
 mod wal;
 

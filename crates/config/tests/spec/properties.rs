@@ -94,6 +94,7 @@ fn key() -> impl Strategy<Value = &'static str> {
         "command",
         "depends_on",
         "internal",
+        "standby",
         "sticky",
         "protocol",
         "tls",

@@ -44,4 +44,8 @@ fn fails_doctor(finding: &HealthFinding) -> bool {
         || [NODE_UNREACHABLE, NODE_CUT_OFF, CLOCK_SKEW, BACKUP_FAILED, BACKUP_OVERDUE].contains(&finding.code.as_str())
         || [WAL_ARCHIVE_STALLED, WAL_ARCHIVE_INCOMPLETE].contains(&finding.code.as_str())
         || matches!(finding.diagnosis_code(), Some(Code::LinkBlocked | Code::DnsFailing))
+        || matches!(
+            finding.diagnosis_code(),
+            Some(Code::Unprotected | Code::NoStandbyNode | Code::StandbyUnsuitable | Code::StandbyBypassed)
+        )
 }

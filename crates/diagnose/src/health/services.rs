@@ -106,7 +106,9 @@ fn impact_of(inputs: &Inputs<'_>, service: &ServiceStatus, candidate: &Candidate
         Code::Stopped | Code::Removing => Impact::Intended,
         Code::Exited | Code::EndedWithEngine | Code::RemovedOutside if is_complete => Impact::Recovered,
         _ if is_in_progress(inputs, service, code) => Impact::InProgress,
-        Code::CertificateExpired | Code::ModuleMemory => Impact::Problem(HealthSeverity::Critical),
+        Code::CertificateExpired | Code::ModuleMemory | Code::PromotionBlocked => {
+            Impact::Problem(HealthSeverity::Critical)
+        }
         Code::BadResponse => {
             let traffic = &service.recent_traffic;
             Impact::Problem(severity(traffic.errors >= why::ERRORS_MIN && traffic.errors * 2 >= traffic.requests))

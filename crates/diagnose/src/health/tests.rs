@@ -1,5 +1,7 @@
 //! Each test starts from a healthy cluster, adds one symptom, and compares the findings.
 
+mod standby;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,7 @@ use orca_model::report::symptoms::{
 use orca_model::resource::Memory;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
+use orca_model::status::ServiceStatus;
 use orca_model::time::Timestamp;
 use orca_model::webhook::{PolledRepo, PushOutcome, PushResult};
 
@@ -173,6 +176,15 @@ impl TestCluster {
 
     /// The health, and the diagnosis of `shop/db`.
     fn evaluate(&self, scope: Scope<'_>) -> (Health, Option<Diagnosis>) {
+        let (health, status) = self.evaluate_with_status(scope);
+        (health, status.diagnosis)
+    }
+
+    fn db_status(&self) -> ServiceStatus {
+        self.evaluate_with_status(Scope::Cluster).1
+    }
+
+    fn evaluate_with_status(&self, scope: Scope<'_>) -> (Health, ServiceStatus) {
         let mut inventory = Inventory::new(ago(600));
         inventory.record_clock(NOW, NOW);
         for (node, report) in &self.reports {
@@ -199,7 +211,7 @@ impl TestCluster {
         let db = name("shop/db");
         let mut status = crate::status::service(view, &db, &self.state.services[&db], &[]);
         evaluation.apply(&mut status);
-        (evaluation.health, status.diagnosis)
+        (evaluation.health, status)
     }
 
     fn health(&self) -> Health {

@@ -41,6 +41,13 @@ fn describe_cause(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -
             canary_errors(view, name, (canary, stable), success_per_10_000)
         }
         FailureCause::RequestErrors { new, old } => request_errors(name, new, old),
+        FailureCause::Switchover { reason } => failure(
+            format!("the standby could not take over, so the primary was not updated: {reason}"),
+            Some(
+                "correct the cause and deploy again, or deploy without `standby`, which restarts the database"
+                    .to_owned(),
+            ),
+        ),
         FailureCause::CanaryInterrupted => failure(
             "the service now has data that only one replica can use, so the canary cannot continue".to_owned(),
             Some("deploy again to replace the replica stop-first, or declare the path in `ephemeral_paths`".to_owned()),

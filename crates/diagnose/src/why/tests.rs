@@ -1736,6 +1736,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         created: NOW,
         retained: Vec::new(),
         copy_history: orca_model::volume::copy_history::CopyHistory::default(),
+        standby: orca_model::standby::StandbyRecord::default(),
     };
     world.state.volumes.insert(volume.clone(), record);
 

@@ -324,13 +324,14 @@ impl World {
             ready_after_ms: Some(900),
             start_period_ms: None,
             is_probe_unconfirmed: false,
+            postgres: None,
             runs: BTreeMap::new(),
         };
 
         let is_one_off = match placement.state {
             PlacementState::Stop { .. } => return ReplicaReport { phase: Phase::Gone, ..report },
             PlacementState::Prepare => return ReplicaReport { phase: Phase::Prepared, ..report },
-            PlacementState::Drain { .. } | PlacementState::Serve => false,
+            PlacementState::Drain { .. } | PlacementState::Serve | PlacementState::Standby => false,
             PlacementState::RunOnce { .. } => true,
         };
 

@@ -42,6 +42,7 @@ pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca r
 pub const REPOSITORY_REPAIR: Requirement = Requirement::new(ClusterVersion::V3, "`orca backup repair`");
 pub const RETENTION_REPORTS: Requirement = Requirement::new(ClusterVersion::V3, "reporting deleted backups");
 pub const SECRET_BATCH: Requirement = Requirement::new(ClusterVersion::V3, "setting several secrets in one step");
+pub const STANDBY: Requirement = Requirement::new(ClusterVersion::V3, "a standby");
 const VERIFICATION: Requirement = Requirement::new(ClusterVersion::V3, "verifying a new revision");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 pub const VOLUME_RESTORE: Requirement = Requirement::new(ClusterVersion::V3, "restoring a single volume or path");
@@ -96,6 +97,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Volume(VolumeUpdate::Rename { volume: _, to: _ }) => VOLUME_RENAME,
         Command::Volume(VolumeUpdate::Use(_) | VolumeUpdate::DeleteUnrecorded(_)) => VOLUME_COPIES,
         Command::Volume(VolumeUpdate::Create { volume: _, node: _, location: _ }) => VOLUME_RESTORE,
+        Command::Volume(VolumeUpdate::Standby { volume: _, epoch: _, request: _ }) => STANDBY,
         Command::Volume(_) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
@@ -137,6 +139,9 @@ fn step(value: &Step) -> Requirement {
             Requirement::new(ClusterVersion::V2, "counting cut connections")
         }
         Step::Volume { volume: _, step: VolumeStep::Copy(_) } => VOLUME_COPIES,
+        Step::Volume { volume: _, step: VolumeStep::Standby(_) } | Step::PlaceStandby { service: _, node: _ } => {
+            STANDBY
+        }
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::FinishReplica { replica: _, failure: _ } => Requirement::new(ClusterVersion::V3, "`restart`"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),

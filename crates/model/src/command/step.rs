@@ -20,6 +20,7 @@ use crate::state::spread::SpreadRecord;
 use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
 use crate::time::Timestamp;
+use crate::volume::standby::step::StandbyStep;
 use crate::volume::step::VolumeStep;
 
 /// One change to the state, decided by the leader.
@@ -39,6 +40,11 @@ pub enum Step {
     /// Places a new replica of the settled revision (the last one that was rolled out), which still serves during a
     /// rollout.
     PlaceSettled {
+        service: ServiceName,
+        node: NodeId,
+    },
+    /// Places a standby replica of the target revision on the node of the standby copy. From cluster version 3.
+    PlaceStandby {
         service: ServiceName,
         node: NodeId,
     },
@@ -306,6 +312,7 @@ impl Step {
             Step::Place { .. }
             | Step::Prepare { .. }
             | Step::PlaceSettled { .. }
+            | Step::PlaceStandby { .. }
             | Step::Start { .. }
             | Step::Drain { .. }
             | Step::FinishReplica { .. }
@@ -354,5 +361,12 @@ impl Step {
             | Step::SetFloatingAddress { .. }
             | Step::Remove { .. } => false,
         }
+    }
+}
+
+impl StandbyStep {
+    /// This step as part of a plan.
+    pub fn on(self, volume: &VolumeName) -> Step {
+        Step::Volume { volume: volume.clone(), step: VolumeStep::Standby(Box::new(self)) }
     }
 }

@@ -12,6 +12,7 @@ use crate::id::{Label, NodeId, ServiceName};
 use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
 use crate::volume::label::CopyAddress;
+use crate::volume::standby::step::StandbyRequest;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeStatus};
 
 /// A change to the volume records that a user has requested.
@@ -77,6 +78,12 @@ pub enum VolumeUpdate {
     ForgetMove {
         id: u64,
     },
+    /// Changes the roles of a primary and its standby, unless the epoch has changed. From cluster version 3.
+    Standby {
+        volume: VolumeName,
+        epoch: u64,
+        request: StandbyRequest,
+    },
 }
 
 /// The copies of a volume that a user has confirmed for deletion. It is refused if the volume has changed since.
@@ -131,4 +138,6 @@ pub enum VolumeRefusal {
     Held { volume: VolumeName, operation: String },
     #[error("copies of volume {0} have diverged; select one with `orca volume use` before you delete the other")]
     Diverged(VolumeName),
+    #[error("volume {volume} keeps its primary: {reason}")]
+    Standby { volume: VolumeName, reason: String },
 }

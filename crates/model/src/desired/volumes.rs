@@ -10,7 +10,7 @@ use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::{Service, VolumeSource};
 use crate::state::State;
 use crate::version::ClusterVersion;
-use crate::volume::label::CopyLabel;
+use crate::volume::label::{CopyLabel, CopyRole};
 use crate::volume::scan::{DesiredCopy, Mount};
 use crate::volume::{Location, VolumeKind, VolumeRecord, VolumeStatus};
 
@@ -62,6 +62,15 @@ impl Container {
             ephemeral.filter(|path| state.current_volume(&VolumeName::of_image_path(service, path)).is_none());
         self.options.ephemeral_paths = without_record.cloned().collect();
     }
+
+    /// Replaces the mount of a volume's current copy with that of its standby copy.
+    pub fn mount_standby_copy(&mut self, record: &VolumeRecord) {
+        let Some(copy) = &record.standby.copy else { return };
+        for mount in self.mounts.values_mut().filter(|mount| mount.location == record.location) {
+            mount.location = copy.location.clone();
+            mount.create = !copy.has_data;
+        }
+    }
 }
 
 /// The mount of a volume's current copy.
@@ -69,7 +78,7 @@ fn mount_of(record: &VolumeRecord, exclusive: bool) -> Mount {
     Mount { location: record.location.clone(), create: record.status == VolumeStatus::New, exclusive }
 }
 
-/// The current and retained copies on a node.
+/// The current, retained and standby copies on a node.
 pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
     let mut copies = Vec::new();
     for record in state.volumes.values() {
@@ -77,6 +86,10 @@ pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
             copies.push(record.desired_current_copy());
         }
         copies.extend(record.retained.iter().filter(|copy| copy.node == node).map(|copy| copy.desired(record.id)));
+        if let Some(copy) = record.standby.copy.as_ref().filter(|copy| copy.node == node) {
+            let location = copy.location.clone();
+            copies.push(DesiredCopy { id: record.id, generation: record.generation, location, delete: false });
+        }
     }
     copies
 }
@@ -90,6 +103,11 @@ pub fn labels_on(state: &State, node: NodeId) -> Vec<(Location, CopyLabel)> {
         }
         for copy in record.retained.iter().filter(|copy| copy.node == node) {
             labels.push((copy.location.clone(), record.retained_label(name, copy)));
+        }
+        // A standby may lack commits, so a restored cluster must not adopt its copy.
+        if let Some(copy) = record.standby.copy.as_ref().filter(|copy| copy.node == node) {
+            labels
+                .push((copy.location.clone(), CopyLabel { role: CopyRole::Incomplete, ..record.current_label(name) }));
         }
     }
     labels

@@ -32,6 +32,7 @@ use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::Location;
 use crate::volume::scan::VolumeReport;
+use crate::volume::standby::report::PostgresReport;
 
 /// A complete report of a node. The leader keeps only the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -157,6 +158,7 @@ impl ReplicaReport {
             start_period_ms: None,
             is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
+            postgres: None,
         }
     }
 
@@ -202,6 +204,7 @@ impl ReplicaReport {
             start_period_ms,
             is_probe_unconfirmed,
             runs,
+            postgres,
             // Usage, pull progress and the registry's response are for display only.
             usage: _,
             pulling: _,
@@ -215,6 +218,10 @@ impl ReplicaReport {
             || (pulled, ready_after_ms, is_probe_unconfirmed, runs)
                 != (&before.pulled, &before.ready_after_ms, &before.is_probe_unconfirmed, &before.runs)
             || *start_period_ms != before.start_period_ms
+            || match (postgres, &before.postgres) {
+                (Some(postgres), Some(before)) => postgres.differs_for_planning(before),
+                (postgres, before) => postgres != before,
+            }
     }
 }
 
@@ -380,6 +387,9 @@ pub struct ReplicaReport {
     /// The scheduled runs assigned to the replica, by cron expression.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<String, RunReport>,
+    /// Present for a PostgreSQL server that has a role, once its node has observed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postgres: Option<Box<PostgresReport>>,
 }
 
 /// The result of a scheduled run on its node.

@@ -64,6 +64,10 @@ pub enum WaitReason {
         /// Why the last attempt failed.
         error: Option<String>,
     },
+    /// A rollout or a drain waits for a PostgreSQL standby. From cluster version 3.
+    ForStandby {
+        awaited: StandbyWait,
+    },
     /// The proxies are applying new tables.
     ForProxies,
     /// The service is being removed, and serves this route until `service` is ready to take over.
@@ -85,6 +89,19 @@ pub enum WaitReason {
         requests: u64,
         requests_min: u64,
     },
+}
+
+/// The next condition that a PostgreSQL standby must meet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StandbyWait {
+    /// A copy is on a drained node, and no other node can run a standby.
+    Node,
+    /// Its base backup is in progress.
+    Copy,
+    /// It is starting or catching up.
+    Protection,
+    Switchover,
 }
 
 /// Why a node cannot take a replica.

@@ -170,6 +170,15 @@ impl Service {
     /// The named volume with the data directory, if the service has `archive_wal`.
     pub fn wal_volume(&self) -> Option<&Label> {
         self.backup.as_ref().filter(|backup| backup.archives_wal)?;
+        self.data_volume_name()
+    }
+
+    /// The named volume with the data directory, if the service has `standby`. It mounts no other named volume.
+    pub fn standby_volume(&self) -> Option<&Label> {
+        if self.standby { self.data_volume_name() } else { None }
+    }
+
+    fn data_volume_name(&self) -> Option<&Label> {
         match &self.data_directory_volume()?.source {
             VolumeSource::Named(name) => Some(name),
             VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,

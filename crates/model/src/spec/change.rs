@@ -153,6 +153,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         conditions,
         backup,
         build,
+        standby,
     } = new;
 
     let mut change = Change::default();
@@ -243,6 +244,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare_maps(Effect::Remember, "dependency condition for", &old.conditions, conditions);
     backup::compare_service(&mut change, old, volumes, backup.as_ref());
     compare_build(&mut change, old.build.as_deref(), build.as_deref());
+    change.compare(Effect::Replace, "standby", &old.standby, standby, bool::to_string);
     change
 }
 

@@ -22,6 +22,7 @@ mod redirect;
 mod registry;
 mod scheduling;
 mod settings;
+mod standby;
 mod syntax;
 mod volume;
 mod wal;
@@ -341,6 +342,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         conditions: _,
         backup,
         build,
+        standby,
     } = service;
 
     let mut validator = SpecValidator::default();
@@ -415,6 +417,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
     if let Some(build) = build {
         validator.check_build(service, build);
+    }
+    if *standby {
+        validator.check_standby(service);
     }
 
     validator.errors

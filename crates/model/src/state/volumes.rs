@@ -12,6 +12,7 @@ use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::copy_history::CopyHistory;
 use crate::volume::label::CopyId;
+use crate::volume::standby::StandbyRecord;
 use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
 impl State {
@@ -32,7 +33,9 @@ impl State {
     /// The volume with a copy in this Docker volume, on any node. A renamed volume keeps the location of its former name.
     pub fn volume_at(&self, location: &Location) -> Option<&VolumeName> {
         let found = self.volumes.iter().find(|(_, record)| {
-            record.location == *location || record.retained.iter().any(|copy| copy.location == *location)
+            record.location == *location
+                || record.retained.iter().any(|copy| copy.location == *location)
+                || record.standby.copy.as_ref().is_some_and(|copy| copy.location == *location)
         });
         found.map(|(name, _)| name)
     }
@@ -105,7 +108,9 @@ impl State {
     ) -> Option<(&'a VolumeName, &'a VolumeRecord)> {
         self.mounted_volumes(service, spec).find(|(_, record)| match record.status {
             VolumeStatus::Missing | VolumeStatus::Lost | VolumeStatus::Deleting => true,
-            VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent => record.copy_history.prevents_start(),
+            VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent => {
+                record.copy_history.prevents_start() || !record.standby.awaited_copies.is_empty()
+            }
         })
     }
 
@@ -213,7 +218,18 @@ impl State {
         let id = VolumeId(self.volumes_created);
         self.volumes.insert(
             name.clone(),
-            VolumeRecord { id, kind, node, location, generation, status, created: now, retained, copy_history },
+            VolumeRecord {
+                id,
+                kind,
+                node,
+                location,
+                generation,
+                status,
+                created: now,
+                retained,
+                copy_history,
+                standby: StandbyRecord::default(),
+            },
         );
     }
 

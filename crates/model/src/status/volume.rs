@@ -39,6 +39,9 @@ pub struct ListedVolume {
     /// Empty for a volume that is unused.
     pub services: BTreeSet<ServiceName>,
     pub created: Timestamp,
+    /// The copy on which a PostgreSQL standby runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StoredAt>,
     pub retained: Vec<ListedCopy>,
     /// Copies that nodes report and that have no record, such as those of a running or interrupted operation.
     #[serde(default)]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::label::LabelledCopy;
 use super::{Location, RetainedReason, VolumeKind};
 use crate::id::NodeId;
+use crate::volume::standby::step::StandbyStep;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -32,6 +33,8 @@ pub enum VolumeStep {
     ForgetCopy { node: NodeId, location: Location },
     /// From cluster version 3.
     Copy(Box<CopyStep>),
+    /// From cluster version 3.
+    Standby(Box<StandbyStep>),
 }
 
 /// A step that follows from the labels of copies, or that continues a switch to another copy.

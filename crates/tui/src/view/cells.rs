@@ -13,6 +13,7 @@ use orca_model::human::latency;
 use orca_model::human::short_source;
 use orca_model::report::replica::{Engine, Phase};
 use orca_model::state::{Availability, Outcome};
+use orca_model::status::standby::StandbyStatus;
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
@@ -58,6 +59,13 @@ impl<'a> Item<'a> {
             return std::iter::once(labelled_line("why  ", cause))
                 .chain(fix.map(|fix| labelled_line("fix  ", fix)))
                 .collect();
+        }
+        if let Item::Service(service) | Item::Replica(service, _) = *self
+            && let Some(standby) = &service.standby
+        {
+            let copies = format!("{}: {}", standby.label(), standby.describe_copies());
+            let reason = standby.reason.as_deref().map(|reason| labelled_line("why  ", reason));
+            return std::iter::once(labelled_line("data ", &copies)).chain(reason).collect();
         }
 
         let mut lines: Vec<Line<'a>> =
@@ -252,11 +260,17 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
         problem(service).map_or_else(
             || {
                 let revision = Span::styled(format!(" {}", service.revision), DIM);
-                Line::from(vec![Span::raw(sanitize(&short_source(&service.source))), revision])
+                let mut spans = vec![Span::raw(sanitize(&short_source(&service.source))), revision];
+                spans.extend(service.standby.as_deref().map(protection_span));
+                Line::from(spans)
             },
             |cause| text(style, sanitize(cause)),
         ),
     ]
+}
+
+fn protection_span(standby: &StandbyStatus) -> Span<'static> {
+    Span::styled(format!(" {}", standby.label()), if standby.protected { GREEN } else { YELLOW })
 }
 
 /// The problem to show instead of the running workload.
@@ -359,7 +373,10 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     };
 
     let from = rollout.from.map(|from| format!("{from} → ")).unwrap_or_default();
-    let new = service.replicas.iter().filter(|replica| replica.revision == rollout.to && !replica.leaving);
+    let new = service
+        .replicas
+        .iter()
+        .filter(|replica| replica.revision == rollout.to && !replica.leaving && !replica.is_standby());
     let ready = new.filter(|replica| replica.phase == Phase::Ready).count();
     let desired = usize::try_from(service.desired_replicas).unwrap_or(usize::MAX).max(1);
     let filled = (ready * BAR_WIDTH / desired).min(BAR_WIDTH);
@@ -405,12 +422,15 @@ fn event_style(kind: EventKind) -> Style {
         | EventKind::BackupWarning
         | EventKind::HostRepaired
         | EventKind::PublicAddressChanged
+        | EventKind::StandbyLost
+        | EventKind::PrimaryChanged
         | EventKind::LogsLost => YELLOW,
         EventKind::NodeAlive
         | EventKind::RolloutDone
         | EventKind::ServiceRecovered
         | EventKind::ReplicaRecovered
         | EventKind::ProblemCleared
+        | EventKind::StandbyProtected
         | EventKind::RunDone => GREEN,
         _ => PLAIN,
     }

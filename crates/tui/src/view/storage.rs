@@ -48,6 +48,7 @@ pub fn volume_detail(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>
     };
     let removed = if volume.stored.node_removed { ", which was removed" } else { "" };
     let mut lines = vec![text(DIM, sanitize(&format!("{location} on {}{removed}", volume.stored.node)))];
+    lines.extend(volume.standby.iter().map(|copy| text(DIM, sanitize(&format!("standby on {}", copy.node)))));
 
     let copies = volume.retained.iter().map(|copy| match copy.expires.map(|time| time.since(now)) {
         _ if copy.deleting => format!("{} (being deleted)", copy.stored.node),

@@ -56,6 +56,7 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
         registry_error: None,
         ready_after_ms: None,
         is_one_off: false,
+        role: None,
     }
 }
 
@@ -81,6 +82,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        standby: None,
         autoscale: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),

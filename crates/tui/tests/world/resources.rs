@@ -61,6 +61,7 @@ pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
         services: BTreeSet::from([service.parse().unwrap()]),
         created: seconds_ago(86_400),
         retained: Vec::new(),
+        standby: None,
         unrecorded: Vec::new(),
         diverged: Vec::new(),
         switching: false,

@@ -376,6 +376,20 @@ requests! {
         routing: Routing::Leader,
         version: requirement::MAINTENANCE,
     }
+    SwitchOver { service: ServiceName, epoch: u64 } => {
+        response: Change,
+        permissions: [Action::SWITCH_OVER.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::STANDBY,
+    }
+    ForcePromotion { service: ServiceName, epoch: u64 } => {
+        response: Change,
+        permissions: [Action::FORCE_PROMOTION.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::STANDBY,
+    }
     Remove { service: ServiceName, volumes: bool } => {
         response: Change,
         permissions: [Verb::Remove.on(service)],

@@ -128,6 +128,17 @@ pub enum Request {
         service: ServiceName,
         enabled: bool,
     },
+    /// Starts to exchange the roles of a database's primary and its standby.
+    SwitchOver {
+        service: ServiceName,
+        /// The epoch in the status on which the caller has decided. The request is refused in any other.
+        epoch: u64,
+    },
+    /// Promotes a standby although it may lack commits.
+    ForcePromotion {
+        service: ServiceName,
+        epoch: u64,
+    },
     Restart {
         service: ServiceName,
     },
@@ -1077,6 +1088,7 @@ pub(super) mod tests {
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),
+            standby: None,
             autoscale: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,

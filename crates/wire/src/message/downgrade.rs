@@ -104,6 +104,15 @@ impl Downgrade for Event {
         if matches!(self.kind, EventKind::HostRepaired | EventKind::PublicAddressChanged) {
             self.kind = EventKind::SettingsChanged;
         }
+        if matches!(
+            self.kind,
+            EventKind::StandbyProtected
+                | EventKind::StandbyLost
+                | EventKind::StandbyChanged
+                | EventKind::PrimaryChanged
+        ) {
+            self.kind = EventKind::SettingsChanged;
+        }
         if matches!(self.kind, EventKind::BackupDeleted | EventKind::BackupRepaired) {
             self.kind = EventKind::Executed;
         }
@@ -132,7 +141,8 @@ impl Downgrade for Event {
 
 impl Downgrade for ServiceStatus {
     fn downgrade_to_v2(&mut self) {
-        self.waiting.retain(|waiting| !matches!(waiting, WaitReason::ForMinHealthy { .. }));
+        self.waiting
+            .retain(|waiting| !matches!(waiting, WaitReason::ForMinHealthy { .. } | WaitReason::ForStandby { .. }));
         self.diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
     }
 
@@ -176,9 +186,13 @@ impl Downgrade for ReplicaError {
 
 impl Downgrade for Diagnosis {
     fn downgrade_to_v2(&mut self) {
-        if matches!(self.code, Code::Slow | Code::ErrorsLogged) {
-            self.code = Code::Errors;
-        }
+        self.code = match self.code {
+            Code::Slow | Code::ErrorsLogged => Code::Errors,
+            Code::Unprotected | Code::NoStandbyNode => Code::NoNode,
+            Code::StandbyUnsuitable | Code::StandbyBypassed => Code::Refused,
+            Code::PromotionBlocked => Code::NodeUnreachable,
+            other => other,
+        };
     }
 
     fn downgrade_to_v1(&mut self) {

@@ -128,6 +128,7 @@ impl Action {
     pub const CREATE_JOIN_TOKENS: Action = Action::new(Verb::ChangeNodes, "create join tokens for");
     pub const DRILL_BACKUPS: Action = Action::new(Verb::Operate, "test backups of");
     pub const EXPORT_SERVICES: Action = Action::new(Verb::Deploy, "export services of");
+    pub const FORCE_PROMOTION: Action = Action::new(Verb::ChangeTokens, "force the promotion of a standby of");
     pub const LIST_WEBHOOKS: Action = Action::new(Verb::ListTokens, "list or test webhooks of");
     pub const MANAGE_BACKUP_KEY: Action = Action::new(Verb::ChangeNodes, "read or set the backup key of");
     pub const MOVE_VOLUMES: Action = Action::new(Verb::Operate, "move volumes of");
@@ -143,6 +144,7 @@ impl Action {
     pub const REPAIR_BACKUPS: Action = Action::new(Verb::ChangeNodes, "repair the backup repository of");
     pub const RESTORE_BACKUPS: Action = Action::new(Verb::Remove, "restore backups of");
     pub const RETRY_CERTIFICATES: Action = Action::new(Verb::Operate, "order certificates for");
+    pub const SWITCH_OVER: Action = Action::new(Verb::Operate, "switch over databases of");
     pub const SWITCH_VOLUMES: Action = Action::new(Verb::Remove, "select copies of volumes of");
     pub const TEST_NOTIFICATIONS: Action = Action::new(Verb::ChangeSettings, "test notifications of");
     pub const TRIGGER_CONFIRMED_WEBHOOKS: Action =

@@ -44,7 +44,11 @@ pub fn check(world: &World) {
             continue;
         }
 
-        let placements: Vec<_> = world.state.placements_of(name).collect();
+        let placements: Vec<_> = world
+            .state
+            .placements_of(name)
+            .filter(|(_, placement)| placement.state != PlacementState::Standby)
+            .collect();
         let ready_count = placements
             .iter()
             .filter(|(id, placement)| {

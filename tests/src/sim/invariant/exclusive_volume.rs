@@ -6,6 +6,7 @@ use crate::sim::World;
 
 /// Two running containers of one node never hold the same volume, unless they are of one revision that declares it shared.
 /// Two replicas in the cluster state never hold volumes of one name on two nodes: only one of them would have the data.
+/// A database with a standby has two copies, which `acknowledged_commits` checks.
 /// Volumes that two different services share are checked in `data_safety`.
 pub fn check(world: &World) {
     let mut node_by_volume = BTreeMap::new();
@@ -24,10 +25,15 @@ pub fn check(world: &World) {
                 if world.state.placements.contains_key(replica)
                     && let Some(other) = node_by_volume.insert(volume, id)
                     && other != id
+                    && !has_had_standby(world, volume)
                 {
                     world.fail(&format!("{replica} on {id} and a replica on {other} both hold {volume}"));
                 }
             }
         }
     }
+}
+
+fn has_had_standby(world: &World, volume: &str) -> bool {
+    world.state.volumes.iter().any(|(name, record)| !record.standby.is_empty() && name.to_string() == volume)
 }

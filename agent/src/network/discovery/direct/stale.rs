@@ -5,6 +5,7 @@
 //!   service. Clients such as StatsD's connect once and would never see an error.
 //! - A TCP connection to a lost node is reset. It would otherwise hang for minutes, or indefinitely if it is idle.
 //! - A TCP connection to a [withdrawn](orca_cluster::reachability::withdrawal) replica on a dead node is reset.
+//! - A TCP connection to a [replaced primary](orca_cluster::reachability::primary) is reset.
 //!
 //! All act on a duplicate of the application's descriptor, so they need no kernel option.
 

@@ -36,6 +36,8 @@ pub(super) struct Server {
     pub user: String,
     /// The path of `psql` in the container, if it is next to the server's program.
     pub psql: PathBuf,
+    /// The directory of the server's process in the container's `/proc`, as a path on the node.
+    pub process_directory: PathBuf,
     pub pid_file: PidFile,
     pub directories: PostgresDirectories,
 }
@@ -48,6 +50,8 @@ pub(super) struct PidFile {
     pub socket_directory: Option<String>,
     /// Set if the server listens on a loopback address.
     pub loopback_address: Option<&'static str>,
+    /// The server accepts connections.
+    pub is_ready: bool,
 }
 
 /// The server's main process, as seen from the node.
@@ -84,8 +88,13 @@ pub(super) fn find_servers(members: &[SetMember], replicas: &[WritingReplica]) -
 /// The first server in one volume.
 pub(super) fn find_server_in(root: &Path, replicas: &[WritingReplica]) -> Result<Server, BackupModeError> {
     let directories = list_directories(root);
-    let found = directories.iter().find_map(|directory| Some((directory, read_pid_file(directory)?)));
-    let (data, pid_file) = found.ok_or_else(|| BackupModeError::NoProcess(root.to_owned()))?;
+    let found = directories.iter().find(|directory| read_pid_file(directory).is_some());
+    find_server_at(found.map_or(root, PathBuf::as_path), replicas)
+}
+
+/// The server of one data directory.
+pub(super) fn find_server_at(data: &Path, replicas: &[WritingReplica]) -> Result<Server, BackupModeError> {
+    let pid_file = read_pid_file(data).ok_or_else(|| BackupModeError::NoProcess(data.to_owned()))?;
 
     // `pg_wal` and tablespaces may be in other volumes, so the WAL is reached through the container.
     let process = Process::find(data, &pid_file, replicas)?;
@@ -124,8 +133,8 @@ pub(super) fn read_pid_file(directory: &Path) -> Option<PidFile> {
 }
 
 impl PidFile {
-    /// The lines are the process ID, the data directory, the start time, the port, the first socket directory and the
-    /// first listen address.
+    /// The lines are the process ID, the data directory, the start time, the port, the first socket directory, the
+    /// first listen address, the key of the shared memory and the status.
     fn parse(text: &str) -> Option<PidFile> {
         let lines = Vec::from_iter(text.lines());
         let socket_directory = lines.get(4).filter(|directory| directory.starts_with(['/', '@']));
@@ -141,6 +150,7 @@ impl PidFile {
             // `psql` would treat the text after a comma as another host.
             socket_directory: socket_directory.filter(|directory| !directory.contains(',')).map(ToString::to_string),
             loopback_address,
+            is_ready: lines.get(7).is_some_and(|status| status.starts_with("ready")),
         })
     }
 }
@@ -179,7 +189,8 @@ impl Process {
 
     fn describe_server(&self, pid_file: PidFile, directories: PostgresDirectories) -> Result<Server, BackupModeError> {
         let psql = fs::read_link(self.directory.join("exe"))?.with_file_name("psql");
-        Ok(Server { replica: self.replica, user: self.user()?, psql, pid_file, directories })
+        let process_directory = self.directory.clone();
+        Ok(Server { replica: self.replica, user: self.user()?, psql, process_directory, pid_file, directories })
     }
 
     /// The path below `/proc` of a directory in the data directory, which can be a symbolic link.
@@ -252,11 +263,12 @@ mod tests {
     #[test]
     fn only_a_local_socket_or_a_loopback_address_is_used() {
         let socket_directory = Some("/run/postgresql".to_owned());
-        let local = PidFile { pid: 7, port: 5433, socket_directory, loopback_address: Some("127.0.0.1") };
+        let local =
+            PidFile { pid: 7, port: 5433, socket_directory, loopback_address: Some("127.0.0.1"), is_ready: true };
         assert_eq!(PidFile::parse(&pid_file_text("/run/postgresql", "*")), Some(local));
 
         for directory in ["", "db.example.com", "/tmp,db.example.com"] {
-            let remote = PidFile { pid: 7, port: 5433, socket_directory: None, loopback_address: None };
+            let remote = PidFile { pid: 7, port: 5433, socket_directory: None, loopback_address: None, is_ready: true };
             assert_eq!(PidFile::parse(&pid_file_text(directory, "db.example.com")), Some(remote));
         }
     }

@@ -80,7 +80,7 @@ pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<S
     request(&mut psql, SWITCH_SEGMENT).await
 }
 
-fn connect_request(server: &Server) -> ExecRequest {
+pub(super) fn connect_request(server: &Server) -> ExecRequest {
     let mut argv = Vec::from(["/bin/sh", "-c", CONNECT_SCRIPT, "orca-backup"].map(str::to_owned));
     argv.extend([
         server.psql.to_string_lossy().into_owned(),
@@ -125,7 +125,7 @@ async fn request<T: DeserializeOwned>(psql: &mut Exec, sql: &str) -> Result<T, B
 }
 
 /// Sends the statements, and returns their line of output.
-async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, BackupModeError> {
+pub(super) async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, BackupModeError> {
     // If `psql` has exited, its output has the cause.
     let _ = psql.input.write_all(format!("{sql}\n").as_bytes()).await;
     let _ = psql.input.flush().await;

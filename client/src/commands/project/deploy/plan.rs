@@ -205,6 +205,9 @@ fn row(name: &ServiceName, outcome: &ServiceOutcome, spec: Option<&Service>) -> 
             let method = match (stopped, replaces, spec) {
                 (true, ..) => "stopped; `orca start` runs it".to_owned(),
                 (false, _, Some(spec)) if spec.job.is_some() => describe_job(spec),
+                (false, true, Some(spec)) if spec.standby => {
+                    "switches over if it has a usable standby, and otherwise restarts".to_owned()
+                }
                 (false, true, Some(spec)) if stops_first(outcome, spec) => {
                     describe_stop_first(spec, *downtime_ms) + &describe_release_step(spec)
                 }

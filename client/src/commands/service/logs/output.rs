@@ -43,12 +43,14 @@ pub fn event_style(kind: EventKind) -> TextStyle {
         | EventKind::ServiceRecovered
         | EventKind::ReplicaRecovered
         | EventKind::ProblemCleared
+        | EventKind::StandbyProtected
         | EventKind::RunDone => TextStyle::Green,
         EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted
         | EventKind::NodeDrained
         | EventKind::NodeRemoved
         | EventKind::Rebalanced
+        | EventKind::StandbyChanged
         | EventKind::VolumeMoved
         | EventKind::VolumePinned
         | EventKind::VolumeAdopted
@@ -96,6 +98,8 @@ pub fn event_style(kind: EventKind) -> TextStyle {
         | EventKind::BackupWarning
         | EventKind::HostRepaired
         | EventKind::PublicAddressChanged
+        | EventKind::StandbyLost
+        | EventKind::PrimaryChanged
         | EventKind::LogsLost => TextStyle::Yellow,
     }
 }

@@ -25,6 +25,10 @@ pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
         let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
         let name = Text::styled(TextStyle::Bold, volume.name.to_string());
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
+        if let Some(stored) = &volume.standby {
+            let name = Text::styled(TextStyle::Dim, "  other copy");
+            rows.push(row(name, stored, Text::plain("standby"), volume.generation, services.join(", ")));
+        }
         for copy in &volume.retained {
             let name = Text::styled(TextStyle::Dim, "  retained copy");
             let status = match volume.diverged.contains(&copy.stored.copy_id) {

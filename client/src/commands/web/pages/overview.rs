@@ -93,6 +93,7 @@ fn service_row(service: &ServiceStatus) -> Row {
         .iter()
         .filter(|diagnosis| diagnosis.code != Code::Starting)
         .map(|diagnosis| dim(&diagnosis.cause))
+        .chain(service.standby.as_deref().map(status::standby_text))
         .collect();
     Row { cells, notes, links: [(0, service_link(&service.name))].into(), ..Row::default() }
 }

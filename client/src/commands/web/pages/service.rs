@@ -63,8 +63,9 @@ fn summary(service: &ServiceStatus) -> Text {
     let source = format!(" · {} {}", short_source(&service.source), service.revision);
     let requests = service.requests.as_ref().filter(|_| !service.routes.is_empty());
     let requests = requests.map(|requests| format!(" · {requests}")).unwrap_or_default();
+    let protection = service.standby.as_ref().map(|standby| format!(" · {}", standby.label())).unwrap_or_default();
 
-    state_label(service).append(TextStyle::Plain, ready).append(TextStyle::Dim, source + &requests)
+    state_label(service).append(TextStyle::Plain, ready + &protection).append(TextStyle::Dim, source + &requests)
 }
 
 fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
@@ -89,7 +90,7 @@ fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
 fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
     let rollout = service.rollout.as_ref()?;
     let mut ready: BTreeMap<Revision, usize> = BTreeMap::new();
-    for replica in service.replicas.iter().filter(|replica| !replica.is_one_off) {
+    for replica in service.replicas.iter().filter(|replica| !replica.is_one_off && !replica.is_standby()) {
         *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);
     }
 
@@ -189,6 +190,10 @@ fn details_section(screen: &Screen, service: &ServiceStatus) -> Section {
         service.schedules.iter().map(|(cron, record)| ("Schedule", status::schedule_text(screen, cron, record))),
     );
     fields.extend(status::outdated_secrets_line(service).map(|text| ("Secrets", text)));
+    if let Some(standby) = &service.standby {
+        let reason = standby.reason.as_ref().map(|reason| format!("; {reason}")).unwrap_or_default();
+        fields.push(("Standby", status::standby_text(standby).append(TextStyle::Dim, reason)));
+    }
     for pin in &service.pinned_by {
         fields.push(("Pinned", Text::plain(format!("to {} by the data in {}; {}", pin.node, pin.path, pin.hint))));
     }
@@ -247,6 +252,16 @@ mod tests {
         assert!(details(&api).current[0].outline().starts_with("warning: "));
         api.severity = Some(HealthSeverity::Critical);
         assert!(details(&api).current[0].outline().starts_with("critical: "));
+    }
+
+    #[test]
+    fn a_database_shows_its_roles_its_lag_and_whether_it_is_protected() {
+        let shown = details(&sample::database());
+
+        assert_eq!(shown.summary.render(false), "● running · 1/1 ready · protected · postgres:18 v1");
+        let replicas = shown.sections[0].outline();
+        assert!(replicas.contains("ready, primary | n1") && replicas.contains("ready, standby | n2"), "{replicas}");
+        assert!(shown.sections[1].outline().contains("protected: primary on n1, standby on n2, lag 64Ki"));
     }
 
     #[test]

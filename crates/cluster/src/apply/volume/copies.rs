@@ -61,7 +61,11 @@ impl StateChange<'_> {
                 let history = &record.copy_history;
                 match &history.selection {
                     Some(selection) => selection.node == copy.node && selection.location == copy.location,
-                    None => record.is_current_copy(copy.node, &copy.location) && history.conflicts.is_empty(),
+                    None => {
+                        record.is_current_copy(copy.node, &copy.location)
+                            && history.conflicts.is_empty()
+                            && record.standby.awaited_copies.is_empty()
+                    }
                 }
             });
             if !is_unchanged {
@@ -310,6 +314,7 @@ impl StateChange<'_> {
             self.state.volumes_created = self.state.volumes_created.max(label.id.0);
         } else {
             record.generation = record.next_generation();
+            record.standby.awaited_copies.clear();
             for conflict in std::mem::take(&mut record.copy_history.conflicts) {
                 record.copy_history.merge_epochs(&conflict.label);
             }

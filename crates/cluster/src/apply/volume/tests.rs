@@ -75,6 +75,7 @@ impl MoveFixture {
             created: Timestamp(0),
             retained: Vec::new(),
             copy_history: orca_model::volume::copy_history::CopyHistory::default(),
+            standby: orca_model::standby::StandbyRecord::default(),
         };
 
         state.volumes.insert(data_volume(), record);

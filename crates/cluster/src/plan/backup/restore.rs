@@ -142,6 +142,18 @@ impl Restore {
         warnings.collect()
     }
 
+    /// A warning for each volume whose standby probably has newer data than any backup.
+    pub fn standby_warnings(&self, state: &State) -> Vec<String> {
+        let warnings = self.required.iter().filter_map(|volume| {
+            let copy = state.volumes.get(volume)?.standby.copy.as_ref().filter(|copy| copy.has_data)?;
+            Some(format!(
+                "the standby of {volume} may have newer data than the backup; the restore retains it as {}",
+                state.describe_copy(copy.node, &copy.location)
+            ))
+        });
+        warnings.collect()
+    }
+
     /// A notice for each service that runs on the node of the restore although it is pinned to another one.
     pub fn overridden_pin_notices(&self, state: &State) -> Vec<String> {
         let node = state.node_name(self.node);
@@ -299,6 +311,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
                 created: Timestamp(0),
                 retained: Vec::new(),
                 copy_history: orca_model::volume::copy_history::CopyHistory::default(),
+                standby: orca_model::standby::StandbyRecord::default(),
             };
             state.volumes.insert(volume(name), record);
         }

@@ -28,6 +28,8 @@ pub struct ArchivedDatabase {
     pub service: ServiceName,
     pub volume: VolumeName,
     pub node: NodeId,
+    /// The node of the standby, which writes to the same archive.
+    pub standby_node: Option<NodeId>,
     pub archiving: WalArchiving,
     /// The location of the volume, if a replica that archives is ready.
     pub running_in: Option<Location>,
@@ -83,6 +85,7 @@ pub fn archived_databases(view: View<'_>) -> Vec<ArchivedDatabase> {
         Some(ArchivedDatabase {
             service: service.clone(),
             node: record.node,
+            standby_node: record.standby.copy.as_ref().map(|copy| copy.node),
             archiving: state.wal_archiving_of(&volume)?,
             running_in: is_archiving(view, service, record.node).then(|| record.location.clone()),
             volume,

@@ -19,7 +19,7 @@ impl RolloutPass<'_> {
         for placed in self.terminating.clone() {
             let replica = placed.id;
             match placed.placement.state {
-                PlacementState::Serve | PlacementState::RunOnce { .. } => {}
+                PlacementState::Serve | PlacementState::Standby | PlacementState::RunOnce { .. } => {}
                 // The replica has never run, so the data in its volumes is not its own.
                 PlacementState::Prepare => self.step(Step::Stop { replica, erase: false }),
                 PlacementState::Drain { since, .. } => {
@@ -62,8 +62,10 @@ impl RolloutPass<'_> {
             self.step(Step::Drain { replica });
         }
 
+        self.stop_standby();
+
         let groups = [&self.updated, &self.outdated, &self.terminating, &self.attempts];
-        if groups.into_iter().any(|group| !group.is_empty()) {
+        if self.standby.is_some() || groups.into_iter().any(|group| !group.is_empty()) {
             return;
         }
 

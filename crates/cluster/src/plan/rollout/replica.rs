@@ -25,7 +25,13 @@ impl PlacedReplica<'_> {
     pub(super) fn is_ready(&self) -> bool {
         !self.is_node_dead
             && !self.is_node_unreachable
-            && self.report.is_some_and(|report| report.phase == Phase::Ready)
+            && self.report.is_some_and(|report| report.phase == Phase::Ready && !self.refuses_clients(report))
+    }
+
+    /// Whether it is a PostgreSQL primary whose promotion or restart has not finished.
+    fn refuses_clients(&self, report: &ReplicaReport) -> bool {
+        self.placement.state == PlacementState::Serve
+            && report.postgres.as_ref().is_some_and(|postgres| !postgres.accepts_clients())
     }
 
     /// Whether the replica fails a probe that was changed while it was running.

@@ -13,6 +13,7 @@ use orca_model::spec::{Service, Strategy};
 use orca_model::state::{DeployedService, Placement, PlacementState};
 
 use super::removal::awaited_requests;
+use super::standby::delays_shutdown;
 use super::{Capacity, PlacedReplica, RolloutPass, is_exclusive};
 use crate::plan::job;
 use crate::view::View;
@@ -59,7 +60,10 @@ pub fn steps(
         for (id, placement) in placements.filter(|(_, placement)| view.inventory.is_shutting_down(placement.node)) {
             let step = if view.inventory.is_withdrawn(placement.node, id) {
                 if is_drained(view, id, placement, tables, sent) { ShutdownStep::Stop } else { ShutdownStep::Drain }
-            } else if is_successor_starting(view, name) || needs_successor(view, name, deployed, &capacity) {
+            } else if is_successor_starting(view, name)
+                || needs_successor(view, name, deployed, &capacity)
+                || delays_shutdown(view, name, placement)
+            {
                 ShutdownStep::AwaitSuccessor
             } else {
                 ShutdownStep::Drain

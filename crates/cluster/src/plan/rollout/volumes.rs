@@ -39,6 +39,11 @@ impl RolloutPass<'_> {
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             },
             Some(_) | None => {
+                // The standby of a missing or lost volume keeps running, because it may be promoted.
+                if must_stop || record.copy_history.is_blocked {
+                    self.stop_standby();
+                }
+
                 for placed in self.updated.iter().chain(&self.outdated).copied().collect::<Vec<_>>() {
                     let replica = placed.id;
                     if placed.is_prepared() {

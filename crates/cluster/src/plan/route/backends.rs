@@ -106,7 +106,9 @@ pub(super) fn upstream(
     let response_head_max = records.filter_map(|record| record.spec.response_head_max).max().or(spec.response_head_max);
 
     let deploy = &spec.deploy;
-    let hold = (stops_before_replacement || is_stopped_for_move).then_some(deploy.hold);
+    let awaits_primary = backends.is_empty()
+        && view.state.standby_record(name).is_some_and(|(_, record)| record.standby.system_id.is_some());
+    let hold = (stops_before_replacement || is_stopped_for_move || awaits_primary).then_some(deploy.hold);
     let websocket_drain = match stops_before_replacement {
         // The backend stops now, and no replacement is available in the meantime.
         true => Duration::ZERO,
@@ -121,7 +123,10 @@ pub(super) fn upstream(
             PlacementState::Serve if view.inventory.is_withdrawn(placement.node, replica) => {
                 Some((replica, if backends.is_empty() { Duration::ZERO } else { websocket_drain }))
             }
-            PlacementState::Serve | PlacementState::Prepare | PlacementState::RunOnce { .. } => None,
+            PlacementState::Serve
+            | PlacementState::Standby
+            | PlacementState::Prepare
+            | PlacementState::RunOnce { .. } => None,
             PlacementState::Drain { .. } => Some((replica, websocket_drain)),
             PlacementState::Stop { .. } => Some((replica, Duration::ZERO)),
         })
@@ -160,6 +165,7 @@ pub(super) fn upstream(
         is_canary_measured: measured,
         honors_grpc_deadlines: is_v2 && spec.honors_grpc_deadlines(),
         is_pinned: view.state.version >= ClusterVersion::V3 && view.state.is_pinned(name),
+        has_standby: spec.standby,
     }
 }
 

@@ -80,6 +80,7 @@ impl Replica {
     /// When [`next_operation`](Replica::next_operation) may change without new input.
     pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
         match &self.stage {
+            Stage::BackOff { retry_from: RetryFrom::Start, .. } if self.is_demoted() => None,
             Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
             // The replica waits for its removal from the tables, not for a timer.
             Stage::Running(_) if !matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce) => None,
@@ -180,7 +181,10 @@ impl Replica {
                 self.handle_exit(Exited { out_of_memory: false, is_interrupted: true, ..exited }, now);
                 self.record_restart_cause(error);
             }
-            (PendingOperation::Stopping, ActionResult::Stopped) => self.enter(Stage::Stopped, now),
+            (PendingOperation::Stopping, ActionResult::Stopped) => {
+                self.expects_exit |= self.may_start_after_stop() && self.early_exit.take().is_none();
+                self.enter(Stage::Stopped, now);
+            }
             (PendingOperation::Removing, ActionResult::Removed) => self.enter(Stage::Gone, now),
             // Retry from the first step even if only the start failed. Existing resources are reused.
             (

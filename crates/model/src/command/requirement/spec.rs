@@ -226,6 +226,10 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled => super::AUDIT_EVENTS,
         EventKind::HostRepaired => Requirement::new(ClusterVersion::V3, "the event `host-repaired`"),
         EventKind::PublicAddressChanged => Requirement::new(ClusterVersion::V3, "the event `public-address-changed`"),
+        EventKind::StandbyProtected
+        | EventKind::StandbyLost
+        | EventKind::StandbyChanged
+        | EventKind::PrimaryChanged => Requirement::new(ClusterVersion::V3, "an event of a standby"),
         EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
         EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted
@@ -323,6 +327,7 @@ pub fn service(value: &Service) -> Requirement {
         conditions,
         backup,
         build,
+        standby,
     } = value;
 
     Requirement::all([
@@ -358,6 +363,7 @@ pub fn service(value: &Service) -> Requirement {
             "`dockerfile_inline`",
         ),
         Requirement::all(build.iter().filter_map(|build| Some(build.repo.as_ref()?.branch.requirement()))),
+        Requirement::when(*standby, ClusterVersion::V3, "`standby`"),
     ])
 }
 

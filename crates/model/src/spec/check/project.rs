@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ALIASES_MAX, DEPENDENCIES_MAX, EXPOSED_MAX, KeyPath, ROUTES_MAX, SERVICES_MAX, ValidationError, job, service,
+    standby,
 };
 use crate::id::Label;
 use crate::spec::suggest::suggestion;
@@ -132,6 +133,7 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
 
     errors.extend(find_alias_conflicts(services));
     errors.extend(find_dotted_alias_conflicts(services));
+    errors.extend(standby::find_shared_volumes(services));
     errors.extend(find_cycles(services));
     errors
 }

@@ -7,6 +7,9 @@ use crate::spec::backup::{ServiceBackup, is_postgres_command};
 /// The settings that Orca passes to the server, and the one that conflicts with them.
 const MANAGED_SETTINGS: [&str; 4] = ["archive_mode", "archive_command", "archive_timeout", "archive_library"];
 
+pub(super) const DATA_VOLUME_HINT: &str = "mount a named volume at /var/lib/postgresql/data, or at /var/lib/postgresql \
+                                           from PostgreSQL 18; for another path, set `PGDATA` in `env`";
+
 impl SpecValidator {
     pub(super) fn check_wal_archiving(&mut self, service: &Service, backup: &ServiceBackup) {
         let spool_key = KeyPath::of("backup").key("wal_spool_max");
@@ -37,9 +40,7 @@ fn storage_conflict(service: &Service) -> Option<(String, &'static str)> {
     }
 
     let Some(volume) = service.data_directory_volume() else {
-        let hint = "mount a named volume at /var/lib/postgresql/data, or at /var/lib/postgresql from PostgreSQL 18; \
-                    for another path, set `PGDATA` in `env`";
-        return Some(("no named volume has PostgreSQL's data directory".to_owned(), hint));
+        return Some(("no named volume has PostgreSQL's data directory".to_owned(), DATA_VOLUME_HINT));
     };
     if !volume.is_backed_up() {
         return Some((format!("the volume at {} is not backed up", volume.path), "remove its `backup = false`"));
@@ -49,13 +50,10 @@ fn storage_conflict(service: &Service) -> Option<(String, &'static str)> {
 
 /// Why Orca cannot add its settings to the command, and the fix.
 fn command_conflict(service: &Service) -> Option<(String, &'static str)> {
-    let entrypoint = service.container.entrypoint.iter().flatten();
-    let words = Vec::from_iter(entrypoint.chain(&service.command).cloned());
-    let is_default = words.is_empty() && service.container.entrypoint.is_none();
-    if !is_default && !is_postgres_command(&words) {
+    let Some(words) = server_command(service) else {
         let hint = "write it as `command = [\"postgres\", \"-c\", \"NAME=VALUE\"]`, without a shell";
         return Some(("Orca cannot add PostgreSQL's archive settings to this command".to_owned(), hint));
-    }
+    };
 
     words.iter().filter_map(|word| server_setting(word)).find_map(|(name, value)| {
         if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
@@ -66,8 +64,16 @@ fn command_conflict(service: &Service) -> Option<(String, &'static str)> {
     })
 }
 
+/// The entry point and the command, if further arguments become options of the server.
+pub(super) fn server_command(service: &Service) -> Option<Vec<String>> {
+    let entrypoint = service.container.entrypoint.iter().flatten();
+    let words = Vec::from_iter(entrypoint.chain(&service.command).cloned());
+    let is_default = words.is_empty() && service.container.entrypoint.is_none();
+    (is_default || is_postgres_command(&words)).then_some(words)
+}
+
 /// Reads `NAME=VALUE`, `-cNAME=VALUE` or `--NAME=VALUE`. The server ignores the case of names, and accepts hyphens in them.
-fn server_setting(word: &str) -> Option<(String, &str)> {
+pub(super) fn server_setting(word: &str) -> Option<(String, &str)> {
     let setting = word.strip_prefix("--").or_else(|| word.strip_prefix("-c")).unwrap_or(word);
     let (name, value) = setting.split_once('=')?;
     Some((name.to_ascii_lowercase().replace('-', "_"), value))

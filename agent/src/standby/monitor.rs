@@ -1,0 +1,368 @@
+//! Stores the role of one server, checks the server, and performs the actions of its [controller](super::controller).
+//!
+//! The checks share one `psql` session, so an idle server starts no process. Storing a role does not depend on that
+//! session, because commits may be waiting for the new role.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use orca_model::id::ReplicaId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use super::assignment::Assignment;
+use super::controller::{Action, Controller, Job, JobResult, Statement};
+use super::data_directory::DataLocation;
+use super::login::Login;
+use super::observation::{Finding, PrimaryIdentity};
+use super::{PostgresReports, statement};
+use crate::clock::monotonic_now;
+use crate::docker::{Docker, ROLE_DIRECTORY_IN_CONTAINER, WritingReplica, cause_message};
+use crate::in_span;
+use crate::volumes::backup::postgres::{Connection, ConnectionError, ReadyServer};
+
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Ends a session whose server hangs. The controller has reported that long before.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Keeps a slow engine from counting as an unresponsive server.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct Monitor {
+    docker: Docker,
+    replica: ReplicaId,
+    assigned: watch::Sender<Assignment>,
+    /// The assignment that is on disk.
+    stored: watch::Sender<Option<Assignment>>,
+    /// Keeps a write of an earlier assignment from following that of a later one.
+    store_lock: Arc<tokio::sync::Mutex<()>>,
+    location: Mutex<DataLocation>,
+    controller: Mutex<Controller>,
+    reports: watch::Sender<PostgresReports>,
+}
+
+/// The state of the loop that checks the server.
+#[derive(Default)]
+struct Checks {
+    connection: Option<Connection>,
+    job: Option<BoxFuture<'static, JobResult>>,
+    /// The last login and its verifier, which is slow to compute.
+    verifier: Option<(Login, String)>,
+    stored_start: Option<String>,
+}
+
+impl Monitor {
+    pub fn new(
+        docker: Docker,
+        replica: ReplicaId,
+        assignment: Assignment,
+        reports: watch::Sender<PostgresReports>,
+    ) -> Monitor {
+        let accepted_start = docker.role_directory(replica).and_then(|directory| directory.accepted_start());
+        Monitor {
+            docker,
+            replica,
+            assigned: watch::Sender::new(assignment),
+            stored: watch::Sender::new(None),
+            store_lock: Arc::default(),
+            location: Mutex::default(),
+            controller: Mutex::new(Controller::new(accepted_start, monotonic_now())),
+            reports,
+        }
+    }
+
+    pub fn assign(&self, assignment: Assignment) {
+        if *self.assigned.borrow() != assignment {
+            self.assigned.send_replace(assignment);
+        }
+    }
+
+    pub async fn run(self: Arc<Monitor>) {
+        tokio::join!(Box::pin(self.store_roles()), Box::pin(self.check_server()), self.tick());
+    }
+
+    /// Writes the newest assignment, and makes a running server load it.
+    pub async fn store_role(&self) -> io::Result<()> {
+        let lock = Arc::clone(&self.store_lock).lock_owned().await;
+        let assignment = self.assigned.borrow().clone();
+        let directory = self.docker.role_directory(self.replica).ok_or(io::ErrorKind::NotFound)?;
+
+        let settings = assignment.settings();
+        let (has_changed, lock) = in_span::spawn_blocking(move || (directory.write(&settings), lock)).await?;
+
+        if has_changed? {
+            info!(epoch = assignment.desired.epoch, role = ?assignment.desired.role, "stored the role of a server");
+            self.reload().await;
+        }
+        if self.stored.borrow().as_ref() != Some(&assignment) {
+            self.stored.send_replace(Some(assignment));
+        }
+        drop(lock);
+        Ok(())
+    }
+
+    /// If this fails, the controller repeats it through the session.
+    async fn reload(&self) {
+        let Some(pid) = self.docker.observed_pid(self.replica) else { return };
+        if let Ok(server) = self.inspect_process(pid).await
+            && let Err(error) = server.reload()
+        {
+            debug!(%error, "cannot signal the server");
+        }
+    }
+
+    async fn store_roles(&self) {
+        let mut assignments = self.assigned.subscribe();
+        loop {
+            assignments.mark_unchanged();
+            if let Err(error) = self.store_role().await {
+                warn!(%error, "cannot store the role of a server; retrying");
+                sleep(STORE_RETRY_DELAY).await;
+            } else if assignments.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn tick(&self) {
+        loop {
+            sleep(TICK_INTERVAL).await;
+            let Some(desired) = self.stored.borrow().as_ref().map(|stored| stored.desired.clone()) else { continue };
+            let is_paused = self.docker.is_paused_by_backup(self.replica);
+            self.controller.lock().handle_tick(&desired, is_paused, monotonic_now());
+            self.publish();
+        }
+    }
+
+    fn publish(&self) {
+        let Some(report) = self.controller.lock().report().cloned() else { return };
+        self.reports.send_if_modified(|reports| reports.insert(self.replica, report.clone()) != Some(report));
+    }
+
+    async fn check_server(&self) {
+        let mut assignments = self.stored.subscribe();
+        let mut checks = Checks::default();
+        loop {
+            let assignment = assignments.borrow_and_update().clone();
+            let delay = match assignment {
+                Some(assignment) => Box::pin(self.check_once(&assignment, &mut checks)).await,
+                None => STORE_RETRY_DELAY,
+            };
+
+            tokio::select! {
+                () = sleep(delay) => {}
+                // This monitor holds the sender.
+                _ = assignments.changed() => {}
+                result = job_result(&mut checks.job) => self.controller.lock().handle_job(result),
+                () = connection_closed(&mut checks.connection) => {}
+            }
+        }
+    }
+
+    /// Returns the delay until the next check.
+    async fn check_once(&self, assignment: &Assignment, checks: &mut Checks) -> Duration {
+        let finding = self.observe(assignment, &mut checks.connection).await;
+        let verifier = checks.verifier_of(assignment.login.as_ref());
+        let decision = self.controller.lock().handle_finding(&assignment.desired, verifier, finding, monotonic_now());
+        self.publish();
+
+        match decision.action {
+            Some(Action::Execute(Statement::Promote)) => Box::pin(self.promote(assignment, checks)).await,
+            Some(Action::Execute(statement)) => execute(&statement, &mut checks.connection).await,
+            Some(Action::Start(job)) => checks.job = Some(self.start_job(job).await),
+            None => {}
+        }
+        self.store_accepted_start(&mut checks.stored_start).await;
+        decision.delay
+    }
+
+    /// After a restore of the cluster state, only the copy's label shows that it has commits which the other copy lacks.
+    async fn promote(&self, assignment: &Assignment, checks: &mut Checks) {
+        match timeout(ENGINE_TIMEOUT, self.docker.label_copy(&assignment.location)).await {
+            Ok(Ok(())) => execute(&Statement::Promote, &mut checks.connection).await,
+            Ok(Err(cause)) => {
+                warn!(error = cause_message(&cause), "cannot label the standby's copy before its promotion")
+            }
+            Err(_) => warn!("Docker does not respond, which delays the promotion of a standby"),
+        }
+    }
+
+    async fn observe(&self, assignment: &Assignment, connection: &mut Option<Connection>) -> Finding {
+        let mut session = match connection.take() {
+            Some(session) => session,
+            None => match Box::pin(self.connect(assignment)).await {
+                Ok(session) => session,
+                Err(finding) => return finding,
+            },
+        };
+
+        let response = request(&mut session, &statement::observe(&assignment.desired.role), REQUEST_TIMEOUT).await;
+        let observed = response.and_then(|response| {
+            serde_json::from_slice(&response).map_err(|_| ConnectionError::Failed("its response is invalid".to_owned()))
+        });
+        match observed {
+            Ok(observed) => {
+                *connection = Some(session);
+                Finding::Observed(observed)
+            }
+            Err(error) => self.classify(error),
+        }
+    }
+
+    async fn connect(&self, assignment: &Assignment) -> Result<Connection, Finding> {
+        let server = self.find_server(assignment).await?;
+        let connected = timeout(ENGINE_TIMEOUT, server.connect(&self.docker)).await;
+        let connected = connected.unwrap_or(Err(ConnectionError::EngineUnavailable));
+        let mut session = connected.map_err(|error| self.classify(error))?;
+
+        request(&mut session, statement::PREPARE, REQUEST_TIMEOUT).await.map_err(|error| self.classify(error))?;
+        Ok(session)
+    }
+
+    fn classify(&self, error: ConnectionError) -> Finding {
+        debug!(%error, "the session with the server has failed");
+        match error {
+            ConnectionError::EngineUnavailable => Finding::Unknown,
+            ConnectionError::Failed(reason) if is_rejection(&reason) => {
+                Finding::Rejected { reason, is_in_recovery: self.location.lock().has_standby_signal() }
+            }
+            ConnectionError::Failed(_) => Finding::Interrupted,
+        }
+    }
+
+    /// Uses Docker only if the files and the container's process do not suffice.
+    async fn find_server(&self, assignment: &Assignment) -> Result<ReadyServer, Finding> {
+        let down = Finding::Down { shutdown_checkpoint: None };
+        let location = self.location.lock().clone();
+        let has_root = location.root.is_some();
+        let exit = in_span::spawn_blocking(move || location.has_exited().then(|| location.shutdown_checkpoint())).await;
+        if let Ok(Some(shutdown_checkpoint)) = exit {
+            return Err(Finding::Down { shutdown_checkpoint });
+        }
+
+        let pid = match self.docker.observed_pid(self.replica) {
+            Some(pid) => pid,
+            None if self.docker.has_exited(self.replica) => return Err(down),
+            None => match timeout(ENGINE_TIMEOUT, self.docker.process(self.replica)).await {
+                Ok(Ok(process)) => process.ok_or(down)?.0,
+                Ok(Err(_)) | Err(_) => return Err(Finding::Unknown),
+            },
+        };
+
+        if !has_root {
+            let found = timeout(ENGINE_TIMEOUT, self.docker.directory_of(&assignment.location)).await;
+            let Ok(Ok(root)) = found else { return Err(Finding::Unknown) };
+            self.location.lock().root = Some(root);
+        }
+        self.inspect_process(pid).await
+    }
+
+    /// `pid` is the main process of the container.
+    async fn inspect_process(&self, pid: u32) -> Result<ReadyServer, Finding> {
+        let replica = WritingReplica { replica: self.replica, pid: pid.into() };
+        let mut location = self.location.lock().clone();
+        let inspected = in_span::spawn_blocking(move || (location.find_server(replica), location)).await;
+        let (server, location) = inspected.map_err(|_| Finding::Unknown)?;
+
+        if server.is_ok() {
+            *self.location.lock() = location;
+        }
+        server
+    }
+
+    async fn start_job(&self, job: Job) -> BoxFuture<'static, JobResult> {
+        let docker = self.docker.clone();
+        // A task makes progress during the checks too.
+        match job {
+            Job::Checkpoint => {
+                let assignment = self.assigned.borrow().clone();
+                let server = self.find_server(&assignment).await.ok();
+                let task = in_span::spawn(Box::pin(checkpoint(docker, server)));
+                let task = task.map(|joined| joined.map_err(|error| ConnectionError::Failed(error.to_string())));
+                task.map(|joined| JobResult::Checkpoint(joined.and_then(|result| result))).boxed()
+            }
+            Job::IdentifyPrimary => {
+                let task = in_span::spawn(Box::pin(identify_primary(docker, self.replica)));
+                task.map(|result| JobResult::PrimaryIdentity(result.ok().flatten())).boxed()
+            }
+        }
+    }
+
+    /// After a failure, a restart of Orca takes the server out of service until its next barrier.
+    async fn store_accepted_start(&self, stored_start: &mut Option<String>) {
+        let accepted = self.controller.lock().accepted_start().map(str::to_owned);
+        let Some(accepted) = accepted.filter(|accepted| stored_start.as_ref() != Some(accepted)) else { return };
+        let Some(directory) = self.docker.role_directory(self.replica) else { return };
+
+        *stored_start = Some(accepted.clone());
+        if let Ok(Err(error)) = in_span::spawn_blocking(move || directory.write_accepted_start(&accepted)).await {
+            warn!(%error, "cannot record that the server accepts clients");
+        }
+    }
+}
+
+impl Checks {
+    fn verifier_of(&mut self, login: Option<&Login>) -> Option<&str> {
+        if self.verifier.as_ref().map(|(known, _)| known) != login {
+            self.verifier = login.map(|login| (login.clone(), login.verifier()));
+        }
+        self.verifier.as_ref().map(|(_, verifier)| verifier.as_str())
+    }
+}
+
+async fn job_result(job: &mut Option<BoxFuture<'static, JobResult>>) -> JobResult {
+    let Some(running) = job else { return std::future::pending().await };
+    let result = running.await;
+    *job = None;
+    result
+}
+
+async fn connection_closed(connection: &mut Option<Connection>) {
+    let Some(session) = connection else { return std::future::pending().await };
+    session.closed().await;
+    *connection = None;
+}
+
+async fn request(session: &mut Connection, statements: &str, limit: Duration) -> Result<Vec<u8>, ConnectionError> {
+    let response = timeout(limit, session.request(statements)).await;
+    response.unwrap_or_else(|_| Err(ConnectionError::Failed("the server did not respond in time".to_owned())))
+}
+
+/// The next check shows whether the statement had its effect.
+async fn execute(statement: &Statement, connection: &mut Option<Connection>) {
+    let Some(session) = connection else { return };
+    if let Err(error) = request(session, &statement::text(statement), REQUEST_TIMEOUT).await {
+        debug!(%error, "a statement has failed");
+        *connection = None;
+    }
+}
+
+/// Whether a working server has caused the error, unlike one that is starting, stopping or recovering from a crash.
+fn is_rejection(error: &str) -> bool {
+    let is_response = ["FATAL:", "ERROR:", "superuser", "password"].iter().any(|word| error.contains(word));
+    is_response && !["the database system", "terminating", "recovery"].iter().any(|words| error.contains(words))
+}
+
+/// Has its own session, so that the checks continue.
+async fn checkpoint(docker: Docker, server: Option<ReadyServer>) -> Result<(), ConnectionError> {
+    let server = server.ok_or_else(|| ConnectionError::Failed("the server is not running".to_owned()))?;
+    let mut session = server.connect(&docker).await?;
+    request(&mut session, statement::CHECKPOINT, CHECKPOINT_TIMEOUT).await.map(drop)
+}
+
+/// Connects from the standby's container, in the same way as its server.
+async fn identify_primary(docker: Docker, replica: ReplicaId) -> Option<PrimaryIdentity> {
+    let command = format!(
+        "PGSYSCONFDIR={ROLE_DIRECTORY_IN_CONTAINER} exec psql -XAtw -c IDENTIFY_SYSTEM \
+         'service=orca_standby replication=true'"
+    );
+    let argv = ["/bin/sh".to_owned(), "-c".to_owned(), command];
+    PrimaryIdentity::parse(&docker.run(replica, &argv, IDENTIFICATION_TIMEOUT).await.ok()?.output)
+}

@@ -1,0 +1,56 @@
+-- The session is idle for long periods, and its statements must not fill the service's log.
+SELECT count(set_config(name, '0', false)) FROM pg_settings
+WHERE name IN ('idle_session_timeout', 'lock_timeout', 'transaction_timeout') \gset
+SET application_name = 'orca-standby';
+SET plan_cache_mode = force_generic_plan;
+SET jit = off;
+SET log_statement = none;
+SET log_duration = off;
+SET log_min_duration_statement = -1;
+SET default_transaction_read_only = off;
+SET default_transaction_isolation = 'read committed';
+
+-- The parameter is the name of the standby.
+PREPARE observe(text) AS
+WITH sender AS (
+    -- After a network fault, the standby can have a second connection.
+    SELECT state = 'streaming' AS is_streaming, sync_state = 'sync' AS is_synchronous,
+        coalesce(flush_lsn - '0/0', 0) AS flushed
+    FROM pg_stat_replication WHERE application_name = $1 AND usename = 'orca_replication'
+    ORDER BY is_synchronous DESC, flushed DESC LIMIT 1
+), login AS (
+    SELECT oid, rolpassword FROM pg_authid WHERE rolname = 'orca_replication' AND rolreplication AND rolcanlogin
+)
+SELECT json_build_object(
+    -- Unlike the postmaster, the checkpointer also restarts when another process has crashed.
+    'started_at', coalesce(
+        (SELECT extract(epoch FROM max(backend_start))::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'),
+        extract(epoch FROM pg_postmaster_start_time())::text),
+    'system_id', (SELECT system_identifier FROM pg_control_system()),
+    'loaded_epoch', current_setting('orca.epoch', true),
+    'standby_names', current_setting('synchronous_standby_names'),
+    'primary_conninfo', current_setting('primary_conninfo'),
+    'synchronous_commit', current_setting('synchronous_commit'),
+    'fsync', current_setting('fsync'),
+    'max_wal_senders', current_setting('max_wal_senders')::int,
+    'is_in_recovery', pg_is_in_recovery(),
+    'position', coalesce(
+        CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0', 0),
+    'is_receiving', EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'),
+    'is_replay_paused', CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
+    'sender', (SELECT row_to_json(sender) FROM sender),
+    'has_waiting_commit', EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'),
+    'has_tablespaces', EXISTS (SELECT FROM pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global')),
+    'asynchronous_scope', (
+        SELECT left(coalesce('role ' || rolname, 'database ' || datname, 'every role'), 80)
+        FROM pg_db_role_setting LEFT JOIN pg_authid ON pg_authid.oid = setrole
+            LEFT JOIN pg_database ON pg_database.oid = setdatabase, unnest(setconfig) AS setting
+        WHERE setting ~* '^synchronous_commit=' AND setting !~* '=(on|true|yes|1|remote_apply)$' ORDER BY 1 LIMIT 1),
+    'verifier', (SELECT rolpassword FROM login),
+    'has_access_rule', CASE WHEN EXISTS (SELECT FROM sender) OR pg_is_in_recovery() THEN true ELSE EXISTS (
+        SELECT FROM pg_hba_file_rules WHERE 'replication' = ANY (database) AND 'orca_replication' = ANY (user_name)) END,
+    'marker', CASE WHEN current_setting('archive_mode') = 'always' THEN substring(
+        encode(pg_read_binary_file('.orca-wal', 0, 256, true), 'escape') FROM '^[0-9]+-[0-9]+ [0-9a-f-]+') END,
+    'published_marker', CASE WHEN current_setting('archive_mode') = 'always' THEN substring(
+        (SELECT shobj_description(oid, 'pg_authid') FROM login) FROM '^[0-9]+-[0-9]+ [0-9a-f-]+') END);
+SELECT 'true';

@@ -1,0 +1,66 @@
+//! Access to a running server for purposes other than backups: a superuser's session, and a reload that needs none.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use futures_util::StreamExt as _;
+use rustix::process::{Signal, pidfd_send_signal};
+
+use super::BackupModeError;
+use super::discovery::{Server, find_server_at};
+use super::session::{connect_request, exchange};
+use crate::docker::{self, Docker, Exec, WritingReplica};
+
+/// A server that accepts connections according to its `postmaster.pid`.
+pub struct ReadyServer(Server);
+
+/// A `psql` session, which ends after an error or when it is dropped.
+pub struct Connection(Exec);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionError {
+    /// This implies nothing about the server.
+    #[error("Docker is unavailable")]
+    EngineUnavailable,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl ReadyServer {
+    /// The server of a data directory, if this replica runs it. It blocks on the file system.
+    pub fn find(data_directory: &Path, replica: WritingReplica) -> Option<ReadyServer> {
+        let server = find_server_at(data_directory, &[replica]).ok()?;
+        server.pid_file.is_ready.then_some(ReadyServer(server))
+    }
+
+    pub async fn connect(&self, docker: &Docker) -> Result<Connection, ConnectionError> {
+        match docker.exec_as(self.0.replica, Some(self.0.user.clone()), connect_request(&self.0)).await {
+            Ok(psql) => Ok(Connection(psql)),
+            Err(docker::Error::NoEngine(_)) => Err(ConnectionError::EngineUnavailable),
+            Err(error) => Err(ConnectionError::Failed(error.to_string())),
+        }
+    }
+
+    /// Makes the server reload its settings. This also works while Docker is down, or all connections are in use.
+    pub fn reload(&self) -> io::Result<()> {
+        // The kernel accepts the directory of a process as its descriptor.
+        let process = File::open(&self.0.process_directory)?;
+        Ok(pidfd_send_signal(&process, Signal::HUP)?)
+    }
+}
+
+impl Connection {
+    /// Sends statements that print one line in total, and returns it. Not cancel-safe.
+    pub async fn request(&mut self, statements: &str) -> Result<Vec<u8>, ConnectionError> {
+        exchange(&mut self.0, statements).await.map_err(|error| match error {
+            BackupModeError::Psql(message) => ConnectionError::Failed(message),
+            other => ConnectionError::Failed(other.to_string()),
+        })
+    }
+
+    /// Returns when the session has ended. Cancel-safe.
+    pub async fn closed(&mut self) {
+        while let Some(Ok(_)) = self.0.output.next().await {}
+    }
+}
