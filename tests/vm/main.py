@@ -1,8 +1,10 @@
 """Maintains two Debian 13 guests under requests and writes. See README.md.
 
-Usage: main.py IMAGE_DIRECTORY WORK_DIRECTORY ORCA, in new network and process namespaces.
+Usage: main.py IMAGE_DIRECTORY WORK_DIRECTORY ORCA ONLY, in new network and process namespaces.
+ONLY selects steps by name.
 """
 
+import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -14,9 +16,10 @@ from clients import Client, request
 from guest import WAIT_TIMEOUT_SECS, Guest, environment_with_guest_time, log, wait_until, write_ssh_config
 
 IMAGES = {
-    "n1": ["orca-test/app:1", "orca-test/orders:1"],
+    "n1": ["orca-test/app:1", "orca-test/orders:1", "orca-test/postgres:15"],
     "n2": ["orca-test/app:1", "orca-test/postgres:15"],
 }
+SERVICE_FILE = Path(__file__).with_name("service.toml")
 HOST_SERVICES = ["docker", "systemd-networkd", "nftables"]
 
 
@@ -63,6 +66,13 @@ class Cluster:
 
     def wireguard_path_count(self) -> int:
         return sum(" -> " in line and "WireGuard" in line for line in self.try_orca("dataplane").stdout.splitlines())
+
+    def is_protected(self) -> bool:
+        return self.has_standby_status("protected", True)
+
+    def has_standby_status(self, field: str, expected: object) -> bool:
+        services = json.loads(self.try_orca("status", "--json").stdout or "{}").get("services", [])
+        return any((service.get("standby") or {}).get(field) == expected for service in services)
 
     @contextmanager
     def traffic(self, entry: Guest, allowed_failures: tuple[str, ...] = ()) -> Iterator[None]:
@@ -125,7 +135,7 @@ def install(cluster: Cluster) -> None:
 
 def deploy(cluster: Cluster) -> None:
     cluster.orca("secrets", "generate", "DB_PASSWORD", "--project", "shop")
-    cluster.orca("deploy", "--timeout", "20m", "--file", str(Path(__file__).with_name("service.toml")))
+    cluster.orca("deploy", "--timeout", "20m", "--file", str(SERVICE_FILE))
     cluster.wait_for_outbound_connections()
 
 
@@ -169,6 +179,30 @@ def cut_power(cluster: Cluster) -> None:
     cluster.wait_for_wireguard()
 
 
+def cut_power_with_standby(cluster: Cluster) -> None:
+    """Only the standby returns at first, so every acknowledged order must have reached its disk."""
+    with_standby = cluster.work / "service.toml"
+    with_standby.write_text(SERVICE_FILE.read_text().replace('placement = { node = "n2" }', "standby = true", 1))
+    cluster.orca("deploy", "--timeout", "20m", "--file", str(with_standby))
+    wait_until("the database is protected", cluster.is_protected)
+    assert cluster.has_standby_status("primary_node", cluster.agent.name)
+
+    with cluster.traffic(cluster.server, allowed_failures=("orders", "web")):
+        # The standby stops first, so that it has no time to write its page cache after the last commit.
+        cluster.cut_power()
+        cluster.server.power_on()
+        wait_until("the standby is promoted", lambda: cluster.has_standby_status("primary_node", cluster.server.name))
+
+    cluster.agent.power_on()
+    wait_until("the database is protected again", cluster.is_protected)
+    with cluster.traffic(cluster.server):
+        cluster.orca("standby", "switchover", "shop/db", "--timeout", "20m")
+
+    cluster.orca("deploy", "--timeout", "20m", "--file", str(SERVICE_FILE))
+    cluster.check_orders()
+    cluster.wait_for_wireguard()
+
+
 def move_agent_behind_home_router(cluster: Cluster) -> None:
     router.act_as_home_router(cluster.agent.name)
     wait_until("the agent serves again", lambda: request(cluster.server, "probe.test", "GET", "/") is None)
@@ -180,23 +214,26 @@ def move_agent_behind_home_router(cluster: Cluster) -> None:
 
 
 STEPS: list[Callable[[Cluster], None]] = [
-    install,
-    deploy,
     restart_host_services,
     reboot_agent,
     reboot_server,
     cut_power,
+    cut_power_with_standby,
     move_agent_behind_home_router,
 ]
 
 
 def main() -> None:
-    image, work, orca = (Path(argument) for argument in sys.argv[1:])
+    image, work, orca = (Path(argument) for argument in sys.argv[1:4])
+    selected = [step for step in STEPS if sys.argv[4] in step.__name__]
+    if not selected:
+        sys.exit(f"no step has `{sys.argv[4]}` in its name")
+
     cluster = Cluster(image, work, orca)
     router.start([guest.number for guest in cluster.guests])
 
     try:
-        for step in STEPS:
+        for step in [install, deploy, *selected]:
             log(step.__name__.replace("_", " "))
             step(cluster)
     except Exception:

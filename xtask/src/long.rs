@@ -114,7 +114,11 @@ pub enum Task {
     Nfs,
     /// Restart host services, reboot and cut the power of two Debian 13 guests with WireGuard, under requests and writes.
     /// Makes a release build unless ORCA_TEST_BINARY is set
-    Vm,
+    Vm {
+        /// After the installation and the deploy, run only the steps whose name contains this, such as standby
+        #[arg(long, default_value = "", value_name = "NAME")]
+        only: String,
+    },
     /// Test builds without a Dockerfile with the real `nixpacks`, which is compiled once with `cargo install`
     Nixpacks,
     /// Fuzz the packet parser, HTTP/1 framing, wire frames and configuration files. Needs the Debian packages libfuzzer-14-dev and g++
@@ -170,7 +174,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Arm64 => arm64::test(root),
         Task::Compose { only, corpus } => compose::test(root, only.as_deref(), &corpus),
         Task::Nfs => nfs::test(root),
-        Task::Vm => vm::test(root),
+        Task::Vm { only } => vm::test(root, &only),
         Task::Nixpacks => nixpacks::test(root),
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
         Task::Images => network::test(root, "images", ""),

@@ -12,7 +12,7 @@ has_no_leftovers() {
 }
 
 start_database '{ name = "space", path = "/space" }' ''
-setup orca exec shop/db -- install -d -o postgres /space/orders </dev/null
+setup orca exec shop/db -- sh -c 'mkdir /space/orders && chown postgres /space/orders' </dev/null
 setup orca backup create shop/db
 query "CREATE TABLESPACE space LOCATION '/space/orders'"
 query 'ALTER TABLE orders SET TABLESPACE space'

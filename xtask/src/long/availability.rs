@@ -34,6 +34,8 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
 
     if cases.iter().any(|case| uses_postgres(case)) {
         ensure_package("busybox", "busybox-static")?;
+        ensure_package("psql", "postgresql-client")?;
+        ensure_package("minisign", "minisign")?;
         for major in POSTGRES_MAJORS {
             run(Command::new(root.join("tests/postgres/image.sh")).arg(major).arg(&output))?;
         }

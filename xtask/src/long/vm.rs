@@ -24,7 +24,7 @@ const PROGRAMS: [(&str, &str); 9] = [
     ("xz", "xz-utils"),
 ];
 
-pub fn test(root: &Path) -> Result<()> {
+pub fn test(root: &Path, only: &str) -> Result<()> {
     ensure_machine_programs()?;
     for (program, package) in PROGRAMS {
         ensure_package(program, package)?;
@@ -43,7 +43,7 @@ pub fn test(root: &Path) -> Result<()> {
     // The guests and their network disappear with these namespaces, however the test ends.
     let mut test = Command::new("unshare");
     test.args(["--net", "--pid", "--kill-child", "--mount-proc", "python3", "-B"]);
-    run(test.arg(root.join("tests/vm/main.py")).args([guest_image, work, orca]))
+    run(test.arg(root.join("tests/vm/main.py")).args([guest_image, work, orca]).arg(only))
 }
 
 /// The `orca` in the environment, or else a release build. An unoptimized one is too slow under emulation.
