@@ -49,7 +49,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{debug, warn};
 
-use self::database::{wait_for_new_primary, wait_for_tunnel};
+use self::database::{TunnelWatch, wait_for_new_primary};
 pub use self::limit::PortLimiter;
 use self::limit::{ClientLimits, is_relayed};
 pub use self::persistent::{ConnectionStore, DescriptorStore};
@@ -258,7 +258,11 @@ impl Forwarder {
 
         let is_held =
             self.tables.borrow().services.get(&target.service).is_none_or(|upstream| upstream.backends.is_empty());
+        let mut tunnel = TunnelWatch::start(self.tables.clone(), &target);
         let Some(next_hop) = self.connect_to_replica(&target, Channel::Stream).await else { return reset(&caller) };
+        if matches!(next_hop, NextHop::Tunnel(..)) && tunnel.has_returned().await {
+            return reset(&caller);
+        }
         self.observe(&target.service, Channel::Stream, ConnectResult::Connected);
         // The connection now counts as in flight at its replica.
         drop(unassigned);
@@ -289,7 +293,7 @@ impl Forwarder {
                 () = wait_for_new_primary(self.tables.clone(), &target.service, selected.replica()) => {
                     Err(io::Error::other("the standby has replaced the primary"))
                 }
-                () = wait_for_tunnel(self.tables.clone(), &target) => {
+                () = tunnel.wait_for_return() => {
                     Err(io::Error::other("the standby can use the tunnel again"))
                 }
             },

@@ -1,14 +1,19 @@
-//! Decides when to reset a connection that reaches a PostgreSQL primary through the mesh.
+//! Decides when to reset a connection that reaches a PostgreSQL primary through this process.
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use orca_cluster::reachability::primary;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::Tables;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::{Eligible, ForwardTarget};
+
+/// How long the tables of the forwarder and the kernel may lag behind those of the data plane.
+const TABLES_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Completes when a standby has replaced this replica.
 pub(super) async fn wait_for_new_primary(
@@ -40,21 +45,47 @@ pub(super) async fn wait_for_new_primary(
     pending().await
 }
 
-/// Completes when the tunnel returns, if this is a standby's connection, which uses the address of a single replica.
-/// Replication would otherwise stay in the mesh after a reboot or a network fault, where every commit depends on Orca's
-/// process on both nodes.
-pub(super) async fn wait_for_tunnel(mut tables: watch::Receiver<Arc<Tables>>, target: &ForwardTarget) {
-    let has_standby = tables.borrow().services.get(&target.service).is_some_and(|upstream| upstream.has_standby);
-    let (Eligible::Only(replica), true) = (target.eligible, has_standby) else { return pending().await };
-    let has_tunnel = |tables: &Arc<Tables>| {
-        let mut replicas = tables.services.get(&target.service).into_iter().flat_map(|upstream| upstream.replicas());
-        replicas.any(|backend| backend.replica == replica && backend.overlay_address.is_some())
-    };
+/// Detects that a standby's connection, which uses the address of a single replica, could now bypass this process.
+/// Replication would otherwise stay here after a reboot or a network fault, and every commit would depend on the process.
+pub(super) struct TunnelWatch {
+    tables: watch::Receiver<Arc<Tables>>,
+    /// `None` for any other connection.
+    primary: Option<(ServiceName, ReplicaId)>,
+    /// If a connection has failed to use a tunnel that the tables list, the next one would fail too.
+    was_down: bool,
+}
 
-    // If the connection has failed to use a tunnel that the tables list, the next one would fail too.
-    let was_down = tables.wait_for(|tables| !has_tunnel(tables)).await.is_ok();
-    let has_returned = was_down && tables.wait_for(has_tunnel).await.is_ok();
-    if !has_returned {
-        pending::<()>().await;
+impl TunnelWatch {
+    /// Must be called before the connection waits for its replica, because the tunnel may return meanwhile.
+    pub(super) fn start(tables: watch::Receiver<Arc<Tables>>, target: &ForwardTarget) -> TunnelWatch {
+        let current = Arc::clone(&tables.borrow());
+        let has_standby = current.services.get(&target.service).is_some_and(|upstream| upstream.has_standby);
+        let primary = match target.eligible {
+            Eligible::Only(replica) if has_standby => Some((target.service.clone(), replica)),
+            Eligible::Only(_) | Eligible::Ready | Eligible::Running { .. } => None,
+        };
+
+        let was_down = primary.as_ref().is_some_and(|primary| !has_tunnel(&current, primary));
+        TunnelWatch { tables, primary, was_down }
     }
+
+    /// Whether the tunnel has returned since the start. For a connection that has just been opened through it.
+    pub(super) async fn has_returned(&mut self) -> bool {
+        self.was_down && timeout(TABLES_DELAY_MAX, self.wait_for_return()).await.is_ok()
+    }
+
+    pub(super) async fn wait_for_return(&mut self) {
+        if let Some(primary) = &self.primary
+            && (self.was_down || self.tables.wait_for(|tables| !has_tunnel(tables, primary)).await.is_ok())
+            && self.tables.wait_for(|tables| has_tunnel(tables, primary)).await.is_ok()
+        {
+            return;
+        }
+        pending().await
+    }
+}
+
+fn has_tunnel(tables: &Tables, (service, replica): &(ServiceName, ReplicaId)) -> bool {
+    let mut replicas = tables.services.get(service).into_iter().flat_map(|upstream| upstream.replicas());
+    replicas.any(|backend| backend.replica == *replica && backend.overlay_address.is_some())
 }

@@ -276,8 +276,8 @@ async fn a_connection_through_the_mesh_is_reset_when_the_standby_replaces_its_pr
     assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
-#[test]
-fn only_the_connection_of_a_standby_leaves_the_mesh_when_the_tunnel_returns() {
+#[tokio::test]
+async fn only_the_connection_of_a_standby_leaves_the_forwarder_when_the_tunnel_returns() {
     use futures_util::FutureExt as _;
 
     let port = ExposedPort { number: 5432.try_into().unwrap(), transport: Transport::Tcp };
@@ -292,12 +292,18 @@ fn only_the_connection_of_a_standby_leaves_the_mesh_when_the_tunnel_returns() {
         let service = service.clone();
         let target = ForwardTarget { service, port: None, eligible, expects_proxy_header: false, is_relayed: false };
         let (tables, receiver) = watch::channel(Arc::clone(&with_tunnel));
-        let mut waiting = Box::pin(wait_for_tunnel(receiver, &target));
+        let mut tunnel = TunnelWatch::start(receiver.clone(), &target);
+        assert!(!tunnel.has_returned().await, "a tunnel that was listed from the start has not returned");
+        let mut waiting = Box::pin(tunnel.wait_for_return());
         assert!(waiting.as_mut().now_or_never().is_none());
 
         tables.send_replace(Arc::clone(&with_mesh));
         assert!(waiting.as_mut().now_or_never().is_none());
+        // This connection is still held when the tunnel returns.
+        let mut held = TunnelWatch::start(receiver, &target);
         tables.send_replace(Arc::clone(&with_tunnel));
         assert_eq!(waiting.now_or_never().is_some(), is_reset);
+        assert_eq!(held.has_returned().await, is_reset);
+        assert_eq!(held.wait_for_return().now_or_never().is_some(), is_reset);
     }
 }
