@@ -13,6 +13,7 @@ mod cache;
 mod context;
 mod error;
 mod logins;
+mod module;
 mod program;
 
 use std::collections::BTreeMap;
@@ -95,12 +96,23 @@ impl Builds {
         };
 
         match result {
-            Ok(()) => stream.respond(&NodeMessage::Done).await,
+            Ok(None) => stream.respond(&NodeMessage::Done).await,
+            Ok(Some(component)) => {
+                stream.send(&NodeMessage::Module { size: component.len() as u64 }).await?;
+                stream.send_bytes(&component).await?;
+                stream.finish().await
+            }
             Err(error) => stream.respond(&NodeMessage::Failed { reason: error_chain(&error) }).await,
         }
     }
 
-    async fn build(&self, docker: &Docker, cli: &DockerCli, stream: &mut Stream) -> Result<(), BuildError> {
+    /// Returns the component if the build produces a module.
+    async fn build(
+        &self,
+        docker: &Docker,
+        cli: &DockerCli,
+        stream: &mut Stream,
+    ) -> Result<Option<Vec<u8>>, BuildError> {
         let job = Arc::new(stream.next_with_timeout::<Job>(TRANSFER_PAUSE_MAX).await?);
         // The specification is validated, because its names become parts of command-line arguments.
         job.spec.check().map_err(|error| BuildError::InvalidSpec(error.to_string()))?;
@@ -116,8 +128,11 @@ impl Builds {
         };
 
         // The other build may have had the same source.
-        if !job.rebuild && docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)? {
-            return Ok(());
+        if !job.rebuild
+            && job.module.is_none()
+            && docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)?
+        {
+            return Ok(None);
         }
 
         let workspace = Arc::new(Workspace { directory: self.directory_of(&job.service), _guard: guard });
@@ -155,6 +170,11 @@ impl Builds {
             }
         };
 
+        if let Some(path) = job.module.clone() {
+            let taken = run_blocking(move || Ok(module::take_component(&workspace.directory, &path))).await;
+            return taken.map_err(BuildError::ReadResult)?.map(Some);
+        }
+
         docker.mark_built(&job.image).await.map_err(BuildError::Engine)?;
         if let Some(user) = &job.image_user {
             docker.record_build(&job.image, &user.project).await.map_err(BuildError::Engine)?;
@@ -164,7 +184,7 @@ impl Builds {
         }
 
         info!(image = job.image, bytes, millis = started.elapsed().as_millis(), "built an image");
-        Ok(())
+        Ok(None)
     }
 
     fn lock_of(&self, service: &ServiceName) -> ServiceLock {

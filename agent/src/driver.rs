@@ -51,6 +51,8 @@ use crate::shutdown::MachineShutdown;
 
 /// How often replica resource usage is sampled.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// A sweep also records that the desired modules are in use, so it must run well within their retention.
+const MODULE_SWEEP_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug)]
 pub struct Driver {
@@ -88,6 +90,8 @@ impl Driver {
         let mut engine = Engine::Unknown;
         let mut report_timer = ReportTimer::new(Instant::now());
         let mut module_digests = BTreeSet::new();
+        let mut modules_measured_at = Instant::now();
+        let mut modules_swept_at = Instant::now();
 
         let mut checkpoint_queue = CheckpointQueue::new(self.checkpoint.clone());
         let mut postgres_reports = self.executor.postgres_reports();
@@ -201,6 +205,14 @@ impl Driver {
                 }
                 Some(scan) = scans.join_next() => self.reconciler.handle_scan(scan.ok().flatten(), monotonic_now()),
                 usage = self.usage.next() => self.reconciler.handle_usage(usage),
+                () = sleep_until(modules_measured_at + USAGE_INTERVAL) => {
+                    self.reconciler.handle_usage(self.executor.module_usage(modules_measured_at.into_std()));
+                    modules_measured_at = Instant::now();
+                }
+                () = sleep_until(modules_swept_at + MODULE_SWEEP_INTERVAL) => {
+                    self.executor.sweep_modules(module_files::desired_digests(self.reconciler.desired()));
+                    modules_swept_at = Instant::now();
+                }
                 Ok(()) = links.changed() => {
                     report_timer.handle_change();
                     self.configure_tunnel();

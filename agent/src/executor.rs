@@ -3,45 +3,41 @@
 
 mod exit_output;
 mod image;
+mod module;
 mod proxy_secrets;
 pub mod run_once;
 pub mod secret_sets;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 use orca_cluster::reconciler::{Action, ActionId, ActionResult, Keys, Secrets, Task};
 use orca_dataplane::{DataPlane, DecryptedSecrets};
-use orca_logs::{Logs, Source};
+use orca_logs::Logs;
 use orca_model::certificate::KeyName;
-use orca_model::desired::{DesiredModule, DesiredPhase, DesiredReplica, DesiredState, Workload};
+use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
-use orca_model::report::module_memory::ModuleMemoryUse;
 use orca_model::report::replica::{Cause, ProbeFailure, PullProgress, RunState};
 use orca_model::route::Tables;
 use orca_model::secret::{NodeSealedValue, SecretName};
 use orca_model::spec::template::{ResolveError, Template};
 use orca_model::spec::{Check, HttpRequest, Probe};
-use orca_model::time::Timestamp;
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
-use orca_wasm::{KeyedLock, LoadError, module_files};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tracing::{Span, debug, error, field, info, info_span, warn};
+use tokio::sync::{mpsc, watch};
+use tracing::{Span, debug, error, field, info_span, warn};
 use zeroize::Zeroizing;
 
+use self::module::ModuleState;
 use self::proxy_secrets::{ProxySecrets, SealedValues};
 use self::run_once::RunOnceMarkers;
 use self::secret_sets::SecretSets;
-use crate::clock::monotonic_now;
 use crate::docker::{Docker, UnsealError, arguments, redact_secrets, resolve_all};
 use crate::health::{ContainerProbe, HttpGet, ProbeRequest, probe};
 use crate::log_store::Collector;
@@ -53,13 +49,9 @@ use crate::session::Session;
 use crate::standby::{PostgresReports, PostgresServers};
 use crate::{docker, in_span, write_error};
 
-/// A module's file name is its digest plus this suffix.
-const MODULE_SUFFIX: &str = ".wasm";
 /// The longest a removal waits for the container's log to be saved. The replacement replica may be waiting for the
 /// removal, and requests may be waiting for the replacement.
 const LOG_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of modules fetched concurrently.
-const TRANSFERS_MAX: usize = 2;
 
 /// The executor's dependencies.
 #[expect(missing_debug_implementations, reason = "most of it is handles, and keys are among them")]
@@ -88,16 +80,9 @@ pub struct ExecutorConfig {
 /// Runs actions and reports their results.
 pub struct Executor {
     config: ExecutorConfig,
-    /// The compiled module of each desired replica.
-    components: Mutex<BTreeMap<ReplicaId, orca_wasm::Component>>,
-    /// Replicas of one module request it concurrently: one fetches it, and the others use the local copy.
-    fetch_locks: KeyedLock,
-    /// Limits module transfers, because each holds the whole module in memory.
-    transfers: Semaphore,
+    modules: ModuleState,
     /// The progress of each active pull.
     pulls: Mutex<BTreeMap<ActionId, PullProgress>>,
-    /// Why the last fetched module could not be saved.
-    module_save_error: Mutex<Option<String>>,
     proxy_secrets: Mutex<ProxySecrets>,
     postgres: PostgresServers,
     results: mpsc::UnboundedSender<(ActionId, ActionResult)>,
@@ -116,12 +101,9 @@ impl Executor {
         let (sender, receiver) = mpsc::unbounded_channel();
         let executor = Executor {
             postgres: PostgresServers::new(config.docker.clone()),
+            modules: ModuleState::new(config.dataplane.services()),
             config,
-            components: Mutex::default(),
-            fetch_locks: KeyedLock::default(),
-            transfers: Semaphore::new(TRANSFERS_MAX),
             pulls: Mutex::default(),
-            module_save_error: Mutex::default(),
             proxy_secrets: Mutex::default(),
             results: sender,
         };
@@ -132,7 +114,7 @@ impl Executor {
     /// Describes each current write failure on this node. Running replicas are not affected.
     pub fn write_errors(&self) -> Vec<String> {
         let ExecutorConfig { dataplane, logs, wasm, .. } = &self.config;
-        let module_error = self.module_save_error.lock().clone();
+        let module_error = self.modules.save_error();
         [dataplane.access_log_error(), logs.write_error(), wasm.cache_error(), module_error]
             .into_iter()
             .flatten()
@@ -196,17 +178,13 @@ impl Executor {
 
     /// The progress of each active pull.
     pub fn pulls(&self) -> BTreeMap<ActionId, PullProgress> {
-        self.pulls.lock().clone()
+        let mut pulls = self.pulls.lock().clone();
+        pulls.extend(self.modules.compilations());
+        pulls
     }
 
     pub(crate) fn lacks_live_restore(&self) -> bool {
         self.config.docker.lacks_live_restore()
-    }
-
-    /// The node memory shared by modules; `None` on a node that runs none.
-    pub fn module_memory(&self) -> Option<ModuleMemoryUse> {
-        let runs_any = !self.components.lock().is_empty();
-        runs_any.then(|| self.config.wasm.memory())
     }
 
     /// Scans the node's volumes; `None` on failure.
@@ -256,7 +234,7 @@ impl Executor {
                     let session = &self.config.session;
                     Box::pin(image::fetch(docker, session, (&*desired, container), &unseal, progress)).await
                 }
-                Workload::Module(module) => self.fetch_module(replica, module).await,
+                Workload::Module(module) => Box::pin(self.fetch_module(action, replica, module)).await,
             },
             Task::Create { replica, desired, image, secrets } => match &desired.workload {
                 Workload::Container(_) => {
@@ -313,7 +291,7 @@ impl Executor {
             },
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
                 Some(module) => {
-                    module.stop();
+                    module.stop(grace).await;
                     ActionResult::Stopped
                 }
                 None => self.config.docker.stop(replica, grace).await,
@@ -333,6 +311,7 @@ impl Executor {
                 // Update the mesh first, because the new tables may route requests to a new node.
                 self.config.mesh.apply(&tables);
                 self.config.dataplane.apply_with(Arc::clone(&tables), decrypted).await;
+                self.modules.apply(Arc::clone(&tables));
                 self.config.discovery.apply(Arc::clone(&tables)).await;
                 self.config.exposed_ports.apply(Arc::clone(&tables)).await;
                 ActionResult::Applied { number: tables.number, generation }
@@ -510,146 +489,6 @@ impl Executor {
         }
     }
 
-    /// Ensures that the module is on this node and compiled.
-    async fn fetch_module(&self, replica: ReplicaId, module: &DesiredModule) -> ActionResult {
-        let digest = &module.digest;
-        match self.load_module(digest).await {
-            Ok(component) => {
-                self.components.lock().insert(replica, component);
-                let digest = Some(format!("sha256:{digest}"));
-                ActionResult::Fetched { image: module.digest.clone(), digest, pulled: None }
-            }
-            Err(cause) => ActionResult::Failed(cause),
-        }
-    }
-
-    /// Loads the module with this digest, and first fetches it if the node has no valid copy.
-    async fn load_module(&self, digest: &str) -> Result<orca_wasm::Component, Cause> {
-        // A hexadecimal digest cannot escape the directory; any other digest is invalid.
-        if digest.is_empty() || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(missing_module_cause(digest));
-        }
-
-        let path = self.config.module_directory.join(format!("{digest}{MODULE_SUFFIX}"));
-        if let Some(loaded) = self.load_saved(digest, &path).await {
-            return loaded;
-        }
-
-        // A local module does not wait for a transfer. Another task may have fetched it while this one waited for the
-        // lock.
-        let _fetch_lock = self.fetch_locks.lock(digest).await;
-        if let Some(loaded) = self.load_saved(digest, &path).await {
-            return loaded;
-        }
-
-        let transfer = self.transfers.acquire().await.expect("the semaphore is never closed");
-        let (bytes, is_saved) = self.fetch_bytes(digest, path.clone()).await?;
-        if is_saved {
-            // Release the memory and the transfer permit while waiting for compilation, so that other transfers are not
-            // blocked.
-            drop((bytes, transfer));
-            let loaded = self.load_saved(digest, &path).await;
-            return loaded.unwrap_or_else(|| Err(missing_module_cause(digest)));
-        }
-
-        let loading = self.config.wasm.load(digest, || std::future::ready(Ok(bytes.clone())));
-        loading.await.map_err(|error| invalid_module_cause(&error))
-    }
-
-    /// Loads a module from its saved file; `None` if the file is missing or its content has changed.
-    async fn load_saved(&self, digest: &str, path: &Path) -> Option<Result<orca_wasm::Component, Cause>> {
-        match self.config.wasm.load(digest, || async { tokio::fs::read(path).await.map(Bytes::from) }).await {
-            Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error @ (LoadError::Read(_) | LoadError::Digest { .. } | LoadError::TooLarge { .. })) => {
-                warn!(
-                    path = %path.display(), error = error_chain(&error),
-                    "the local copy of a module does not match the deployed digest; fetching it again"
-                );
-                None
-            }
-            loaded => Some(loaded.map_err(|error| invalid_module_cause(&error))),
-        }
-    }
-
-    /// Fetches a module from a control node. Also returns whether it was saved to disk.
-    async fn fetch_bytes(&self, digest: &str, path: PathBuf) -> Result<(Bytes, bool), Cause> {
-        let bytes = self.config.session.fetch_module(digest).await.map_err(|error| {
-            warn!(digest, error = error_chain(&error), "a module could not be fetched");
-            missing_module_cause(digest)
-        })?;
-        let bytes = bytes.ok_or_else(|| missing_module_cause(digest))?;
-
-        let received = bytes.clone();
-        let expected = digest.to_owned();
-        let saving = in_span::spawn_blocking(move || {
-            let found = orca_wasm::module_digest(&received);
-            if found != expected {
-                return Err(LoadError::Digest { expected, found });
-            }
-            let saved = orca_wire::identity::file::replace(&path, &received);
-            let save_error = saved.err().map(|error| format!("the module {}: {}", path.display(), error_chain(&error)));
-            if let Some(save_error) = &save_error {
-                // The module still runs, and is fetched again after a restart.
-                warn!(fault = save_error, "a module's file could not be saved");
-            }
-            Ok(save_error)
-        });
-
-        let save_error = saving
-            .await
-            .expect("saving neither panics nor is cancelled")
-            .map_err(|error| invalid_module_cause(&error))?;
-        let is_saved = save_error.is_none();
-        *self.module_save_error.lock() = save_error;
-        Ok((bytes, is_saved))
-    }
-
-    /// Deletes the files of modules that are no longer in the desired state.
-    pub fn sweep_modules(self: &Arc<Executor>, desired_digests: BTreeSet<String>) {
-        let executor = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
-            let swept = module_files::sweep(&executor.config.module_directory, MODULE_SUFFIX, &desired_digests);
-            if let Err(error) = swept.and_then(|()| executor.config.wasm.sweep(&desired_digests)) {
-                warn!(%error, "old modules could not be removed");
-            }
-        });
-    }
-
-    fn start_module(
-        &self,
-        replica: ReplicaId,
-        desired: &DesiredReplica,
-        module: &DesiredModule,
-        secrets: &Secrets,
-    ) -> Result<ActionResult, Cause> {
-        let component = self.components.lock().get(&replica).cloned();
-        let component = component.ok_or_else(|| missing_module_cause(&module.digest))?;
-
-        let stored = self.config.secret_sets.read(replica, desired);
-        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
-        let env = resolve_all(&desired.env, desired, &unseal)?;
-
-        // A module receives all of its secrets at once, so it can start without a stored set.
-        if stored.is_empty()
-            && let Err(cause) = self.config.secret_sets.write(replica, desired, secrets)
-        {
-            warn!(%replica, error = docker::cause_message(&cause), "cannot store the secrets of a replica");
-        }
-
-        let log = self.config.logs.writer(&desired.service, replica);
-        log.line(Source::Orca, &format!("{} {} starts", desired.service, desired.revision));
-        let replica_config = orca_wasm::ReplicaConfig {
-            replica,
-            service: desired.service.clone(),
-            env,
-            limits: module.limits.clone(),
-            log,
-            services: self.config.dataplane.services(),
-        };
-        self.config.replicas.insert(self.config.wasm.start(&component, replica_config));
-        Ok(ActionResult::Started { address: None, has_healthcheck: false })
-    }
-
     async fn remove(
         &self,
         replica: ReplicaId,
@@ -667,7 +506,7 @@ impl Executor {
                 .await;
         };
 
-        self.components.lock().remove(&replica);
+        self.modules.unload(replica);
         match &desired.workload {
             Workload::Container(_) => {
                 self.save_last_log_lines(replica, service).await;
@@ -683,7 +522,7 @@ impl Executor {
             }
             Workload::Module(_) => {
                 if let Some(module) = self.config.replicas.remove(replica) {
-                    module.stop();
+                    module.stop(Duration::ZERO).await;
                 }
                 self.config.logs.import_module_log(service, replica);
                 ActionResult::Removed
@@ -696,19 +535,6 @@ impl Executor {
         if let Err(reason) = self.config.collector.catch_up_replica(service, replica, LOG_SAVE_TIMEOUT).await {
             warn!(%replica, %service, why = %reason, "cannot save the replica's log");
         }
-    }
-
-    async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> ActionResult {
-        let Some(module) = self.config.replicas.get(replica) else {
-            return ActionResult::Ran(RunState::NotStarted { reason: "it is not running".to_owned() });
-        };
-
-        info!(%replica, cron, due = due.format_utc_minute(), "starting a scheduled run");
-        ActionResult::Ran(match module.run(until.since(monotonic_now())).await {
-            Ok(()) => RunState::Done,
-            Err(error) if error.is_rejected_before_start() => RunState::NotStarted { reason: error_chain(&error) },
-            Err(error) => RunState::Failed { reason: error_chain(&error) },
-        })
     }
 }
 
@@ -729,14 +555,6 @@ fn action_span(task: &Task) -> Span {
 
     let service = service.map(field::display);
     info_span!("action", %kind, %replica, service)
-}
-
-fn missing_module_cause(digest: &str) -> Cause {
-    Cause::ModuleMissing { digest: digest.to_owned() }
-}
-
-fn invalid_module_cause(error: &LoadError) -> Cause {
-    Cause::ModuleInvalid { reason: error_chain(error), is_transient: error.is_transient() }
 }
 
 /// The result of an action that panicked, so that one replica fails instead of the node. Tables count as not applied,
@@ -761,12 +579,17 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use std::path::Path;
+
+    use bytes::Bytes;
     use orca_dataplane::NoModules;
+    use orca_model::desired::DesiredModule;
     use orca_model::resource::Memory;
     use orca_wire::Endpoint;
     use orca_wire::message::agent::{AgentRequest, Blob};
     use tempfile::TempDir;
 
+    use super::module::MODULE_SUFFIX;
     use super::*;
     use crate::testing::control_and_agent_endpoints;
 
@@ -850,8 +673,8 @@ mod tests {
 
         async fn fetch(&self, replica: u64, digest: &str) -> ActionResult {
             let limits = orca_model::spec::ModuleLimits::default();
-            let module = DesiredModule { path: String::new(), digest: digest.to_owned(), limits };
-            self.executor.fetch_module(ReplicaId(replica), &module).await
+            let module = DesiredModule { path: String::new(), digest: digest.to_owned(), files_digest: None, limits };
+            self.executor.fetch_module(ActionId(replica), ReplicaId(replica), &module).await
         }
 
         fn request_count(&self) -> usize {

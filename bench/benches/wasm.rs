@@ -139,6 +139,9 @@ fn replica_config(logs: &Logs) -> ReplicaConfig {
         },
         log: logs.writer(&"hello/web".parse().expect("a name"), ReplicaId(1)),
         services: Services::default(),
+        revision: Revision(1),
+        service_ports: None,
+        files: None,
     }
 }
 

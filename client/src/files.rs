@@ -19,14 +19,15 @@ use orca_config::toml::{Problem, SourceFile};
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::inputs::SecretUpdate;
 use orca_model::project::{DeployInputs, DeployedProject};
-use orca_model::spec::{Project, Settings, Source};
-use orca_source::component::not_a_component;
+use orca_model::spec::{Project, Settings};
+use orca_source::component::describe_invalid;
+use orca_wire::message::build::BuildResult;
 
 pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 
 /// A user's files may be at any path.
-const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, describe_invalid_module: not_a_component };
+const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, describe_invalid_module: describe_invalid };
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
@@ -131,11 +132,11 @@ impl ProjectFiles {
         compose::project_directory(Path::new(file.map_or("", |(_, file)| file.name.as_str()))).to_owned()
     }
 
-    /// Sets the image that a build has produced or will produce.
-    pub fn set_image(&mut self, name: &ServiceName, image: &str) {
+    /// Sets the image or module that a build has produced or will produce.
+    pub fn set_build_result(&mut self, name: &ServiceName, built: &BuildResult) {
         let project = self.projects.iter_mut().find(|project| project.name == name.project);
         if let Some(service) = project.and_then(|project| project.services.get_mut(&name.service)) {
-            service.source = Source::Image(image.to_owned());
+            built.apply_to(&mut service.source);
         }
     }
 
@@ -524,10 +525,13 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         let text = "project = \"shop\"\n[[service]]\nname = \"web\"\n[service.build]\nsecrets = { key = \"${secrets.KEY}\" }\n";
         let mut files = read(&[write(tree.path(), "service.toml", text)], false).unwrap();
-        files.set_image(&"shop/web".parse().unwrap(), "built:1");
+        let outcome = orca_wire::message::build::BuildOutcome::Built;
+        let built =
+            BuildResult { image: "built:1".to_owned(), module: None, outcome, commit: None, warnings: Vec::new() };
+        files.set_build_result(&"shop/web".parse().unwrap(), &built);
         let planned = files.without_secrets(&["KEY".to_owned()].into()).unwrap();
         let service = planned.projects[0].services.values().next().unwrap();
-        assert_eq!(service.source, Source::Image("built:1".to_owned()));
+        assert_eq!(service.source, orca_model::spec::Source::Image("built:1".to_owned()));
         assert!(service.build_secrets().is_empty());
     }
 

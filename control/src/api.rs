@@ -18,6 +18,7 @@ pub mod host_access;
 pub mod image;
 pub mod logs;
 pub mod metrics;
+pub mod module;
 pub mod node;
 pub mod notify;
 pub mod operation;

@@ -137,7 +137,7 @@ async fn dispatch(
         Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
         Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,
         Request::DeployedProject { project } => boxed(|| crate::api::project::show(core, caller, project)).await,
-        Request::MissingModules { digests } => deploy::missing_modules(core, caller, digests),
+        Request::MissingModules { digests } => crate::api::module::missing_modules(core, caller, digests),
         Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
         Request::PushImage { name, project } => {
             return boxed(|| image::push(core, caller, &name, project, stream)).await;
@@ -367,7 +367,7 @@ async fn receive_module(
     size: u64,
     mut stream: Stream,
 ) -> Result<(), StreamError> {
-    let mut upload = match deploy::receive_module(core, caller, digest, size).await {
+    let mut upload = match crate::api::module::receive_module(core, caller, digest, size).await {
         Ok(upload) => upload,
         Err(refused) => return stream.respond(&Response::Refused(refused)).await,
     };
@@ -379,6 +379,6 @@ async fn receive_module(
         }
     }
 
-    let result = deploy::store_module(core, upload).await;
+    let result = crate::api::module::store_module(core, upload).await;
     stream.respond(&result.unwrap_or_else(Response::Refused)).await
 }

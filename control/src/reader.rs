@@ -333,7 +333,8 @@ mod tests {
         let files = [("service.toml", services), ("a.wasm", "\0asm\none"), ("b.wasm", "\0asm two\n")];
         let config = read_files(&files).await.unwrap();
 
-        let digests = config.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
+        let digests =
+            config.projects[0].services.values().map(|service| service.source.module_digests().next().unwrap());
         let modules: Vec<&[u8]> = digests.map(|digest| &config.modules[digest][..]).collect();
         assert_eq!(modules.concat(), b"\0asm\none\0asm two\n");
         assert!(config.service_files[0].ends_with("service.toml"));

@@ -131,6 +131,7 @@ impl Control {
             never = membership::run(raft.clone()) => match never {},
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
             never = api::deploy::replication::fetch_missing_modules(core.clone()) => match never {},
+            never = api::deploy::replication::remove_unused_modules(core.clone()) => match never {},
             never = Box::pin(images::run(core.clone())) => match never {},
             never = Box::pin(crate::tasks::floating_address::run(core.clone())) => match never {},
             never = Box::pin(image_restores::run(core.clone())) => match never {},

@@ -25,6 +25,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::sync::mpsc::WeakUnboundedSender;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::drain::{Activity, ActivityGuard, Stage};
 use crate::mesh::{Channel, Duplex, MeshConnector, NoMesh, RESTART_WAIT_MAX, RESTARTING};
@@ -70,6 +72,14 @@ pub struct SelectedReplica {
     _active: ActivityGuard,
 }
 
+/// See [`Services::begin_background_work`].
+#[derive(Debug)]
+pub struct BackgroundWork {
+    _in_flight: InFlightGuard,
+    _active: ActivityGuard,
+    _token: TaskTrackerToken,
+}
+
 /// A new connection to a replica.
 pub enum ReplicaStream {
     /// Nothing detects the loss of the other node until it is [verified](Services::verify_tunnel_socket) or
@@ -95,6 +105,7 @@ struct Shared {
     /// Weak, because the connector holds a reference to this state.
     mesh: Weak<dyn MeshConnector>,
     routed: RoutedReplicas,
+    background_work: TaskTracker,
     /// The proxy's workers. They stop when the last strong sender is dropped.
     workers: Vec<WeakUnboundedSender<WorkerCommand>>,
 }
@@ -133,7 +144,7 @@ struct Table {
     local: HashMap<ReplicaId, LocalTarget>,
     local_unready: HashMap<ReplicaId, LocalTarget>,
     aliases: BTreeMap<ServiceName, ServiceName>,
-    /// The container addresses of all nodes, which this node reaches through the tunnel.
+    /// The virtual addresses of services, and the container addresses that this node reaches through the tunnel.
     container_blocks: Vec<Ipv4Net>,
 }
 
@@ -208,6 +219,7 @@ impl Services {
             modules,
             mesh,
             routed,
+            background_work: TaskTracker::new(),
             workers,
         }))
     }
@@ -269,11 +281,15 @@ impl Services {
         is_allowed.then(|| service.clone())
     }
 
-    /// Whether an address is in the container block of any node. The tunnel lets this process reach every project there.
+    /// Whether an address belongs to a container or a service of any project, all of which this process can reach.
     pub fn is_container_address(&self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address.to_canonical() else { return false };
         let table = self.0.table.read();
+        // A container in the host's network has a loopback address.
+        let is_local_replica = |target: &LocalTarget| matches!(target, LocalTarget::Address(local) if local.ip() == address && !address.is_loopback());
+
         table.container_blocks.iter().any(|block| block.contains(&address))
+            || table.local.values().chain(table.local_unready.values()).any(is_local_replica)
     }
 
     /// Counts an event for the node's report.
@@ -391,6 +407,25 @@ impl Services {
         self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Flow)
     }
 
+    /// Counts the work that a module continues after its request, until the result is dropped. The drain of its replica
+    /// and the exit of this process wait for it as for a request.
+    pub fn begin_background_work(&self, replica: ReplicaId) -> BackgroundWork {
+        BackgroundWork {
+            _in_flight: self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Request),
+            _active: self.activity().begin(Stage::Request),
+            _token: self.0.background_work.token(),
+        }
+    }
+
+    pub fn has_background_work(&self) -> bool {
+        !self.0.background_work.is_empty()
+    }
+
+    /// Counts a module instance that was terminated before it finished.
+    pub fn record_termination(&self, service: &ServiceName, revision: Revision) {
+        self.0.registry.revision(service, revision).record_termination();
+    }
+
     /// How long a request may wait for a replica of this service, measured from its start. Client requests have the
     /// same limit.
     pub fn hold(&self, service: &ServiceName) -> Duration {
@@ -475,7 +510,7 @@ impl Table {
                 .insert(name.clone(), Service { backends, unready, hold, stops_before_successor, internal, measured });
         }
 
-        let mut container_blocks = Vec::new();
+        let mut container_blocks = Vec::from_iter(tables.service_cidr);
         if let Some(overlay) = &tables.overlay {
             container_blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
         }

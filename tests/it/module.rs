@@ -1,5 +1,8 @@
 //! Modules that exhaust memory or the compiler must not affect other modules.
 
+mod application;
+mod delivery;
+
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -11,21 +11,20 @@ use std::hash::{Hash, Hasher};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use orca_source::component::interfaces::WasiVersion;
 use parking_lot::Mutex;
 
 use super::module_files;
 
-/// The first bytes of a file, with the version of its layout.
-const MAGIC: &[u8; 16] = b"orca compiled 1\n";
-const HEADER_BYTES: usize = MAGIC.len() + SHA256_OUTPUT_LEN;
+const MAGIC_BYTES: usize = 16;
+const HEADER_BYTES: usize = MAGIC_BYTES + SHA256_OUTPUT_LEN;
 /// Largest compiled module that is read: four times what the largest known interpreters compile to.
 pub(super) const CODE_BYTES_MAX: u64 = 512 << 20;
 
 /// Machine code that is safe to run: the output of `precompile_component` from this version of wasmtime, with the
-/// settings of the cache's engine. [`TrustedCode::from_compiler`] wraps the output of Orca's own compiler.
+/// settings of one of its engines. [`TrustedCode::from_compiler`] wraps the output of Orca's own compiler.
 /// [`Cache::read`] returns the content of a file only if the file
 ///
 /// 1. carries a checksum over its content, its module's digest and the key of the engine (wasmtime's version and every
@@ -34,7 +33,11 @@ pub(super) const CODE_BYTES_MAX: u64 = 512 << 20;
 ///    replace the Orca binary.
 ///
 /// The bytes are read into memory before they are checked, so they cannot change between the check and their use.
-pub(super) struct TrustedCode(Vec<u8>);
+pub(super) struct TrustedCode {
+    /// Selects the engine that can load the code.
+    version: WasiVersion,
+    bytes: Vec<u8>,
+}
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -80,20 +83,24 @@ impl Cache {
             return Ok(None);
         }
 
-        let mut bytes = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0));
-        file.read_to_end(&mut bytes)?;
-        if bytes.len() < HEADER_BYTES || bytes[..HEADER_BYTES] != self.header(module_digest, &bytes[HEADER_BYTES..]) {
+        if metadata.len() < HEADER_BYTES as u64 {
             return Ok(None);
         }
 
-        // The modification time determines the eviction order. On failure, the file is only evicted earlier.
-        let _ = file.set_modified(SystemTime::now());
-        bytes.drain(..HEADER_BYTES);
-        Ok(Some(TrustedCode(bytes)))
+        let mut header = [0; HEADER_BYTES];
+        file.read_exact(&mut header)?;
+        let version = if header.starts_with(magic(WasiVersion::P3)) { WasiVersion::P3 } else { WasiVersion::P2 };
+        let mut code = TrustedCode { version, bytes: Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0)) };
+        file.read_to_end(&mut code.bytes)?;
+        if header != self.header(module_digest, &code) {
+            return Ok(None);
+        }
+
+        Ok(Some(code))
     }
 
     /// Writes the code of a module atomically, even on power loss.
-    pub(super) fn write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&self, module_digest: &str, code: &TrustedCode) -> io::Result<()> {
         let written = self.try_write(module_digest, code);
         let write_error = written.as_ref().err().map(|error| describe_error(&self.directory, error));
         *self.write_error.lock() = write_error;
@@ -104,25 +111,25 @@ impl Cache {
         self.write_error.lock().clone()
     }
 
-    fn try_write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
+    fn try_write(&self, module_digest: &str, code: &TrustedCode) -> io::Result<()> {
         create_directory(&self.directory)?;
         orca_files::replace_with(&self.path(module_digest), orca_files::PRIVATE, |file| {
             file.write_all(&self.header(module_digest, code))?;
-            file.write_all(code)
+            file.write_all(&code.bytes)
         })
     }
 
-    fn header(&self, module_digest: &str, code: &[u8]) -> [u8; HEADER_BYTES] {
+    fn header(&self, module_digest: &str, code: &TrustedCode) -> [u8; HEADER_BYTES] {
         let mut context = Context::new(&SHA256);
-        for part in [self.compiler_id.as_bytes(), module_digest.as_bytes(), code] {
+        for part in [self.compiler_id.as_bytes(), module_digest.as_bytes(), &code.bytes] {
             // The length prefix keeps different lists of parts from producing the same bytes.
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
 
         let mut header = [0; HEADER_BYTES];
-        header[..MAGIC.len()].copy_from_slice(MAGIC);
-        header[MAGIC.len()..].copy_from_slice(context.finish().as_ref());
+        header[..MAGIC_BYTES].copy_from_slice(magic(code.version));
+        header[MAGIC_BYTES..].copy_from_slice(context.finish().as_ref());
         header
     }
 
@@ -144,6 +151,14 @@ impl Cache {
     }
 }
 
+/// The first bytes of a file, which identify its layout and its engine.
+fn magic(version: WasiVersion) -> &'static [u8; MAGIC_BYTES] {
+    match version {
+        WasiVersion::P2 => b"orca compiled 1\n",
+        WasiVersion::P3 => b"orca async 1   \n",
+    }
+}
+
 fn create_directory(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
@@ -154,14 +169,18 @@ fn describe_error(directory: &Path, error: &io::Error) -> String {
 
 impl TrustedCode {
     /// Wraps code that this engine's compiler, in this process or a child, returned through memory or a private pipe.
-    pub(super) fn from_compiler(code: Vec<u8>) -> TrustedCode {
-        TrustedCode(code)
+    pub(super) fn from_compiler(version: WasiVersion, bytes: Vec<u8>) -> TrustedCode {
+        TrustedCode { version, bytes }
+    }
+
+    pub(super) fn version(&self) -> WasiVersion {
+        self.version
     }
 }
 
 impl AsRef<[u8]> for TrustedCode {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 

@@ -9,6 +9,8 @@
 //! The server executes the output as machine code. It arrives through a pipe that only the child can write to, and the
 //! child first sends a key that shows that its settings match the server's.
 
+mod progress;
+
 use std::io::{self, Read as _, Write as _};
 use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus, Stdio};
@@ -20,6 +22,7 @@ use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::module_memory::compile_memory;
 use orca_model::report::reason::ModuleReason;
 use orca_model::resource::Memory;
+use orca_source::component::interfaces::WasiVersion;
 use orca_source::process_limits::{Termination, limit_cpu_time, limit_memory, lower_priority};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -28,7 +31,9 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::cache::CODE_BYTES_MAX;
+pub use self::progress::CompileProgress;
+use self::progress::OnProgress;
+use super::cache::{CODE_BYTES_MAX, TrustedCode, compiler_key};
 use super::config::{MEMORIES_MIN, config};
 use super::inspect;
 use super::inspect::InvalidModule;
@@ -131,7 +136,8 @@ impl CompileError {
 /// The compiler pools for small and large modules.
 pub(super) struct Compilers {
     compiler: Compiler,
-    engine: wasmtime::Engine,
+    /// Identifies the compilation settings. Only code with the same key is usable.
+    engine_key: [u8; 32],
     runtime: tokio::runtime::Handle,
     small: CompilerPool,
     large: CompilerPool,
@@ -153,18 +159,23 @@ struct Job {
 /// The header that precedes the compiled code, or the error that replaces it.
 #[derive(Serialize, Deserialize)]
 enum Outcome {
-    Compiled { bytes: u64 },
+    /// The number of functions that have been compiled. Another outcome follows.
+    Unfinished {
+        functions: u64,
+    },
+    Compiled {
+        bytes: u64,
+    },
     Refused(InvalidModule),
     OutOfMemory,
 }
 
 impl Compilers {
     pub(super) fn new(compiler: Compiler, engine: &wasmtime::Engine, runtime: &tokio::runtime::Handle) -> Compilers {
-        let engine = engine.clone();
         let runtime = runtime.clone();
         Compilers {
             compiler,
-            engine,
+            engine_key: compiler_key(engine),
             runtime,
             small: CompilerPool::new(SMALL_CONCURRENCY_MAX),
             large: CompilerPool::new(1),
@@ -175,28 +186,39 @@ impl Compilers {
     pub(super) async fn compile<E, ReadFuture: Future<Output = Result<Bytes, E>>>(
         &self,
         read_bytes: impl Fn() -> ReadFuture,
-    ) -> Result<Result<Vec<u8>, CompileError>, E> {
+        on_progress: OnProgress<'_>,
+    ) -> Result<Result<TrustedCode, CompileError>, E> {
         {
             let _permit = self.small.acquire().await;
             let bytes = read_bytes().await?;
             if bytes.len() <= LARGE_BYTES {
-                return Ok(self.compile_in(&self.small, &bytes).await);
+                return Ok(self.compile_in(&self.small, &bytes, on_progress).await);
             }
         }
 
+        on_progress(CompileProgress::Queued);
         let _permit = self.large.acquire().await;
         let bytes = read_bytes().await?;
-        Ok(self.compile_in(&self.large, &bytes).await)
+        Ok(self.compile_in(&self.large, &bytes, on_progress).await)
     }
 
-    async fn compile_in(&self, pool: &CompilerPool, bytes: &Bytes) -> Result<Vec<u8>, CompileError> {
+    async fn compile_in(
+        &self,
+        pool: &CompilerPool,
+        bytes: &Bytes,
+        on_progress: OnProgress<'_>,
+    ) -> Result<TrustedCode, CompileError> {
+        let version = WasiVersion::of_component(bytes);
+        let report = progress::reporter(bytes, on_progress);
+        report(0);
+
         let (program, threads, available) = match &self.compiler {
             Compiler::InProcess => {
-                let engine = self.engine.clone();
+                let engine = create_engine(version).map_err(CompileError::Spawn)?;
                 let bytes = bytes.clone();
                 let compiling = self.runtime.spawn_blocking(move || compile(&engine, &bytes));
                 return match compiling.await.expect("compiling neither panics nor is cancelled") {
-                    Ok(code) => Ok(code),
+                    Ok(code) => Ok(TrustedCode::from_compiler(version, code)),
                     Err(CompileFailure::Invalid(invalid)) => Err(CompileError::Invalid(invalid)),
                     Err(CompileFailure::OutOfMemory) => Err(CompileError::Memory(Memory(0))),
                 };
@@ -207,15 +229,16 @@ impl Compilers {
         let memory = compile_memory(available, bytes.len() as u64);
         let mut process = match pool.take_idle() {
             Some(process) => process,
-            None => Process::start(program, threads, engine_key(&self.engine)).await.map_err(CompileError::Spawn)?,
+            None => Process::start(program, threads, self.engine_key).await.map_err(CompileError::Spawn)?,
         };
 
-        let compiled =
-            timeout(COMPILE_TIMEOUT, process.compile(bytes, memory)).await.unwrap_or(Err(CompileError::TimedOut));
+        let compiled = timeout(COMPILE_TIMEOUT, process.compile(bytes, memory, &report))
+            .await
+            .unwrap_or(Err(CompileError::TimedOut));
         if matches!(compiled, Ok(_) | Err(CompileError::Invalid(_))) && process.is_reusable_after(bytes.len()) {
             pool.keep_idle(process, &self.runtime);
         }
-        compiled
+        compiled.map(|code| TrustedCode::from_compiler(version, code))
     }
 }
 
@@ -290,13 +313,16 @@ impl Process {
         }
     }
 
-    async fn compile(&mut self, bytes: &Bytes, memory: Memory) -> Result<Vec<u8>, CompileError> {
+    async fn compile(
+        &mut self,
+        bytes: &Bytes,
+        memory: Memory,
+        report: &(dyn Fn(u64) + Sync),
+    ) -> Result<Vec<u8>, CompileError> {
         self.job_count += 1;
         self.memory = memory;
-        match self.exchange(bytes).await {
-            Ok((Outcome::Compiled { .. }, code)) => Ok(code),
-            Ok((Outcome::Refused(invalid), _)) => Err(CompileError::Invalid(invalid)),
-            Ok((Outcome::OutOfMemory, _)) => Err(CompileError::Memory(memory)),
+        match self.exchange(bytes, report).await {
+            Ok(result) => result,
             Err(error) => {
                 let (status, stderr_text) = self.terminate().await;
                 Err(classify_exit(status, memory, &format!("{error}{stderr_text}")))
@@ -304,33 +330,42 @@ impl Process {
         }
     }
 
-    async fn exchange(&mut self, bytes: &Bytes) -> io::Result<(Outcome, Vec<u8>)> {
+    async fn exchange(
+        &mut self,
+        bytes: &Bytes,
+        report: &(dyn Fn(u64) + Sync),
+    ) -> io::Result<Result<Vec<u8>, CompileError>> {
         let job = Job { memory: self.memory.0, bytes: bytes.len() as u64 };
         self.stdin.write_all(&encode_frame(&job)?).await?;
         self.stdin.write_all(bytes).await?;
         self.stdin.flush().await?;
 
-        let mut length = [0; 4];
-        self.stdout.read_exact(&mut length).await?;
-        let length = u32::from_le_bytes(length) as usize;
+        let code_bytes = loop {
+            match self.read_outcome().await? {
+                Outcome::Unfinished { functions } => report(functions),
+                Outcome::Compiled { bytes } => break bytes,
+                Outcome::Refused(invalid) => return Ok(Err(CompileError::Invalid(invalid))),
+                Outcome::OutOfMemory => return Ok(Err(CompileError::Memory(self.memory))),
+            }
+        };
+        if code_bytes > CODE_BYTES_MAX {
+            return Err(io::Error::other("the compiled code is too large"));
+        }
+
+        let mut code = vec![0; usize::try_from(code_bytes).map_err(io::Error::other)?];
+        self.stdout.read_exact(&mut code).await?;
+        Ok(Ok(code))
+    }
+
+    async fn read_outcome(&mut self) -> io::Result<Outcome> {
+        let length = self.stdout.read_u32_le().await? as usize;
         if length > FRAME_BYTES_MAX {
             return Err(io::Error::other("its response is invalid"));
         }
 
         let mut outcome = vec![0; length];
         self.stdout.read_exact(&mut outcome).await?;
-        let outcome: Outcome = serde_json::from_slice(&outcome)?;
-        let mut code = Vec::new();
-
-        if let Outcome::Compiled { bytes } = outcome {
-            if bytes > CODE_BYTES_MAX {
-                return Err(io::Error::other("the compiled code is too large"));
-            }
-            code = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
-            self.stdout.read_exact(&mut code).await?;
-        }
-
-        Ok((outcome, code))
+        Ok(serde_json::from_slice(&outcome)?)
     }
 
     /// Kills the process if it is still running. Returns its exit status and final error output.
@@ -382,9 +417,9 @@ fn encode_frame(value: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok([&length.to_le_bytes()[..], &text].concat())
 }
 
-/// Identifies an engine's compilation settings. Only code with the same key is usable.
-fn engine_key(engine: &wasmtime::Engine) -> [u8; 32] {
-    super::cache::compiler_key(engine)
+/// An engine that only compiles.
+fn create_engine(version: WasiVersion) -> io::Result<wasmtime::Engine> {
+    wasmtime::Engine::new(&config(version, 0, MEMORIES_MIN)).map_err(io::Error::other)
 }
 
 enum CompileFailure {
@@ -422,10 +457,20 @@ pub fn compile_modules() -> ExitCode {
 
 fn compile_until_eof() -> io::Result<()> {
     lower_priority();
-    let engine = wasmtime::Engine::new(&config(0, MEMORIES_MIN)).map_err(io::Error::other)?;
-    let mut output = io::stdout().lock();
-    output.write_all(&engine_key(&engine))?;
+    let p2_engine = create_engine(WasiVersion::P2)?;
+    let p3_engine = create_engine(WasiVersion::P3)?;
+    let mut output = io::stdout();
+    output.write_all(&compiler_key(&p2_engine))?;
     output.flush()?;
+
+    let counter = progress::count_functions(|functions| {
+        // The compilation notices a closed output when it writes its result.
+        let _ = encode_frame(&Outcome::Unfinished { functions }).and_then(|frame| {
+            let mut output = io::stdout().lock();
+            output.write_all(&frame)?;
+            output.flush()
+        });
+    });
 
     let (job_sender, jobs) = std::sync::mpsc::sync_channel(0);
     // Input is read on a separate thread, so that the server's exit aborts a compilation that takes minutes.
@@ -442,7 +487,13 @@ fn compile_until_eof() -> io::Result<()> {
     for (job, bytes) in jobs {
         limit_memory(job.memory.saturating_add(thread_bytes()))?;
         limit_cpu_time(CPU_TIME_MAX)?;
-        let (outcome, code) = match compile(&engine, &bytes) {
+        counter.reset();
+        let engine = match WasiVersion::of_component(&bytes) {
+            WasiVersion::P2 => &p2_engine,
+            WasiVersion::P3 => &p3_engine,
+        };
+
+        let (outcome, code) = match compile(engine, &bytes) {
             Ok(code) => (Outcome::Compiled { bytes: code.len() as u64 }, code),
             Err(CompileFailure::Invalid(invalid)) => (Outcome::Refused(invalid), Vec::new()),
             Err(CompileFailure::OutOfMemory) => (Outcome::OutOfMemory, Vec::new()),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 use std::{fmt, io};
@@ -14,34 +14,31 @@ use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::module_memory::ModuleMemoryUse;
 use orca_model::report::reason::ModuleReason;
 use orca_model::resource::Memory;
+use orca_source::component::interfaces::{WasiVersion, import_hint, is_supported_import};
+use orca_source::component::join_names;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::{InstancePre, Linker};
-use wasmtime_wasi::p2::bindings::CommandPre;
-use wasmtime_wasi_http::p2::bindings::ProxyPre;
 
+use super::bindings::{COMMAND_INTERFACE, Command, HANDLER_INTERFACE, Handler, create_linker};
 use super::budget::Budget;
 use super::cache::{self, Cache, TrustedCode};
-use super::compile::{CompileError, Compiler, Compilers};
-use super::config::{EPOCH_TICK, MEMORIES_MAX, create_engine};
+use super::compile::{CompileError, CompileProgress, Compiler, Compilers};
+use super::config::{EPOCH_TICK, INSTANCES_MAX, MEMORIES_MAX, create_engine};
 use super::guest::Guest;
-use super::inspect;
 use super::keyed_lock::KeyedLock;
-use super::outbound::AllowedNetworks;
+use super::network::AllowedNetworks;
 
 /// Maximum modules linked concurrently.
 const LINK_CONCURRENCY_MAX: usize = 4;
 /// Instances that are created ahead of a request may use one in this many of the pool's memories.
 const SPARE_MEMORIES_DIVISOR: u32 = 8;
 /// Maximum memory of a finished instance that is cleared and kept for reuse instead of released.
-const RESIDENT_BYTES_MAX: usize = 128 << 10;
-/// Memory kept for reuse is at most the module memory divided by this, because it is not charged to any service.
+/// An interpreter writes about half of this for a request, and each released page costs the next instance a page fault.
+const RESIDENT_BYTES_MAX: usize = 2 << 20;
+/// The module memory divided by this is set aside for reuse, which is not charged to any service. It covers a full pool of
+/// instances with one memory each, which is what the toolchains produce.
 const RESIDENT_MEMORY_DIVISOR: u64 = 8;
-
-/// The interface that a module exports to serve requests.
-pub(super) const HANDLER_INTERFACE: &str = "wasi:http/incoming-handler@0.2";
-/// The interface that a module exports to run on a schedule.
-pub(super) const COMMAND_INTERFACE: &str = "wasi:cli/run@0.2";
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -94,11 +91,11 @@ impl LoadError {
             LoadError::Compile(error) => error.reason(),
             LoadError::Deserialize(_) => ModuleReason::new("the compiled module cannot be loaded"),
             LoadError::MissingExport => ModuleReason::new(format!(
-                "the module exports neither `{HANDLER_INTERFACE}` (to serve requests) nor `{COMMAND_INTERFACE}` (to run \
-                 on a schedule)"
+                "the module exports neither {HANDLER_INTERFACE} (to serve requests) nor {COMMAND_INTERFACE} (to run on a \
+                 schedule)"
             )),
             LoadError::MissingImport { names, fix } => {
-                let names = inspect::join_names(names);
+                let names = join_names(names);
                 ModuleReason::new(format!("the module imports {names}, which Orca does not provide")).with_fix(*fix)
             }
         }
@@ -123,8 +120,9 @@ impl LoadError {
 pub struct Engine(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {
-    engine: wasmtime::Engine,
-    linker: Linker<Guest>,
+    /// Each version has its own Wasmtime engine and pool. That of WASI 0.3 is created for its first module.
+    p2_linker: Linker<Guest>,
+    p3_linker: OnceLock<Linker<Guest>>,
     pub(super) cache: Cache,
     pub(super) allowed_networks: AllowedNetworks,
     runtime: tokio::runtime::Handle,
@@ -148,8 +146,10 @@ pub(super) struct Shared {
 pub struct Component(Arc<Code>);
 
 struct Code {
-    handler: Option<ProxyPre<Guest>>,
-    command: Option<CommandPre<Guest>>,
+    engine: wasmtime::Engine,
+    handler: Option<Handler>,
+    command: Option<Command>,
+    size: Memory,
     /// The initial linear memory of an instance.
     initial_memory: Memory,
 }
@@ -175,15 +175,13 @@ impl Engine {
         period: Duration,
     ) -> Result<Engine, EngineError> {
         let resident_bytes = resident_bytes_per_instance(memory);
-        let (engine, memories) = create_engine(resident_bytes, MEMORIES_MAX).map_err(EngineError::Engine)?;
-        let mut linker = Linker::new(&engine);
-        wasmtime_wasi::p2::add_to_linker_async(&mut linker).map_err(EngineError::Engine)?;
-        wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut linker).map_err(EngineError::Engine)?;
+        let (engine, memories) =
+            create_engine(WasiVersion::P2, resident_bytes, MEMORIES_MAX).map_err(EngineError::Engine)?;
+        let p2_linker = create_linker(&engine, WasiVersion::P2).map_err(EngineError::Engine)?;
 
         let directory = cache.clone();
         let cache = Cache::open(cache, &engine).map_err(|source| EngineError::Cache { directory, source })?;
         let compilers = Compilers::new(compiler, &engine, &runtime);
-        let weak_engine = engine.weak();
         let (shared_sender, shared_receiver) = std::sync::mpsc::sync_channel(1);
 
         let ticker = std::thread::Builder::new()
@@ -191,14 +189,14 @@ impl Engine {
             .spawn(move || {
                 // The channel closes if the engine could not be created.
                 if let Ok(shared) = shared_receiver.recv() {
-                    run_ticker(&weak_engine, &shared, period);
+                    run_ticker(&shared, period);
                 }
             })
             .map_err(EngineError::Ticker)?;
 
         let shared = Arc::new(Shared {
-            engine,
-            linker,
+            p2_linker,
+            p3_linker: OnceLock::new(),
             cache,
             allowed_networks: AllowedNetworks::default(),
             runtime,
@@ -209,7 +207,7 @@ impl Engine {
             ticker: ticker.thread().clone(),
             running_instances: AtomicUsize::new(0),
             spare_permits: Arc::new(Semaphore::new((memories / SPARE_MEMORIES_DIVISOR) as usize)),
-            budget: Budget::new(Memory(memory.0 - (resident_bytes as u64 * u64::from(MEMORIES_MAX)).min(memory.0))),
+            budget: Budget::new(Memory(memory.0 - (resident_bytes as u64 * u64::from(INSTANCES_MAX)).min(memory.0))),
             memory,
         });
 
@@ -244,6 +242,16 @@ impl Engine {
         digest: &str,
         read_bytes: impl Fn() -> ReadFuture,
     ) -> Result<Component, LoadError> {
+        self.load_with_progress(digest, read_bytes, &|_| {}).await
+    }
+
+    /// As [`load`](Engine::load). Of concurrent callers, only the one that compiles the module gets its progress.
+    pub async fn load_with_progress<ReadFuture: Future<Output = io::Result<Bytes>>>(
+        &self,
+        digest: &str,
+        read_bytes: impl Fn() -> ReadFuture,
+        on_progress: &(dyn Fn(CompileProgress) + Sync),
+    ) -> Result<Component, LoadError> {
         if let Some(code) = self.find_loaded(digest) {
             return Ok(Component(code));
         }
@@ -260,7 +268,7 @@ impl Engine {
             Some(code) => code?,
             None => {
                 let read = || async { self.verify_digest(digest, read_bytes().await.map_err(LoadError::Read)?).await };
-                let code = self.0.compilers.compile(read).await??;
+                let code = self.0.compilers.compile(read, on_progress).await??;
                 let digest = digest.to_owned();
                 self.run_blocking(move |engine| engine.cache_and_link(&digest, code)).await?
             }
@@ -295,16 +303,32 @@ impl Engine {
     }
 
     fn link(&self, component: &wasmtime::component::Component) -> Result<Code, LoadError> {
-        let Shared { engine, linker, .. } = &*self.0;
-        let linked: InstancePre<Guest> =
-            linker.instantiate_pre(component).map_err(|source| missing_import_error(engine, component, &source))?;
-        let initial_memory = initial_memory(component);
-        let handler = ProxyPre::new(linked.clone()).ok();
-        let command = CommandPre::new(linked).ok();
+        let engine = component.engine();
+        let p3_linker = self.0.p3_linker.get().filter(|linker| wasmtime::Engine::same(linker.engine(), engine));
+        let linked: InstancePre<Guest> = (p3_linker.unwrap_or(&self.0.p2_linker).instantiate_pre(component))
+            .map_err(|source| missing_import_error(engine, component, &source))?;
+
+        let handler = Handler::find(&linked);
+        let command = Command::find(&linked);
         if handler.is_none() && command.is_none() {
             return Err(LoadError::MissingExport);
         }
-        Ok(Code { handler, command, initial_memory })
+
+        let image = component.image_range();
+        let size = Memory((image.end.addr() - image.start.addr()) as u64);
+        Ok(Code { engine: engine.clone(), handler, command, size, initial_memory: initial_memory(component) })
+    }
+
+    fn linker(&self, version: WasiVersion) -> wasmtime::Result<&Linker<Guest>> {
+        match (version, self.0.p3_linker.get()) {
+            (WasiVersion::P2, _) => Ok(&self.0.p2_linker),
+            (WasiVersion::P3, Some(linker)) => Ok(linker),
+            (WasiVersion::P3, None) => {
+                let (engine, _) = create_engine(version, resident_bytes_per_instance(self.0.memory), MEMORIES_MAX)?;
+                let linker = create_linker(&engine, version)?;
+                Ok(self.0.p3_linker.get_or_init(|| linker))
+            }
+        }
     }
 
     /// The error that currently prevents caching of compiled modules.
@@ -325,20 +349,21 @@ impl Engine {
     }
 
     fn deserialize(&self, code: TrustedCode) -> wasmtime::Result<wasmtime::component::Component> {
+        let engine = self.linker(code.version())?.engine();
         // SAFETY: the bytes become machine code, so they must be what this engine's own wasmtime returned. A
         // `TrustedCode` from this engine's cache or compiler guarantees that; its documentation explains why.
-        unsafe { wasmtime::component::Component::deserialize(&self.0.engine, code) }
+        unsafe { wasmtime::component::Component::deserialize(engine, code) }
     }
 
     /// Loads newly compiled code and caches it for the next start.
-    fn cache_and_link(&self, digest: &str, code: Vec<u8>) -> Result<Code, LoadError> {
+    fn cache_and_link(&self, digest: &str, code: TrustedCode) -> Result<Code, LoadError> {
         let cache = &self.0.cache;
         if let Err(error) = cache.write(digest, &code) {
             // The module still runs from memory. Only the next start takes longer.
             let directory = cache.directory().display();
             tracing::warn!(module = digest, %directory, %error, "a compiled module could not be saved");
         }
-        let component = self.deserialize(TrustedCode::from_compiler(code)).map_err(LoadError::Deserialize)?;
+        let component = self.deserialize(code).map_err(LoadError::Deserialize)?;
         self.link(&component)
     }
 
@@ -353,10 +378,6 @@ impl Engine {
     /// The runtime on which instances run.
     pub(super) fn runtime(&self) -> &tokio::runtime::Handle {
         &self.0.runtime
-    }
-
-    pub(super) fn wasmtime(&self) -> &wasmtime::Engine {
-        &self.0.engine
     }
 
     /// A permit for a spare instance, if the limit allows another.
@@ -400,18 +421,18 @@ fn missing_import_error(
     let mut names: Vec<String> = component_type
         .imports(engine)
         .map(|(name, _)| name.to_owned())
-        .filter(|name| !inspect::is_supported_import(name) || message.contains(&format!("`{name}`")))
+        .filter(|name| !is_supported_import(name) || message.contains(&format!("`{name}`")))
         .map(|name| format!("`{name}`"))
         .collect();
     if names.is_empty() {
         names.push("an interface".to_owned());
     }
 
-    LoadError::MissingImport { fix: inspect::import_hint(&names), names }
+    LoadError::MissingImport { fix: import_hint(&names), names }
 }
 
 /// Increments the epoch once per period while an instance is running. Returns when the engine is dropped.
-fn run_ticker(engine: &wasmtime::EngineWeak, shared: &Weak<Shared>, period: Duration) {
+fn run_ticker(shared: &Weak<Shared>, period: Duration) {
     loop {
         let Some(running_instances) = shared.upgrade().map(|shared| shared.running_instances.load(Ordering::Acquire))
         else {
@@ -422,15 +443,20 @@ fn run_ticker(engine: &wasmtime::EngineWeak, shared: &Weak<Shared>, period: Dura
             std::thread::park();
         } else {
             std::thread::sleep(period);
-            let Some(engine) = engine.upgrade() else { return };
-            engine.increment_epoch();
+            let Some(shared) = shared.upgrade() else { return };
+            shared
+                .p3_linker
+                .get()
+                .into_iter()
+                .chain([&shared.p2_linker])
+                .for_each(|linker| linker.engine().increment_epoch());
         }
     }
 }
 
 /// The memory kept for reuse per finished instance. It shrinks with `memory`.
 fn resident_bytes_per_instance(memory: Memory) -> usize {
-    let per_instance = memory.0 / RESIDENT_MEMORY_DIVISOR / u64::from(MEMORIES_MAX);
+    let per_instance = memory.0 / RESIDENT_MEMORY_DIVISOR / u64::from(INSTANCES_MAX);
     // The size is rounded down to a multiple of every kernel page size.
     usize::try_from(per_instance).unwrap_or(usize::MAX).min(RESIDENT_BYTES_MAX) >> 16 << 16
 }
@@ -457,8 +483,17 @@ impl Component {
         self.0.command.is_some()
     }
 
-    pub(super) fn handler(&self) -> Option<&ProxyPre<Guest>> {
+    pub(super) fn handler(&self) -> Option<&Handler> {
         self.0.handler.as_ref()
+    }
+
+    pub(super) fn wasmtime(&self) -> &wasmtime::Engine {
+        &self.0.engine
+    }
+
+    /// The size of the compiled code and its data.
+    pub(super) fn size(&self) -> Memory {
+        self.0.size
     }
 
     /// The initial memory of an instance, capped at `limit`.
@@ -466,7 +501,7 @@ impl Component {
         self.0.initial_memory.min(limit)
     }
 
-    pub(super) fn command(&self) -> Option<&CommandPre<Guest>> {
+    pub(super) fn command(&self) -> Option<&Command> {
         self.0.command.as_ref()
     }
 }

@@ -7,8 +7,9 @@ use orca_model::resource::Memory;
 use wasmtime::component::ResourceTableError;
 use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
-use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
 
+/// Maximum open files and sockets of an instance. They count towards the limit of the whole process.
+pub(super) const DESCRIPTORS_MAX: usize = 256;
 /// Maximum stack frames of the module in an error message.
 const FRAMES_MAX: usize = 3;
 /// Maximum displayed length of a function name. The names of generic Rust functions can be kilobytes long.
@@ -36,6 +37,10 @@ pub enum CallError {
     Stopped,
     #[error("the module took longer than {limit:?}{}", location_suffix(.location))]
     TimedOut { limit: Duration, location: Option<String> },
+    #[error("the module used more than {limit:?} of CPU time, which is twice its `timeout_secs`")]
+    CpuTimeExceeded { limit: Duration },
+    #[error("the module has more than {DESCRIPTORS_MAX} open files and sockets; close those that it no longer needs")]
+    TooManyDescriptors,
     #[error("the module needed more than {limit} of memory{}", location_suffix(.location))]
     OutOfMemory { limit: Memory, location: Option<String> },
     #[error("trap: {trap}{}", location_suffix(.location))]
@@ -79,6 +84,10 @@ impl CallError {
             return CallError::TimedOut { limit: context.timeout, location };
         }
 
+        if let Some(error) = error.downcast_ref::<CallError>() {
+            return error.clone();
+        }
+
         if let Some(exit) = error.downcast_ref::<I32Exit>() {
             return CallError::Exited { code: exit.0 };
         }
@@ -106,7 +115,7 @@ impl CallError {
         CallError::Trapped { trap, location }
     }
 
-    pub(super) fn refused(code: &ErrorCode) -> CallError {
+    pub(super) fn refused(code: &wasmtime_wasi_http::Error) -> CallError {
         CallError::Refused { code: format!("{code:?}") }
     }
 }
@@ -159,6 +168,19 @@ impl CallError {
     pub fn is_rejected_before_start(&self) -> bool {
         matches!(self, CallError::Busy { .. } | CallError::NodeBusy | CallError::NoMemory { .. })
     }
+
+    /// Whether Orca ended a running instance, instead of the module itself.
+    pub(super) fn is_termination(&self) -> bool {
+        matches!(
+            self,
+            CallError::Stopped
+                | CallError::TimedOut { .. }
+                | CallError::CpuTimeExceeded { .. }
+                | CallError::TooManyDescriptors
+                | CallError::OutOfMemory { .. }
+                | CallError::BudgetExhausted { .. }
+        )
+    }
 }
 
 impl From<&CallError> for orca_dataplane::ModuleError {
@@ -169,9 +191,10 @@ impl From<&CallError> for orca_dataplane::ModuleError {
             CallError::Busy { .. } | CallError::NodeBusy => ModuleError::Busy,
             CallError::NoMemory { .. } | CallError::BudgetExhausted { .. } => ModuleError::NodeMemory,
             CallError::Stopped | CallError::NotExported { .. } => ModuleError::Unavailable,
-            CallError::TimedOut { .. } => ModuleError::TimedOut,
+            CallError::TimedOut { .. } | CallError::CpuTimeExceeded { .. } => ModuleError::TimedOut,
             CallError::OutOfMemory { .. } => ModuleError::TooMuchMemory,
             CallError::Trapped { .. }
+            | CallError::TooManyDescriptors
             | CallError::NoResponse
             | CallError::Refused { .. }
             | CallError::Exited { .. }

@@ -1,14 +1,15 @@
 //! All capabilities that the host gives to an instance.
 //!
-//! An instance has its environment, two clocks, randomness, two log streams and its permitted outbound requests. It has
-//! no files, sockets, arguments or standard input. Those interfaces are linked but empty, because the standard
-//! libraries of many languages import them unconditionally.
+//! An instance has its environment, two clocks, randomness, two log streams, its permitted connections and its
+//! directories. It has no arguments and no standard input.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use orca_logs::{LINE_BYTES_MAX, Source, Writer};
 use orca_model::resource::Memory;
 use orca_model::spec::HostLimits;
 use parking_lot::Mutex;
@@ -16,16 +17,19 @@ use tokio::io::AsyncWrite;
 use wasmtime::component::ResourceTable;
 use wasmtime::{ResourceLimiter, Store, StoreContextMut, UpdateDeadline};
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
+use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystemCtxView};
 use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
-use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
+use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView, p2, sockets};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use super::budget::Charge;
 use super::config::{CORE_INSTANCES_MAX, TABLE_ENTRIES_MAX};
-use super::failure::DeadlineExceeded;
+use super::deadline::Deadline;
+use super::failure::{CallError, DESCRIPTORS_MAX, DeadlineExceeded};
 use super::fast_path::FastPathCredit;
-use super::outbound::{Outbound, Policy};
-use orca_logs::{LINE_BYTES_MAX, Source, Writer};
+use super::filesystem::{Directories, TemporaryDirectory};
+use super::network::{HttpClient, Sockets};
+use super::usage::UsageMeter;
 
 /// The memory that an instance uses besides its linear memory: its stack, tables and host state.
 pub(super) const OVERHEAD_BYTES: u64 = 256 << 10;
@@ -37,7 +41,11 @@ pub(super) struct Guest {
     wasi: WasiCtx,
     http: WasiHttpCtx,
     resources: ResourceTable,
-    outbound: Outbound,
+    http_client: HttpClient,
+    sockets: Sockets,
+    /// `None` once they have been opened.
+    unopened_directories: Option<Arc<Directories>>,
+    temporary_directory: Option<TemporaryDirectory>,
     usage: Usage,
     deadline: Deadline,
 }
@@ -50,14 +58,29 @@ pub(super) struct InstanceConfig<'a> {
     /// Covers [`OVERHEAD_BYTES`] and the module's initial memory.
     pub(super) charge: &'a Arc<Charge>,
     pub(super) log: &'a Writer,
-    pub(super) outbound: &'a Arc<Policy>,
+    pub(super) http_client: &'a HttpClient,
+    pub(super) sockets: Sockets,
+    pub(super) directories: &'a Arc<Directories>,
+    pub(super) meter: &'a Arc<UsageMeter>,
     pub(super) fast_path: &'a Arc<FastPathCredit>,
     pub(super) deadline: Deadline,
 }
 
 impl Guest {
     pub(super) fn create_store(engine: &wasmtime::Engine, config: InstanceConfig<'_>) -> Store<Guest> {
-        let InstanceConfig { env, memory, host, charge, log, outbound, fast_path, deadline } = config;
+        let InstanceConfig {
+            env,
+            memory,
+            host,
+            charge,
+            log,
+            http_client,
+            sockets,
+            directories,
+            meter,
+            fast_path,
+            deadline,
+        } = config;
 
         let mut wasi = WasiCtx::builder();
         for (name, value) in env {
@@ -66,9 +89,13 @@ impl Guest {
 
         wasi.stdout(LogOutput::new(Source::Stdout, log, fast_path))
             .stderr(LogOutput::new(Source::Stderr, log, fast_path))
-            .allow_tcp(false)
-            .allow_udp(false)
-            .allow_ip_name_lookup(false)
+            .allow_tcp(true)
+            .allow_udp(true)
+            .allow_ip_name_lookup(true)
+            .socket_addr_check({
+                let sockets = sockets.clone();
+                move |address, purpose| Box::pin(std::future::ready(sockets.is_permitted(address, purpose)))
+            })
             .max_random_size(host.random_size.0);
 
         let mut http = WasiHttpCtx::new();
@@ -80,8 +107,11 @@ impl Guest {
             wasi: wasi.build(),
             http,
             resources,
-            outbound: Outbound(Arc::clone(outbound)),
-            usage: Usage::new(memory, Arc::clone(charge)),
+            http_client: http_client.clone(),
+            sockets,
+            unopened_directories: Some(Arc::clone(directories)),
+            temporary_directory: None,
+            usage: Usage::new(memory, Arc::clone(charge), Arc::clone(meter)),
             deadline,
         };
 
@@ -89,11 +119,39 @@ impl Guest {
         store.limiter(|guest| &mut guest.usage);
         store.set_hostcall_fuel(saturating_bytes(host.call_size));
         Guest::start_time_slice(&mut store);
-        store.epoch_deadline_callback(|store: StoreContextMut<'_, Guest>| match store.data().deadline.has_passed() {
-            true => Err(DeadlineExceeded.into()),
-            false => Ok(UpdateDeadline::Yield(1)),
-        });
+        store.epoch_deadline_callback(|mut store: StoreContextMut<'_, Guest>| store.data_mut().end_time_slice());
         store
+    }
+
+    /// Yields to other instances, unless a limit has been exceeded.
+    fn end_time_slice(&mut self) -> wasmtime::Result<UpdateDeadline> {
+        if self.deadline.has_passed() {
+            return Err(DeadlineExceeded.into());
+        }
+
+        let descriptors = self.resources.iter_mut().filter(|resource| {
+            resource.is::<Descriptor>()
+                || resource.is::<p2::TcpSocket>()
+                || resource.is::<p2::UdpSocket>()
+                || resource.is::<sockets::TcpSocket>()
+                || resource.is::<sockets::UdpSocket>()
+        });
+        match descriptors.count() {
+            ..=DESCRIPTORS_MAX => Ok(UpdateDeadline::Yield(1)),
+            _ => Err(CallError::TooManyDescriptors.into()),
+        }
+    }
+
+    pub(super) fn network(&self) -> &Sockets {
+        &self.sockets
+    }
+
+    /// Opens the directories when the instance first lists them. Most instances never do.
+    pub(super) fn open_directories(&mut self) -> WasiFilesystemCtxView<'_> {
+        if let Some(directories) = self.unopened_directories.take() {
+            (*self.wasi.filesystem(), self.temporary_directory) = directories.open();
+        }
+        WasiFilesystemCtxView { ctx: self.wasi.filesystem(), table: &mut self.resources }
     }
 
     /// Marks the start of execution.
@@ -125,53 +183,7 @@ impl WasiView for Guest {
 
 impl WasiHttpView for Guest {
     fn http(&mut self) -> WasiHttpCtxView<'_> {
-        WasiHttpCtxView { hooks: &mut self.outbound, table: &mut self.resources, ctx: &mut self.http }
-    }
-}
-
-/// An instance's deadline. It is reset once, when the response starts.
-#[derive(Debug, Clone)]
-pub(super) struct Deadline {
-    start: Instant,
-    /// Nanoseconds after `start`.
-    at: Arc<AtomicU64>,
-    is_extended: Arc<AtomicBool>,
-}
-
-impl Deadline {
-    pub(super) fn after(timeout: Duration) -> Deadline {
-        let deadline = Deadline { start: Instant::now(), at: Arc::default(), is_extended: Arc::default() };
-        deadline.restart(timeout);
-        deadline
-    }
-
-    /// Sets the deadline to `timeout` from now, when the request starts.
-    pub(super) fn restart(&self, timeout: Duration) {
-        self.set(timeout);
-    }
-
-    /// Sets the deadline to `timeout` from now, when the response starts.
-    pub(super) fn extend(&self, timeout: Duration) {
-        self.set(timeout);
-        self.is_extended.store(true, Ordering::Relaxed);
-    }
-
-    fn set(&self, timeout: Duration) {
-        let at = self.start.elapsed().saturating_add(timeout).as_nanos();
-        self.at.store(u64::try_from(at).unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
-    pub(super) fn at(&self) -> Instant {
-        self.start + Duration::from_nanos(self.at.load(Ordering::Relaxed))
-    }
-
-    /// Whether the response has started.
-    pub(super) fn is_extended(&self) -> bool {
-        self.is_extended.load(Ordering::Relaxed)
-    }
-
-    fn has_passed(&self) -> bool {
-        self.at() <= Instant::now()
+        WasiHttpCtxView { hooks: &mut self.http_client, table: &mut self.resources, ctx: &mut self.http }
     }
 }
 
@@ -186,10 +198,17 @@ struct Usage {
     /// The instance's charge against the shared budget.
     charge: Arc<Charge>,
     budget_was_exhausted: bool,
+    meter: Arc<UsageMeter>,
+}
+
+impl Drop for Usage {
+    fn drop(&mut self) {
+        self.meter.remove_memory(self.memory_bytes);
+    }
 }
 
 impl Usage {
-    fn new(memory: Memory, charge: Arc<Charge>) -> Usage {
+    fn new(memory: Memory, charge: Arc<Charge>, meter: Arc<UsageMeter>) -> Usage {
         let memory_bytes_max = usize::try_from(memory.0).unwrap_or(usize::MAX);
         Usage {
             memory_bytes_max,
@@ -199,6 +218,7 @@ impl Usage {
             memory_denied: false,
             charge,
             budget_was_exhausted: false,
+            meter,
         }
     }
 }
@@ -220,11 +240,13 @@ impl ResourceLimiter for Usage {
 
         self.memory_bytes = total;
         self.pending_growth = growth;
+        self.meter.add_memory(growth);
         Ok(true)
     }
 
     fn memory_grow_failed(&mut self, _: wasmtime::Error) -> wasmtime::Result<()> {
         // The instance keeps its charge until it exits.
+        self.meter.remove_memory(self.pending_growth);
         self.memory_bytes -= std::mem::take(&mut self.pending_growth);
         Ok(())
     }
@@ -314,7 +336,23 @@ impl StdoutStream for LogOutput {
     }
 
     fn async_stream(&self) -> Box<dyn AsyncWrite + Send + Sync> {
-        unreachable!("only WASI 0.3 asks for this form, and it is not linked")
+        Box::new(self.clone())
+    }
+}
+
+impl AsyncWrite for LogOutput {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let accepted = &bytes[..bytes.len().min(OUTPUT_BYTES_MAX)];
+        self.0.lock().push(accepted);
+        Poll::Ready(Ok(accepted.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }
 

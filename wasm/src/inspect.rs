@@ -2,7 +2,8 @@
 //! inspects a rejected file to report its format or the features that it needs.
 
 use orca_model::report::reason::ModuleReason;
-use orca_source::component::{COMPONENT_HEADER, MODULE_HEADER, not_a_component};
+use orca_source::component::interfaces::WasiVersion;
+use orca_source::component::{COMPONENT_HEADER, MODULE_HEADER, join_names, not_a_component};
 use serde::{Deserialize, Serialize};
 use wasmparser::{Validator, WasmFeatures};
 
@@ -29,9 +30,9 @@ const DISABLED_FEATURES: [(WasmFeatures, &str); 18] = [
     (WasmFeatures::CUSTOM_PAGE_SIZES, "custom page sizes"),
     (WasmFeatures::WIDE_ARITHMETIC, "wide arithmetic"),
     (WasmFeatures::STACK_SWITCHING, "stack switching"),
-    (WasmFeatures::CM_ASYNC, "async functions of components (WASI 0.3)"),
-    (WasmFeatures::CM_THREADING, "threads of components (WASI 0.3)"),
-    (WasmFeatures::CM_ERROR_CONTEXT, "error contexts of components (WASI 0.3)"),
+    (WasmFeatures::CM_ASYNC, "async functions without WASI 0.3"),
+    (WasmFeatures::CM_THREADING, "threads of components"),
+    (WasmFeatures::CM_ERROR_CONTEXT, "error contexts of components"),
     (WasmFeatures::CM64, "64-bit components"),
 ];
 
@@ -76,10 +77,21 @@ impl InvalidModule {
 }
 
 /// Disables the features that modules may not use.
-pub(super) fn disable_unsupported_features(config: &mut wasmtime::Config) {
-    for (feature, _) in DISABLED_FEATURES {
+pub(super) fn disable_unsupported_features(config: &mut wasmtime::Config, version: WasiVersion) {
+    for (feature, _) in disabled_features(version) {
         config.wasm_features(feature, false);
     }
+}
+
+fn supported_features(version: WasiVersion) -> WasmFeatures {
+    match version {
+        WasiVersion::P2 => SUPPORTED_FEATURES,
+        WasiVersion::P3 => SUPPORTED_FEATURES | WasmFeatures::CM_ASYNC,
+    }
+}
+
+fn disabled_features(version: WasiVersion) -> impl Iterator<Item = (WasmFeatures, &'static str)> {
+    DISABLED_FEATURES.into_iter().filter(move |(feature, _)| !supported_features(version).contains(*feature))
 }
 
 /// If the file is not a component, returns its format and a suggested fix.
@@ -100,7 +112,8 @@ pub(super) fn check_format(bytes: &[u8]) -> Option<InvalidModule> {
 /// Explains why a component does not compile; `problem` is the compiler's message.
 pub(super) fn diagnose_failure(bytes: &[u8], problem: String) -> InvalidModule {
     let validate = |features| Validator::new_with_features(features).validate_all(bytes);
-    if validate(SUPPORTED_FEATURES).is_ok() {
+    let version = WasiVersion::of_component(bytes);
+    if validate(supported_features(version)).is_ok() {
         return InvalidModule::Invalid(problem);
     }
 
@@ -109,39 +122,10 @@ pub(super) fn diagnose_failure(bytes: &[u8], problem: String) -> InvalidModule {
         Err(error) => InvalidModule::Invalid(format!("{} at byte {}", error.message(), error.offset())),
         Ok(_) => {
             let missing =
-                DISABLED_FEATURES.iter().filter(|(feature, _)| validate(WasmFeatures::all() - *feature).is_err());
-            let names: Vec<String> = missing.map(|(_, name)| (*name).to_owned()).collect();
+                disabled_features(version).filter(|(feature, _)| validate(WasmFeatures::all() - *feature).is_err());
+            let names: Vec<String> = missing.map(|(_, name)| name.to_owned()).collect();
             if names.is_empty() { InvalidModule::Invalid(problem) } else { InvalidModule::UnsupportedFeatures(names) }
         }
-    }
-}
-
-/// Whether Orca provides this import to every module.
-pub(super) fn is_supported_import(import: &str) -> bool {
-    const PACKAGES: [&str; 6] = ["cli", "clocks", "filesystem", "http", "io", "random"];
-    let is_sockets = import.starts_with("wasi:sockets/");
-    let is_known_package = PACKAGES.iter().any(|package| import.starts_with(&format!("wasi:{package}/"))) || is_sockets;
-    is_known_package && import.rsplit_once('@').is_some_and(|(_, version)| version.starts_with("0.2."))
-}
-
-/// The suggested fix for unsupported imports.
-pub(super) fn import_hint(names: &[String]) -> &'static str {
-    let any_contains = |text: &str| names.iter().any(|name| name.contains(text));
-    if any_contains("@0.3") {
-        "it is built for WASI 0.3: build it for WASI 0.2 (`--target wasm32-wasip2`)"
-    } else if names.iter().any(|name| name.starts_with("`wasi:") && name.contains("@0.2.0-rc")) {
-        "it is built for a draft of WASI 0.2: build it again with current tools"
-    } else {
-        "rebuild it without these imports: Orca provides WASI 0.2 and wasi:http"
-    }
-}
-
-/// Joins names as in "a, b and c".
-pub(super) fn join_names(names: &[String]) -> String {
-    match names {
-        [] => String::new(),
-        [only] => only.clone(),
-        [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
 }
 
@@ -181,7 +165,7 @@ pub(super) mod tests {
         }
         let mut config = wasmtime::Config::new();
         config.wasm_component_model(true);
-        disable_unsupported_features(&mut config);
+        disable_unsupported_features(&mut config, WasiVersion::P2);
         let engine = wasmtime::Engine::new(&config).expect("an engine");
         let compiled = engine.precompile_component(bytes);
         compiled.map(drop).map_err(|error| diagnose_failure(bytes, format!("{error:#}")))
@@ -210,7 +194,7 @@ pub(super) mod tests {
             ("threads (shared memory and atomics)", component_with_module(&core_module_with(&[(5, &[1, 3, 1, 1])]))),
             ("exceptions (exnref)", component_with_module(&core_module_with(&[FUNCTION, (13, &[1, 0, 0])]))),
             ("garbage collection (gc)", component_with_module(&core_module_with(&[(1, &[1, 0x5f, 0])]))),
-            ("async functions of components (WASI 0.3)", component(&[(7, &[1, 0x65, 0])])),
+            ("async functions without WASI 0.3", component(&[(7, &[1, 0x65, 0])])),
         ] {
             let invalid = compile(&bytes).expect_err(name);
             let InvalidModule::UnsupportedFeatures(names) = &invalid else { panic!("{name}: {invalid:?}") };
@@ -260,16 +244,5 @@ pub(super) mod tests {
             let (cause, next) = message.split_once("; ").expect("a next step");
             assert!(cause.contains(file_format) && next.contains(fix), "{message}");
         }
-    }
-
-    #[test]
-    fn supported_and_unsupported_imports_are_distinguished() {
-        assert!(is_supported_import("wasi:http/types@0.2.3") && is_supported_import("wasi:sockets/tcp@0.2.0"));
-        for other in ["wasi:http/types@0.3.0", "wasi:keyvalue/store@0.2.0", "my:own/thing", "wasi:http/types"] {
-            assert!(!is_supported_import(other), "{other}");
-        }
-        let fix = |name: &str| import_hint(&[name.to_owned()]);
-        assert!(fix("`wasi:http/handler@0.3.0`").contains("WASI 0.3"));
-        assert!(fix("`my:own/thing`").contains("Orca provides WASI 0.2"));
     }
 }

@@ -1,10 +1,11 @@
-//! Garbage collection of module files and compiled code. Files in the desired state are always kept, so that the node
-//! can start without a control node. The most recently used other files are kept up to a size limit, for rollbacks. A
-//! missing file is fetched and compiled again.
+//! The files that a node keeps for modules: components, archives of read-only files and their unpacked directories, and
+//! compiled code. Those in the desired state are always kept, so that the node can start without a control node. The most
+//! recently used others are kept for an hour, for rollbacks. A missing file is fetched and compiled again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -13,17 +14,40 @@ use orca_model::desired::{DesiredState, Workload};
 /// Maximum bytes per directory for modules that are not in the desired state. It fits a few revisions of tens of
 /// modules.
 const UNREFERENCED_BYTES_MAX: u64 = 512 << 20;
-/// A file without the expected suffix is still being written or was left by a killed process. After this long, it
-/// counts as abandoned.
-const PARTIAL_FILE_AGE_MAX: Duration = Duration::from_secs(60 * 60);
+/// How long a module is kept after its last use. A file without the expected suffix is still being written or was left by
+/// a killed process, and counts as abandoned after the same time.
+const UNUSED_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// The digests of all modules that a desired state names.
+/// The digests of all modules that a desired state names, and of their files.
 pub fn desired_digests(desired: &DesiredState) -> BTreeSet<String> {
     let modules = desired.replicas.values().filter_map(|replica| match &replica.workload {
-        Workload::Module(module) => Some(module.digest.clone()),
+        Workload::Module(module) => Some(module),
         Workload::Container(_) => None,
     });
-    modules.collect()
+    modules.flat_map(|module| module.files_digest.iter().chain([&module.digest])).cloned().collect()
+}
+
+/// Creates `directory` with the contents of a tar archive. It exists only once it is complete, even after a power loss.
+pub fn unpack(archive: &[u8], directory: &Path) -> io::Result<()> {
+    let partial = directory.with_extension(format!("{}.new", std::process::id()));
+    remove_if_exists(&partial)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
+
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        // An API client can upload any archive. A sparse file could fill the disk.
+        if !matches!(entry.header().entry_type(), tar::EntryType::Regular | tar::EntryType::Directory) {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "it has an entry that is not a file or a directory",
+            ));
+        }
+        entry.set_preserve_mtime(false);
+        entry.unpack_in(&partial)?;
+    }
+
+    rustix::fs::syncfs(File::open(&partial)?)?;
+    fs::rename(&partial, directory)
 }
 
 /// Removes files that are neither in `desired_digests` nor recently used. A module's file name is its digest followed
@@ -53,10 +77,10 @@ pub fn sweep(directory: &Path, suffix: &str, desired_digests: &BTreeSet<String>)
             Some(digest) if desired_digests.contains(digest) => {
                 drop(File::open(&path).and_then(|file| file.set_modified(now)))
             }
-            Some(_) => unreferenced.push((last_used, metadata.len(), path)),
-            None if now.duration_since(last_used).is_ok_and(|age| age > PARTIAL_FILE_AGE_MAX) => {
+            Some(_) | None if now.duration_since(last_used).is_ok_and(|age| age > UNUSED_RETENTION) => {
                 remove_if_exists(&path)?
             }
+            Some(_) => unreferenced.push((last_used, metadata.len(), path)),
             None => {}
         }
     }
@@ -75,7 +99,15 @@ pub fn sweep(directory: &Path, suffix: &str, desired_digests: &BTreeSet<String>)
 }
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+    let removed = if path.is_dir() {
+        // A partly removed directory must not pass for a complete one.
+        let partial = path.with_added_extension("old");
+        fs::rename(path, &partial).and_then(|()| fs::remove_dir_all(partial))
+    } else {
+        fs::remove_file(path)
+    };
+
+    match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -98,6 +130,29 @@ mod tests {
     }
 
     #[test]
+    fn an_unpacked_archive_has_no_links_and_is_removed_when_it_is_unused() {
+        let archive_with = |entry_type| {
+            let mut archive = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(entry_type);
+            header.set_mode(0o755);
+            header.set_size(0);
+            archive.append_link(&mut header, "static/page", "/etc/passwd").unwrap();
+            archive.into_inner().unwrap()
+        };
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("a.files");
+
+        assert!(unpack(&archive_with(tar::EntryType::Symlink), &directory).is_err() && !directory.exists());
+        unpack(&archive_with(tar::EntryType::Regular), &directory).unwrap();
+        assert_eq!(fs::read(directory.join("static/page")).unwrap(), b"");
+
+        File::open(&directory).unwrap().set_modified(SystemTime::now() - 2 * UNUSED_RETENTION).unwrap();
+        sweep(parent.path(), ".files", &BTreeSet::new()).unwrap();
+        assert_eq!(file_names(parent.path()), BTreeSet::new());
+    }
+
+    #[test]
     fn a_sweep_keeps_desired_modules_and_the_most_recently_used_others() {
         let directory = tempfile::tempdir().unwrap();
         let now = SystemTime::now();
@@ -107,6 +162,7 @@ mod tests {
             ("new.wasm", 300, 1),
             ("older.wasm", 200, 2),
             ("oldest.wasm", 20, 3),
+            ("expired.wasm", 0, 61),
             ("other.wasm.77.new", 1, 59),
             ("other.wasm.78.new", 1, 61),
         ] {

@@ -3,38 +3,40 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use http::header::{HOST, HeaderValue};
 use http::{Request, Response};
-use http_body::{Frame, SizeHint};
-use http_body_util::BodyExt as _;
-use orca_dataplane::{Body, BodyError, Services};
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_dataplane::{Body, Services};
+use orca_logs::{Source, Writer};
+use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::spec::ModuleLimits;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use wasmtime::Store;
-use wasmtime_wasi_http::WasiHttpView as _;
-use wasmtime_wasi_http::p2::bindings::Proxy;
-use wasmtime_wasi_http::p2::bindings::http::types::Scheme;
-use wasmtime_wasi_http::p2::body::HyperOutgoingBody;
+use wasmtime_wasi_http::WasiBody;
 use zeroize::Zeroizing;
 
+use super::bindings::{COMMAND_INTERFACE, GuestResponse, HANDLER_INTERFACE, HandlerInstance};
 use super::budget::{BudgetShare, Charge};
-use super::engine::{COMMAND_INTERFACE, Component, Engine, HANDLER_INTERFACE, RunningGuard};
+use super::call::{self, Call, Caller, ResponseBody};
+use super::deadline::Deadline;
+use super::engine::{Component, Engine, RunningGuard};
 use super::failure::{CallContext, CallError};
 use super::fast_path::FastPathCredit;
-use super::guest::{Deadline, Guest, InstanceConfig, OVERHEAD_BYTES};
-use super::outbound::Policy;
+use super::filesystem::Directories;
+use super::guest::{Guest, InstanceConfig, OVERHEAD_BYTES};
+use super::network::{Access, HttpClient, ServicePorts, Sockets};
 use super::spare::{SpareInstance, SpareSlot};
-use orca_logs::{Source, Writer};
+use super::usage::{UsageMeter, UsageSample};
 
 /// How long a request waits for an instance and for memory before it is rejected. The proxy holds requests for a
 /// restarting service equally long. This is enough for a burst to pass or a busy machine to catch up.
@@ -49,11 +51,16 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(30);
 pub struct ReplicaConfig {
     pub replica: ReplicaId,
     pub service: ServiceName,
+    pub revision: Revision,
     pub env: Vec<(String, Zeroizing<String>)>,
     pub limits: ModuleLimits,
     pub log: Writer,
     /// The services of the project that the module may call.
     pub services: Services,
+    /// Without it, the sockets of the module reach no service.
+    pub service_ports: Option<Arc<dyn ServicePorts>>,
+    /// The directory that instances can read as `/`.
+    pub files: Option<PathBuf>,
 }
 
 /// One replica of a module. Cheap to clone; runs until [`stop`](Module::stop).
@@ -65,11 +72,18 @@ pub(super) struct Replica {
     pub(super) component: Component,
     replica: ReplicaId,
     service: ServiceName,
+    revision: Revision,
     env: Vec<(String, Zeroizing<String>)>,
     pub(super) limits: ModuleLimits,
     log: Writer,
-    outbound: Arc<Policy>,
+    services: Services,
+    access: Arc<Access>,
+    http_client: HttpClient,
+    directories: Arc<Directories>,
+    meter: Arc<UsageMeter>,
     pub(super) instances: Arc<Semaphore>,
+    /// The instances that have been admitted and have not finished.
+    unfinished: TaskTracker,
     stopping: CancellationToken,
     pub(super) fast_path: Arc<FastPathCredit>,
     pub(super) spare: SpareSlot,
@@ -79,15 +93,22 @@ pub(super) struct Replica {
 impl Engine {
     /// Starts a replica of the component.
     pub fn start(&self, component: &Component, config: ReplicaConfig) -> Module {
-        let ReplicaConfig { replica, service, mut env, limits, log, services } = config;
+        let ReplicaConfig { replica, service, revision, mut env, limits, log, services, service_ports, files } = config;
         for (name, value) in [("ORCA_SERVICE", service.service.to_string()), ("ORCA_REPLICA", replica.to_string())] {
             if env.iter().all(|(existing, _)| existing != name) {
                 env.push((name.to_owned(), value.into()));
             }
         }
 
-        let allowed = Arc::clone(&self.0.allowed_networks);
-        let outbound = Policy::new(limits.outbound.clone(), allowed, service.project.clone(), services, log.clone());
+        let access = Arc::new(Access {
+            listed: limits.outbound.clone(),
+            allowed_networks: Arc::clone(&self.0.allowed_networks),
+            project: service.project.clone(),
+            services: services.clone(),
+            service_ports,
+            log: log.clone(),
+        });
+        let directories = Arc::new(Directories::new(files, limits.host.tmp_size, log.clone()));
         let instances = Arc::new(Semaphore::new(limits.concurrency as usize));
         let engine = self.clone();
         let component = component.clone();
@@ -99,11 +120,17 @@ impl Engine {
             component,
             replica,
             service,
+            revision,
             env,
             limits,
             log,
-            outbound: Arc::new(outbound),
+            services,
+            http_client: HttpClient::new(Arc::clone(&access)),
+            access,
+            directories,
+            meter: Arc::default(),
             instances,
+            unfinished: TaskTracker::new(),
             stopping,
             fast_path: Arc::default(),
             spare: SpareSlot::default(),
@@ -119,55 +146,25 @@ impl Module {
     }
 
     /// Serves a request, waiting for a permit if none is given. Returns when the module starts its response; the body
-    /// is streamed. Dropping the future aborts the instance. Dropping the body closes the stream, and the instance has
-    /// until its deadline to notice.
+    /// is streamed. Once the instance has started, it continues if the future or the body is dropped.
     pub async fn call(
         &self,
         request: Request<Body>,
         permit: Option<InstancePermit>,
     ) -> Result<Response<Body>, CallError> {
-        let result = self.dispatch(request, permit).await;
-        if let Err(error) = &result {
-            self.0.report_failure(error);
-        }
-        result
-    }
-
-    async fn dispatch(
-        &self,
-        request: Request<Body>,
-        reserved: Option<InstancePermit>,
-    ) -> Result<Response<Body>, CallError> {
         let replica = &self.0;
-        if !replica.component.is_http_handler() {
-            return Err(CallError::NotExported { interface: HANDLER_INTERFACE });
-        }
-
-        let (permit, waited) = match reserved {
-            Some(InstancePermit(permit)) => (permit, Duration::ZERO),
-            None => {
-                let started = Instant::now();
-                (replica.admit(ADMISSION_WAIT_MAX).await?, started.elapsed())
-            }
-        };
-
-        let source = match replica.spare.take(replica.limits.timeout) {
-            Some(SpareInstance { store, instance, deadline, charge, .. }) => {
-                InstanceSource::Spare { store, instance, deadline, charge: charge.into_charge() }
-            }
-            None => InstanceSource::New(replica.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?),
-        };
+        let admission = replica.admit_request(permit).await.inspect_err(|error| replica.report_failure(error, None))?;
+        let call = Call::new(replica.replica, replica.services.clone(), admission.deadline.clone());
+        let caller = Caller(Arc::clone(&call));
 
         let (head_sender, head_receiver) = oneshot::channel();
-        let failure = Arc::new(OnceLock::new());
-        let mut serving =
-            Box::pin(Arc::clone(replica).serve(request, head_sender, Arc::clone(&failure), permit, source));
+        let mut serving = Box::pin(Arc::clone(replica).serve(request, head_sender, call, admission));
         let runtime = replica.engine.runtime();
         let first_poll =
             if replica.fast_path.is_fast() { poll_inline(serving.as_mut(), runtime) } else { FirstPoll::Unfinished };
-        let mut instance = AbortOnDrop(match first_poll {
-            FirstPoll::Unfinished => Some(runtime.spawn(serving).abort_handle()),
-            FirstPoll::Panicked => None,
+        match first_poll {
+            FirstPoll::Unfinished => drop(runtime.spawn(serving)),
+            FirstPoll::Panicked => drop(serving),
             FirstPoll::Finished(finished) => {
                 // A separate task lets the caller send the response first, because cleanup and instantiation take as
                 // long as many requests do.
@@ -176,48 +173,48 @@ impl Module {
                     drop(finished);
                     replica.create_spare();
                 });
-                None
             }
-        });
+        }
 
         match head_receiver.await {
-            Ok(Ok(response)) => {
-                instance.0 = None;
-                Ok(response.map(|body| Body::stream(GuestResponseBody { body, failure })))
-            }
-            Ok(Err(code)) => Err(CallError::refused(&code)),
+            Ok(result) => Ok(result?.map(|body| Body::stream(ResponseBody::new(body, caller)))),
             // The instance has exited. It records the reason before exiting.
-            Err(_) => Err(failure.get().cloned().unwrap_or(CallError::NoResponse)),
+            Err(_) => Err(caller.0.failure.get().cloned().unwrap_or(CallError::NoResponse)),
         }
     }
 
     /// Runs the module once, as a command. Waits up to `wait_max` for an instance: this caller can wait longer than a
     /// request.
     pub async fn run(&self, wait_max: Duration) -> Result<(), CallError> {
-        let replica = Arc::clone(&self.0);
-        let execution = async {
+        let replica = &self.0;
+        let admission = async {
             let started = Instant::now();
             let permit = replica.admit(wait_max).await?;
-            let charge = replica.charge(wait_max.saturating_sub(started.elapsed())).await?;
-            let task = self.0.engine.runtime().spawn(Arc::clone(&replica).run(permit, charge));
-            let mut instance = AbortOnDrop(Some(task.abort_handle()));
-            let result = task.await.unwrap_or_else(|error| Err(CallError::Runtime { problem: error.to_string() }));
-            instance.0 = None;
-            result
+            Ok((permit, replica.charge(wait_max.saturating_sub(started.elapsed())).await?))
         };
+        let (permit, charge) = admission.await.inspect_err(|error| replica.report_failure(error, None))?;
 
-        let result = execution.await;
-        if let Err(error) = &result {
-            self.0.report_failure(error);
-        }
-        result
+        let task = replica.engine.runtime().spawn(Arc::clone(replica).run(permit, charge, replica.unfinished.token()));
+        task.await.unwrap_or_else(|error| Err(CallError::Runtime { problem: error.to_string() }))
     }
 
-    /// Aborts all instances and admits no more. The proxy is responsible for draining beforehand.
-    pub fn stop(&self) {
-        self.0.instances.close();
-        self.0.stopping.cancel();
-        self.0.spare.clear();
+    /// Admits no more instances, and terminates those that are still running after `grace`. The proxy is responsible
+    /// for draining beforehand.
+    pub async fn stop(&self, grace: Duration) {
+        let Replica { instances, unfinished, stopping, spare, .. } = &*self.0;
+        instances.close();
+        unfinished.close();
+
+        // After the timeout, the remaining instances report their termination before they finish.
+        let _ = tokio::time::timeout(grace, unfinished.wait()).await;
+        stopping.cancel();
+        unfinished.wait().await;
+        spare.clear();
+    }
+
+    /// The usage since the previous call.
+    pub fn take_usage_sample(&self) -> UsageSample {
+        self.0.meter.take_sample(self.0.component.size())
     }
 
     pub fn replica(&self) -> ReplicaId {
@@ -249,12 +246,15 @@ fn poll_inline<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::
     }
 }
 
-/// The source of a request's instance.
-enum InstanceSource {
-    /// A spare instance that was created in advance.
-    Spare { store: Store<Guest>, instance: Proxy, deadline: Deadline, charge: Arc<Charge> },
-    /// The charge for an instance that must still be created.
-    New(Arc<Charge>),
+/// The resources of a request that may start.
+struct Admission {
+    /// An instance that was created in advance.
+    spare: Option<(Store<Guest>, HandlerInstance)>,
+    /// Dropped after the store, whose memory it accounts for.
+    charge: Arc<Charge>,
+    deadline: Deadline,
+    permit: OwnedSemaphorePermit,
+    unfinished: TaskTrackerToken,
 }
 
 /// A finished instance that awaits cleanup. It still holds its permit.
@@ -266,22 +266,8 @@ struct FinishedInstance {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Aborts an instance when its caller stops waiting.
-struct AbortOnDrop(Option<tokio::task::AbortHandle>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        if let Some(instance) = self.0.take() {
-            instance.abort();
-        }
-    }
-}
-
 /// Delivers the start of the response to the caller.
-type HeadSender =
-    oneshot::Sender<Result<Response<HyperOutgoingBody>, wasmtime_wasi_http::p2::bindings::http::types::ErrorCode>>;
-/// Holds the error of a failed instance, for the caller to read.
-type FailureSlot = Arc<OnceLock<CallError>>;
+type HeadSender = oneshot::Sender<Result<Response<WasiBody>, CallError>>;
 
 impl Replica {
     async fn admit(&self, wait_max: Duration) -> Result<OwnedSemaphorePermit, CallError> {
@@ -292,73 +278,98 @@ impl Replica {
         }
     }
 
+    async fn admit_request(&self, reserved: Option<InstancePermit>) -> Result<Admission, CallError> {
+        if !self.component.is_http_handler() {
+            return Err(CallError::NotExported { interface: HANDLER_INTERFACE });
+        }
+
+        let (permit, waited) = match reserved {
+            Some(InstancePermit(permit)) => (permit, Duration::ZERO),
+            None => {
+                let started = Instant::now();
+                (self.admit(ADMISSION_WAIT_MAX).await?, started.elapsed())
+            }
+        };
+        let unfinished = self.unfinished.token();
+
+        if let Some(SpareInstance { store, instance, deadline, charge, .. }) = self.spare.take() {
+            let charge = charge.into_charge();
+            return Ok(Admission { spare: Some((store, instance)), charge, deadline, permit, unfinished });
+        }
+
+        let charge = self.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?;
+        Ok(Admission { spare: None, charge, deadline: Deadline::after(self.limits.timeout), permit, unfinished })
+    }
+
     /// Runs one instance for a request. The caller decides when to clean it up.
     async fn serve(
         self: Arc<Self>,
         request: Request<Body>,
         head_sender: HeadSender,
-        failure: FailureSlot,
-        permit: OwnedSemaphorePermit,
-        source: InstanceSource,
+        call: Arc<Call>,
+        admission: Admission,
     ) -> FinishedInstance {
         let running = self.engine.track_running();
-        // The charge is declared first, so that it is dropped last on cancellation.
-        let (charge, mut store, instance, deadline) = match source {
-            InstanceSource::Spare { store, instance, deadline, charge } => (charge, store, Some(instance), deadline),
-            InstanceSource::New(charge) => {
-                let deadline = Deadline::after(self.limits.timeout);
-                let store = self.create_store(deadline.clone(), &charge);
-                (charge, store, None, deadline)
-            }
+        // The charge is declared before the store, so that it is dropped later on cancellation.
+        let Admission { spare, charge, deadline, permit, unfinished: _unfinished } = admission;
+        let (mut store, instance) = match spare {
+            Some((store, instance)) => (store, Some(instance)),
+            None => (self.create_store(deadline.clone(), &charge), None),
         };
 
         // The sender is dropped after `failure` is set, because a caller that receives no response reads `failure`.
         let mut head_sender = Some(head_sender);
         let result = {
-            let guest = self.handle(&mut store, instance, request, &mut head_sender, deadline.clone());
-            self.await_with_deadline(guest, &deadline).await
+            let guest = self.handle(&mut store, instance, request, &mut head_sender, &call);
+            self.await_with_limits(guest, &deadline).await
         };
-        if let Err(error) = result {
-            let error = self.classify_failure(error, &store);
+        let failure = match result {
+            Ok(()) => head_sender.is_some().then_some(CallError::NoResponse),
+            Err(failure) => Some(self.classify_failure(failure, &store)),
+        };
+
+        if let Some(error) = failure {
+            let stage = match (head_sender.is_some(), call.is_in_background()) {
+                (true, false) => "before its response",
+                (true, true) => "after its client had left",
+                (false, false) => "during its response",
+                (false, true) => "after its response",
+            };
+            self.report_failure(&error, Some(stage));
             // A caller that waits for the response head or body reads this once the store is dropped.
-            if failure.set(error.clone()).is_ok() && deadline.is_extended() {
-                self.report_failure(&error);
-            }
+            call.failure.get_or_init(|| error);
         }
 
+        call.finish();
         FinishedInstance { _store: store, _charge: charge, _running: running, _permit: permit }
     }
 
     async fn handle(
         &self,
         store: &mut Store<Guest>,
-        instance: Option<Proxy>,
+        instance: Option<HandlerInstance>,
         request: Request<Body>,
         head_sender: &mut Option<HeadSender>,
-        deadline: Deadline,
+        call: &Call,
     ) -> wasmtime::Result<()> {
-        let handler_pre =
-            self.component.handler().expect("`dispatch` has checked that the component exports a handler");
-        let (scheme, request) = self.to_guest_request(request);
-        let timeout = self.limits.timeout;
-        let mut http = store.data_mut().http();
-        let request = http.new_incoming_request(scheme, request)?;
+        let handler = self.component.handler().expect("an admitted request has a handler");
+        let request = self.with_host(request).map(|body| call::request_body(body, call.deadline.clone()));
         let response_slot = Arc::new(Mutex::new(None));
-
-        let response = http.new_response_outparam_from_callback({
+        let respond = {
             let response_slot = Arc::clone(&response_slot);
+            let deadline = call.deadline.clone();
             move |response| {
-                deadline.extend(timeout);
+                deadline.restart();
                 *response_slot.lock() = Some(response);
             }
-        })?;
+        };
 
         let guest = async {
             let instance = match instance {
                 Some(instance) => instance,
-                None => handler_pre.instantiate_async(&mut *store).await?,
+                None => handler.instantiate(store).await?,
             };
-            instance.wasi_http_incoming_handler().call_handle(store, request, response).await
+            instance.handle(store, request, respond, call.wait_until_caller_leaves()).await
         };
 
         // The response is forwarded when the guest's time slice ends, at most a tick later. Most guests have finished
@@ -375,47 +386,69 @@ impl Replica {
             if let Some(response) = response
                 && let Some(head_sender) = head_sender.take()
             {
-                // If the caller stopped waiting, the instance is about to be aborted.
-                let _ = head_sender.send(response);
+                self.forward_response(response, head_sender);
             }
             polled
         })
         .await
     }
 
-    async fn run(self: Arc<Self>, _permit: OwnedSemaphorePermit, charge: Arc<Charge>) -> Result<(), CallError> {
-        let Some(command_pre) = self.component.command() else {
-            return Err(CallError::NotExported { interface: COMMAND_INTERFACE });
-        };
-        let _running = self.engine.track_running();
-        let deadline = Deadline::after(self.limits.timeout);
-        let mut store = self.create_store(deadline.clone(), &charge);
-
-        let result = {
-            let guest = async {
-                let instance = command_pre.instantiate_async(&mut store).await?;
-                instance.wasi_cli_run().call_run(&mut store).await
-            };
-            self.await_with_deadline(guest, &deadline).await
-        };
-        match result {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(())) => Err(CallError::Exited { code: 1 }),
-            Err(error) => match self.classify_failure(error, &store) {
-                // This is the normal exit of a C or Rust program.
-                CallError::Exited { code: 0 } => Ok(()),
-                error => Err(error),
-            },
+    fn forward_response(&self, response: GuestResponse, head_sender: HeadSender) {
+        let response = response.map_err(|code| CallError::refused(&code));
+        if let Err(Ok(response)) = head_sender.send(response.inspect_err(|error| self.report_failure(error, None))) {
+            call::discard(response.into_body());
         }
     }
 
-    /// Waits for an instance until its deadline, which may be extended, or until the replica stops.
-    async fn await_with_deadline<T>(
+    async fn run(
+        self: Arc<Self>,
+        _permit: OwnedSemaphorePermit,
+        charge: Arc<Charge>,
+        _unfinished: TaskTrackerToken,
+    ) -> Result<(), CallError> {
+        let _running = self.engine.track_running();
+        let _work = self.services.begin_background_work(self.replica);
+        let deadline = Deadline::after(self.limits.timeout);
+        let mut store = self.create_store(deadline.clone(), &charge);
+
+        let error = match self.component.command() {
+            None => CallError::NotExported { interface: COMMAND_INTERFACE },
+            Some(command) => match self.await_with_limits(Box::pin(command.run(&mut store)), &deadline).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(())) => CallError::Exited { code: 1 },
+                Err(failure) => self.classify_failure(failure, &store),
+            },
+        };
+
+        // This is the normal exit of a C or Rust program.
+        if matches!(error, CallError::Exited { code: 0 }) {
+            return Ok(());
+        }
+        self.report_failure(&error, Some("during a scheduled run"));
+        Err(error)
+    }
+
+    /// Waits for an instance until its deadline, until it has used its CPU time, or until the replica stops.
+    async fn await_with_limits<T>(
         &self,
         guest: impl Future<Output = wasmtime::Result<T>>,
         deadline: &Deadline,
     ) -> Result<T, InstanceFailure> {
         let mut guest = pin!(guest);
+        let mut cpu_time = Duration::ZERO;
+        let mut measured = poll_fn(|context| {
+            let (polled, used) = self.meter.measure(|| guest.as_mut().poll(context));
+            cpu_time += used;
+            match polled {
+                Poll::Pending if cpu_time > deadline.cpu_time_max() => {
+                    Poll::Ready(Err(InstanceFailure::Terminated(CallError::CpuTimeExceeded {
+                        limit: deadline.cpu_time_max(),
+                    })))
+                }
+                polled => polled.map_err(InstanceFailure::Error),
+            }
+        });
+
         let mut stopping = pin!(self.stopping.cancelled());
         let cutoff = || (deadline.at() + DEADLINE_GRACE).into();
         let mut timer = pin!(tokio::time::sleep_until(cutoff()));
@@ -424,11 +457,11 @@ impl Replica {
             tokio::select! {
                 // Polls the guest first: if it finishes in its first time slice, no timer is needed.
                 biased;
-                result = &mut guest => return result.map_err(InstanceFailure::Error),
-                () = &mut stopping => return Err(InstanceFailure::Stopped),
+                result = &mut measured => return result,
+                () = &mut stopping => return Err(InstanceFailure::Terminated(CallError::Stopped)),
                 () = &mut timer => {
                     if cutoff() <= timer.deadline() {
-                        return Err(InstanceFailure::Deadline);
+                        return Err(InstanceFailure::Terminated(CallError::TimedOut { limit: self.limits.timeout, location: None }));
                     }
                     timer.as_mut().reset(cutoff());
                 }
@@ -439,8 +472,7 @@ impl Replica {
     fn classify_failure(&self, failure: InstanceFailure, store: &Store<Guest>) -> CallError {
         let ModuleLimits { memory, timeout, .. } = self.limits;
         match failure {
-            InstanceFailure::Stopped => CallError::Stopped,
-            InstanceFailure::Deadline => CallError::TimedOut { limit: timeout, location: None },
+            InstanceFailure::Terminated(error) => error,
             InstanceFailure::Error(error) => {
                 let memory_denied = store.data().memory_denied();
                 let exhausted_budget = store.data().budget_was_exhausted().then(|| self.share.limits());
@@ -465,7 +497,7 @@ impl Replica {
         let _running = self.engine.track_running();
         let deadline = Deadline::after(self.limits.timeout);
         let mut store = self.create_store(deadline.clone(), charge.charge());
-        let first_poll = poll_inline(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
+        let first_poll = poll_inline(pin!(handler.instantiate(&mut store)), self.engine.runtime());
         match first_poll {
             FirstPoll::Finished(Ok(instance)) => {
                 self.spare.put(SpareInstance { store, instance, deadline, charge, _permit: permit })
@@ -475,16 +507,28 @@ impl Replica {
     }
 
     fn is_stopping(&self) -> bool {
-        self.stopping.is_cancelled()
+        self.instances.is_closed()
     }
 
     fn create_store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
-        let Replica { env, limits, log, outbound, fast_path, .. } = self;
-        let memory = limits.memory;
-        let host = limits.host;
+        let Replica { env, limits, log, access, http_client, directories, meter, fast_path, .. } = self;
+        let ModuleLimits { memory, host, .. } = *limits;
+        let sockets = Sockets::new(Arc::clone(access));
         Guest::create_store(
-            self.engine.wasmtime(),
-            InstanceConfig { env, memory, host, charge, log, outbound, fast_path, deadline },
+            self.component.wasmtime(),
+            InstanceConfig {
+                env,
+                memory,
+                host,
+                charge,
+                log,
+                http_client,
+                sockets,
+                directories,
+                meter,
+                fast_path,
+                deadline,
+            },
         )
     }
 
@@ -510,80 +554,40 @@ impl Replica {
         charge.map(Arc::new).ok_or(CallError::NoMemory { needed: Memory(bytes), service_limit, total })
     }
 
-    /// Converts a request to the form that the module receives.
-    fn to_guest_request(&self, mut request: Request<Body>) -> (Scheme, Request<GuestBody>) {
-        let headers = request.headers_mut();
-        // The proxy terminates TLS and reports it in this header.
-        let tls = headers.get("x-forwarded-proto").is_some_and(|proto| proto == "https");
-        let host = headers.get(HOST);
-        if host.is_none_or(|host| host.to_str().is_err()) && request.uri().authority().is_none() {
-            // HTTP/1.0 may omit the host, but WASI requires one.
+    /// HTTP/1.0 may omit the host, but WASI requires one.
+    fn with_host(&self, mut request: Request<Body>) -> Request<Body> {
+        if request.headers().get(HOST).is_none_or(|host| host.to_str().is_err()) && request.uri().authority().is_none()
+        {
             let name = HeaderValue::from_str(self.service.service.as_str()).expect("a label is a header value");
             request.headers_mut().insert(HOST, name);
         }
-
-        let scheme = if tls { Scheme::Https } else { Scheme::Http };
-        (scheme, request.map(|body| body.map_err(to_wasi_error as fn(BodyError) -> wasmtime_wasi_http::Error)))
+        request
     }
 
-    /// Writes a failed call to the replica's log. Errors that the module did not cause are omitted: a line for each
-    /// excess request would displace the module's own output.
-    fn report_failure(&self, error: &CallError) {
-        match error {
-            CallError::Busy { .. } | CallError::NodeBusy | CallError::Stopped => {}
-            CallError::NoMemory { .. } => self.engine.budget().record_refusal(&self.service),
-            error => {
-                if let CallError::BudgetExhausted { .. } = error {
-                    self.engine.budget().record_refusal(&self.service);
-                }
-                self.fast_path.reset();
-                self.log.line(Source::Orca, &error.to_string());
-            }
+    /// Writes a failure to the replica's log, and counts a termination. `stage` is present if an instance has started.
+    /// Rejected requests are not logged, because a line for each would displace the module's own output.
+    fn report_failure(&self, error: &CallError, stage: Option<&str>) {
+        if matches!(error, CallError::NoMemory { .. } | CallError::BudgetExhausted { .. }) {
+            self.engine.budget().record_refusal(&self.service);
         }
+
+        let text = match stage.filter(|_| error.is_termination()) {
+            Some(stage) => {
+                self.services.record_termination(&self.service, self.revision);
+                format!("an instance was terminated {stage}: {error}")
+            }
+            None if error.is_rejected_before_start() || matches!(error, CallError::Stopped) => return,
+            None => error.to_string(),
+        };
+        self.fast_path.reset();
+        self.log.line(Source::Orca, &text);
     }
-}
-
-type GuestBody = http_body_util::combinators::MapErr<Body, fn(BodyError) -> wasmtime_wasi_http::Error>;
-
-fn to_wasi_error(_: BodyError) -> wasmtime_wasi_http::Error {
-    wasmtime_wasi_http::Error::ConnectionTerminated
 }
 
 /// The reason why an instance did not finish normally.
 enum InstanceFailure {
     Error(wasmtime::Error),
-    Deadline,
-    Stopped,
-}
-
-/// A response body. It returns an error if the instance failed, so that a truncated body does not appear complete.
-struct GuestResponseBody {
-    body: HyperOutgoingBody,
-    failure: FailureSlot,
-}
-
-impl http_body::Body for GuestResponseBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        Pin::new(&mut self.body).poll_frame(context).map(|frame| match frame {
-            Some(Ok(frame)) => Some(Ok(frame)),
-            Some(Err(error)) => Some(Err(BodyError::Module(Box::new(error)))),
-            None => self.failure.get().map(|error| Err(BodyError::Module(Box::new(error.clone())))),
-        })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    Terminated(CallError),
 }
 
 impl fmt::Debug for Module {

@@ -23,6 +23,10 @@ impl Replicas {
         self.0.write().remove(&replica)
     }
 
+    pub fn all(&self) -> Vec<Module> {
+        self.0.read().values().cloned().collect()
+    }
+
     pub fn get(&self, replica: ReplicaId) -> Option<Module> {
         self.0.read().get(&replica).cloned()
     }

@@ -5,15 +5,14 @@
 //! spare instance, which serves a single request. If instantiation fails or exceeds one time slice, it is abandoned
 //! without a report: the next request creates its own instance and gets the error.
 
-use std::time::Duration;
-
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime::Store;
-use wasmtime_wasi_http::p2::bindings::Proxy;
 
+use super::bindings::HandlerInstance;
 use super::budget::SpareCharge;
-use super::guest::{Deadline, Guest};
+use super::deadline::Deadline;
+use super::guest::Guest;
 
 /// A replica's slot for a spare instance.
 #[derive(Default)]
@@ -21,7 +20,7 @@ pub(super) struct SpareSlot(Mutex<Option<SpareInstance>>);
 
 pub(super) struct SpareInstance {
     pub(super) store: Store<Guest>,
-    pub(super) instance: Proxy,
+    pub(super) instance: HandlerInstance,
     pub(super) deadline: Deadline,
     /// Dropped after the store, whose memory it accounts for.
     pub(super) charge: SpareCharge,
@@ -34,10 +33,10 @@ impl SpareSlot {
         *self.0.lock() = Some(spare);
     }
 
-    /// Takes the spare instance, if any, and sets its deadline to `timeout` from now.
-    pub(super) fn take(&self, timeout: Duration) -> Option<SpareInstance> {
+    /// Takes the spare instance, if any, and restarts its deadline.
+    pub(super) fn take(&self) -> Option<SpareInstance> {
         let mut spare = self.0.lock().take()?;
-        spare.deadline.restart(timeout);
+        spare.deadline.restart();
         Guest::start_time_slice(&mut spare.store);
         Some(spare)
     }

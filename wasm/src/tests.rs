@@ -1,3 +1,7 @@
+mod files;
+mod lifetime;
+mod network;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
@@ -44,6 +48,16 @@ fn probe() -> Bytes {
     read_fixture("tests/fixtures/probe.wasm")
 }
 
+/// A test module that uses sockets and files, and continues after its responses.
+fn system() -> Bytes {
+    read_fixture("tests/fixtures/system.wasm")
+}
+
+/// A test module for WASI 0.3.
+fn concurrent() -> Bytes {
+    read_fixture("tests/fixtures/concurrent.wasm")
+}
+
 /// An engine with a directory and a runtime of its own.
 struct Fixture {
     directory: TempDir,
@@ -81,6 +95,9 @@ impl Fixture {
             limits: limits(),
             log: self.logs.writer(&"shop/web".parse().expect("a name"), REPLICA),
             services: Services::default(),
+            revision: Revision(1),
+            service_ports: None,
+            files: None,
         };
 
         configure(&mut config);
@@ -329,7 +346,7 @@ async fn a_fast_module_runs_on_the_calling_thread() {
 
     // The next instance was also created, and its timeout starts with its request.
     let before = Instant::now();
-    let spare = module.0.spare.take(WAIT_TIMEOUT).expect("a spare instance exists");
+    let spare = module.0.spare.take().expect("a spare instance exists");
     assert!(spare.deadline.at() >= before + WAIT_TIMEOUT);
     assert!(!module.0.spare.is_present(), "a spare instance is used only once");
 
@@ -427,7 +444,7 @@ async fn all_instances_share_the_node_budget_and_no_service_takes_the_share_of_a
     // Their memory is available again.
     wait_until_idle(&web).await;
     let started = Instant::now();
-    web.stop();
+    web.stop(Duration::ZERO).await;
     while used() > Memory(0) {
         assert!(started.elapsed() < WAIT_TIMEOUT, "{} were not released", used());
         tokio::task::yield_now().await;
@@ -543,21 +560,10 @@ async fn stopping_aborts_running_instances_and_admits_no_more() {
         tokio::task::yield_now().await;
     }
 
-    module.stop();
+    module.stop(Duration::ZERO).await;
     let error = running.await.expect("no panic").expect_err("it loops");
     assert!(matches!(error, CallError::Stopped), "{error:?}");
     assert!(matches!(module.call(get("/version"), None).await, Err(CallError::Stopped)));
-}
-
-#[tokio::test]
-async fn a_dropped_call_releases_its_permit() {
-    let fixture = Fixture::new();
-    let module = fixture.probe(|config| config.limits.concurrency = 1).await;
-    assert!(tokio::time::timeout(Duration::from_millis(100), module.call(get("/loop"), None)).await.is_err());
-    let started = Instant::now();
-    while module.call(get("/version"), None).await.is_err() {
-        assert!(started.elapsed() < WAIT_TIMEOUT);
-    }
 }
 
 #[tokio::test]
@@ -859,19 +865,20 @@ async fn a_module_reaches_another_module_by_name() {
 }
 
 #[tokio::test]
-async fn a_request_to_another_module_is_in_flight_there_and_is_cancelled_with_its_caller() {
+async fn a_request_to_another_module_is_in_flight_there_until_the_instances_end() {
     let fixture = Fixture::new();
     let (proxy, store, caller) = start_module_store(&fixture, 1).await;
-    let waiting =
-        tokio::spawn(async move { caller.call(get("/fetch?http://store/sleep?600000"), None).await.map(drop) });
+    let module = caller.clone();
+    tokio::spawn(async move { module.call(get("/fetch?http://store/sleep?600000"), None).await.map(drop) });
     wait_for_in_flight(&proxy, 1).await;
     while store[0].0.instances.available_permits() > 0 {
         tokio::task::yield_now().await;
     }
 
-    waiting.abort();
+    caller.stop(Duration::ZERO).await;
+    assert_eq!(store[0].0.instances.available_permits(), 0, "the other module continues without its caller");
+    store[0].stop(Duration::ZERO).await;
     wait_for_in_flight(&proxy, 0).await;
-    drop(store[0].0.instances.acquire().await.expect("it is not closed"));
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ struct WasmComponent {
     committed: &'static str,
 }
 
-const COMPONENTS: [WasmComponent; 4] = [
+const COMPONENTS: [WasmComponent; 6] = [
     WasmComponent { crate_dir: "examples/hello", crate_name: "hello", committed: "examples/hello/hello.wasm" },
     WasmComponent {
         crate_dir: "examples/shop/pricing",
@@ -32,6 +32,12 @@ const COMPONENTS: [WasmComponent; 4] = [
         committed: "examples/shop/pricing.wasm",
     },
     WasmComponent { crate_dir: "tests/fixtures/probe", crate_name: "probe", committed: "tests/fixtures/probe.wasm" },
+    WasmComponent { crate_dir: "tests/fixtures/system", crate_name: "system", committed: "tests/fixtures/system.wasm" },
+    WasmComponent {
+        crate_dir: "tests/fixtures/concurrent",
+        crate_name: "concurrent",
+        committed: "tests/fixtures/concurrent.wasm",
+    },
     WasmComponent { crate_dir: "tests/fixtures/task", crate_name: "task", committed: "tests/fixtures/task.wasm" },
 ];
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use orca_model::build::policy::{DOCKERFILE_BYTES_MAX, PolicyError};
 use orca_model::image_access::foreign_image_message;
+use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::replica::Cause;
 use orca_wire::stream::StreamError;
 
@@ -31,6 +32,12 @@ pub enum BuildError {
          on another node"
     )]
     Aborted(LowDiskSpace),
+    #[error("cannot read the result of the build")]
+    ReadResult(#[source] io::Error),
+    #[error("its last stage has no regular file `{0}`; copy the component there, or correct `module`")]
+    ModuleMissing(String),
+    #[error("`{0}` exceeds the limit of {limit} MiB; build it for release, and strip it", limit = MODULE_BYTES_MAX >> 20)]
+    ModuleTooLarge(String),
     #[error("cannot store the registry logins")]
     StoreLogins(#[source] io::Error),
     #[error("the Dockerfile is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20)]

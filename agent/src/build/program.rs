@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::error::BuildError;
+use super::module::RESULT_FILE;
 use crate::docker::login::config_file;
 use crate::docker::redact_secrets;
 use crate::process_group::ProcessGroup;
@@ -168,7 +169,11 @@ fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) 
     // Attestations turn the image into an index.
     command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
 
-    command.args(["build", "--progress=plain"]).arg(format!("--tag={}", job.image));
+    command.args(["build", "--progress=plain"]).arg(match job.module {
+        // The path is relative to the working directory, because the option cannot contain every character.
+        Some(_) => format!("--output=type=tar,dest=../{RESULT_FILE}"),
+        None => format!("--tag={}", job.image),
+    });
     command.args(job.rebuild.then_some("--no-cache"));
     command.arg("--file").arg(context.join(&job.manifest.dockerfile));
     command.args(job.spec.target.iter().map(|target| format!("--target={target}")));
@@ -223,6 +228,7 @@ mod tests {
             ..BuildSpec::default()
         };
         Job {
+            module: None,
             service: "shop/api".parse().unwrap(),
             image: "api:1".to_owned(),
             spec,

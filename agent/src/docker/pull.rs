@@ -306,7 +306,7 @@ impl Layers {
 
     fn total_progress(&self) -> PullProgress {
         let bytes = self.0.values().map(|layer| layer.bytes).sum();
-        PullProgress { bytes, total: self.0.values().map(|layer| layer.total).sum() }
+        PullProgress::transfer(bytes, self.0.values().map(|layer| layer.total).sum())
     }
 }
 
@@ -447,7 +447,7 @@ mod tests {
         total: Option<u64>,
     ) -> (u64, Option<u64>) {
         layers.record_status(id.to_owned(), status, current, total);
-        let PullProgress { bytes, total } = layers.total_progress();
+        let PullProgress { bytes, total, .. } = layers.total_progress();
         (bytes, total)
     }
 

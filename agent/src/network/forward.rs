@@ -245,6 +245,16 @@ impl Forwarder {
             return reset(&caller);
         };
 
+        self.forward_to(target, caller, (from, to), unassigned).await;
+    }
+
+    async fn forward_to(
+        self,
+        target: ForwardTarget,
+        caller: TcpStream,
+        (from, to): (SocketAddr, SocketAddr),
+        unassigned: TaskTrackerToken,
+    ) {
         let limits = self.client_limits(from);
         if limits.as_ref().is_some_and(|limits| !limits.admits_connection()) {
             return reset(&caller);

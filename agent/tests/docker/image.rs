@@ -152,7 +152,7 @@ async fn a_stalled_pull_fails_and_reports_the_cause() {
     let desired = replica_with_image(&bed, "127.0.0.1:1/silent:1", None);
     let pull_started = Notify::new();
     let fetching = docker.fetch(&desired, &unseal, |pulled| {
-        assert_eq!(pulled, PullProgress { bytes: 5, total: Some(10) });
+        assert_eq!(pulled, PullProgress::transfer(5, Some(10)));
         pull_started.notify_one();
     });
     let pause_clock = async {

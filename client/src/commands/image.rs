@@ -65,7 +65,7 @@ pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> R
         session.stream(&Request::PushImage { name: image.to_owned(), project: args.project.clone() }).await?;
 
     let mut last_progress = Instant::now();
-    let mut progress = |PullProgress { bytes, total }: PullProgress| {
+    let mut progress = |PullProgress { bytes, total, .. }: PullProgress| {
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             let total = total.map(|total| format!(" of {}", format_bytes(total))).unwrap_or_default();

@@ -141,6 +141,15 @@ fn traffic_window_lines(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
         ]);
     }
 
+    let terminated: u64 = [Some(during), after.as_ref()].into_iter().flatten().map(|window| window.terminated).sum();
+    if terminated > 0 {
+        rows.push(vec![
+            Text::styled(TextStyle::Dim, "terminated"),
+            Text::new(),
+            Text::styled(TextStyle::Red, count(terminated, "instance")),
+        ]);
+    }
+
     let alignments = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
     let mut lines = table(INDENT + 2, &alignments, rows);
     if all_windows().any(|window| window.is_lower_bound) {
@@ -203,6 +212,10 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
         0 => String::new(),
         moved => format!(", {} WebSockets moved", format_thousands(moved)),
     };
+    let terminated = match during.terminated {
+        0 => String::new(),
+        terminated => format!(", {} terminated", count(terminated, "instance")),
+    };
     let missing = if during.is_lower_bound { format!(" ({INCOMPLETE_REASON})") } else { String::new() };
 
     outcome_label(receipt)
@@ -215,6 +228,7 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
         .append(TextStyle::Plain, describe_p99(during, before))
         .append(TextStyle::Plain, ", ")
         .append(cut, format!("{} cut", format_thousands(during.interrupted)))
+        .append(TextStyle::Red, terminated)
         .append(TextStyle::Plain, moved)
         .append(TextStyle::Yellow, missing)
         .append(TextStyle::Dim, format!(", {} ago", screen.age_of(receipt.ended)))

@@ -532,7 +532,7 @@ mod tests {
             vec![WaitReason::ForReady { replica: ReplicaId(9), since: seconds_ago(190), current_error: None }];
 
         let mut transcript = String::new();
-        let pulling = PullProgress { bytes: 12_400_000, total: Some(80_100_000) };
+        let pulling = PullProgress::transfer(12_400_000, Some(80_100_000));
         let pulled = PullSummary { bytes: 80_100_000, millis: 180_000 };
         for (phase, pulling, pulled) in [
             (Phase::Pulling, None, None),

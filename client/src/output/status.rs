@@ -1144,7 +1144,7 @@ mod tests {
         let mut api = sample::status().services.remove(1);
         api.replicas[0].phase = Phase::Unknown;
         api.replicas[1].phase = Phase::Pulling;
-        api.replicas[1].pulling = Some(PullProgress { bytes: 12_400_000, total: Some(80_100_000) });
+        api.replicas[1].pulling = Some(PullProgress::transfer(12_400_000, Some(80_100_000)));
         expect![[r#"
             shop/api  r1  n1  v5  unknown, no recent report  172.18.0.4:8080  0.12 CPU, 48Mi  1s
             shop/api  r2  n1  v5  pulling 12.4 of 80.1 MB    172.18.0.4:8080  0.12 CPU, 48Mi  1s

@@ -194,7 +194,7 @@ function selectPlots(metrics, isNode) {
     },
   ];
   if (isNode) return [...usage, PRESSURE_PLOT, ...http];
-  // The usage of Wasm modules is not measured, and must not be shown as zero.
+  // Usage that was not measured must not be shown as zero.
   const isMeasured = metrics.samples.some((sample) => sample && sample.memory_bytes > 0);
   return [...http, ...(isMeasured ? usage : []), READY_PLOT];
 }

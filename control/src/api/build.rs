@@ -1,4 +1,4 @@
-//! Builds the image of a service with `[service.build]`, before its deploy is proposed. The image's name is derived from
+//! Builds the image or [`module`] of a service with `[service.build]`, before its deploy is proposed. The image's name is derived from
 //! its source, so a source that the cluster has an image of is not built again. A build changes no state: if it fails,
 //! there is no deploy.
 //!
@@ -6,6 +6,7 @@
 //! client or from a Git checkout.
 
 mod checkout;
+mod module;
 mod name;
 mod node;
 pub mod repository;
@@ -17,11 +18,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use orca_cluster::image::{has_service_with_image, running_service};
 use orca_model::build::{Manifest, is_built_for, is_built_image};
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
-use orca_model::command::requirement::BUILDS;
+use orca_model::command::requirement::{BUILDS, MODULE_BUILDS};
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::image::LocalImage;
@@ -151,8 +153,13 @@ pub async fn build_missing_images(
             }
         }
 
+        if module::is_built(&state, &name, service) {
+            continue;
+        }
+
         if build.request.spec.repo.is_none() {
-            let message = format!("{name} is built from a directory, and no reachable node has its image");
+            let missing = if service.is_module() { "its module is missing" } else { "no reachable node has its image" };
+            let message = format!("{name} is built from a directory, and {missing}");
             return Err(invalid_request(
                 message,
                 Some("run `orca deploy` in that directory, or set `repo` in its build"),
@@ -161,8 +168,8 @@ pub async fn build_missing_images(
 
         build.use_settings(settings);
         let built = Box::pin(build.build_repository()).await?;
+        built.apply_to(&mut service.source);
         warnings.extend(built.warnings);
-        service.source = Source::Image(built.image);
     }
     Ok(warnings.into_iter().collect())
 }
@@ -209,6 +216,7 @@ impl<'a> Build<'a> {
             dry_run,
             rebuild: false,
             allow_hosts: BTreeSet::new(),
+            module: service.source.module_path().map(str::to_owned),
         };
         Build::new(core, caller, request, None).await.map(Some)
     }
@@ -224,7 +232,7 @@ impl<'a> Build<'a> {
         let verb = if request.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
         core.authorize(caller, verb, Object::Project(&request.service.project))?;
 
-        version::require(core, BUILDS).await?;
+        version::require(core, if request.module.is_some() { MODULE_BUILDS } else { BUILDS }).await?;
         request.spec.check().map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
         Ok(Build { core, caller, request, client })
     }
@@ -304,6 +312,10 @@ impl<'a> Build<'a> {
         files: Option<&Arc<Context>>,
     ) -> Result<BuildResult, Refused> {
         manifest.check().map_err(|reason| invalid_request(format!("{}: {reason}", self.request.service), None))?;
+        if let Some(path) = self.request.module.clone() {
+            return Box::pin(self.build_module(&path, manifest, files)).await;
+        }
+
         let state = self.core.read().await?;
         let names = ImageNames::new(&state, &self.request.service, &self.request.spec, manifest);
         let _guard = if self.request.dry_run { None } else { Some(self.lock_image(&names.shared).await?) };
@@ -311,28 +323,43 @@ impl<'a> Build<'a> {
         if !self.request.rebuild
             && let Some(image) = self.find_usable_image(&names).await?
         {
-            return Ok(BuildResult { image, outcome: BuildOutcome::Unchanged, commit: None, warnings: Vec::new() });
+            return Ok(BuildResult {
+                image,
+                module: None,
+                outcome: BuildOutcome::Unchanged,
+                commit: None,
+                warnings: Vec::new(),
+            });
         }
 
         let image = match self.find_image(&names.shared).await? {
             Presence::OtherArchitecture => names.separate,
             Presence::Usable | Presence::Absent => names.shared,
         };
-        let outcome = if self.request.dry_run {
+        let (outcome, _) = Box::pin(self.check_or_run(image.clone(), names.manifest, files)).await?;
+        Ok(BuildResult { image, module: None, outcome, commit: None, warnings: Vec::new() })
+    }
+
+    /// Runs a build that is needed, or only checks it in a dry run. Also returns the component, if one was built.
+    async fn check_or_run(
+        &mut self,
+        name: String,
+        manifest: Manifest,
+        files: Option<&Arc<Context>>,
+    ) -> Result<(BuildOutcome, Option<Bytes>), Refused> {
+        if self.request.dry_run {
             // A client's plan may come from a viewer, and does not show the rights with which it will be deployed.
             if let Some(files) = files.filter(|_| self.client.is_none()) {
                 self.check_dockerfile(Arc::clone(files)).await?;
             }
-            BuildOutcome::Needed
-        } else {
-            crate::rehearsal::check_build(&self.core.raft.state())?;
-            for line in files.and_then(|files| files.generated.as_deref()).unwrap_or_default().lines() {
-                self.log(line.replace(char::is_control, " ")).await?;
-            }
-            Box::pin(self.run(image.clone(), names.manifest, files)).await?;
-            BuildOutcome::Built
-        };
-        Ok(BuildResult { image, outcome, commit: None, warnings: Vec::new() })
+            return Ok((BuildOutcome::Needed, None));
+        }
+
+        crate::rehearsal::check_build(&self.core.raft.state())?;
+        for line in files.and_then(|files| files.generated.as_deref()).unwrap_or_default().lines() {
+            self.log(line.replace(char::is_control, " ")).await?;
+        }
+        Ok((BuildOutcome::Built, Box::pin(self.run(name, manifest, files)).await?))
     }
 
     async fn lock_image(&mut self, image: &str) -> Result<OwnedMutexGuard<()>, Refused> {
@@ -393,7 +420,12 @@ impl<'a> Build<'a> {
         Ok((Arc::clone(&overview.state), candidates))
     }
 
-    async fn run(&mut self, image: String, manifest: Manifest, files: Option<&Arc<Context>>) -> Result<(), Refused> {
+    async fn run(
+        &mut self,
+        image: String,
+        manifest: Manifest,
+        files: Option<&Arc<Context>>,
+    ) -> Result<Option<Bytes>, Refused> {
         let service = self.request.service.clone();
         let state = self.core.read().await?;
 
@@ -429,6 +461,7 @@ impl<'a> Build<'a> {
             may_reach_host,
             rebuild,
             image_user,
+            module: self.request.module.clone(),
         };
 
         let (node_name, mut node) = self.open_node().await?;
@@ -464,7 +497,7 @@ impl<'a> Build<'a> {
         files: Option<&Arc<Context>>,
         node: &mut Stream,
         last_lines: &mut VecDeque<String>,
-    ) -> Result<(), BuildError> {
+    ) -> Result<Option<Bytes>, BuildError> {
         node.send(job).await.map_err(BuildError::ConnectionLost)?;
 
         loop {
@@ -491,7 +524,10 @@ impl<'a> Build<'a> {
                     last_lines.push_back(line.chars().take(LAST_LINE_LENGTH_MAX).collect());
                     self.log(line).await.map_err(BuildError::Client)?;
                 }
-                NodeMessage::Done => return Ok(()),
+                NodeMessage::Done => return Ok(None),
+                NodeMessage::Module { size } => {
+                    return module::receive(node, size).await.map(Some).map_err(BuildError::ConnectionLost);
+                }
                 NodeMessage::Failed { reason } => return Err(BuildError::Failed(reason)),
             }
         }

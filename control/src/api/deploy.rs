@@ -19,22 +19,17 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Allowance, Host, Service, Settings, Source, change, check};
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Deploy, DeployContext, Reason, Refused, Response};
-use tracing::warn;
 
 use self::warnings::CheckedDeploy;
 use super::volume::guard;
-use super::{build, certificate, host_access, image, project, secret_inputs};
+use super::{build, certificate, host_access, image, module, project, secret_inputs};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
 use crate::operation::deploy::{describe_start, with_record};
-use crate::refusal::{blob_refusal, invalid_request, not_found, operation_failed, refusal_to_error};
-use crate::store::blob::{Upload, referenced_modules};
-
-/// Maximum digests per query: more than the number of modules in any project.
-const DIGESTS_MAX: usize = 1_000;
+use crate::refusal::{invalid_request, not_found, operation_failed, refusal_to_error};
+use crate::store::blob::referenced_modules;
 
 /// The number of attempts for a deploy that is valid only for the state in which it was authorized.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
@@ -64,6 +59,7 @@ pub async fn plan(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult
     let secret_report = secret_inputs::add_to_command(core, caller, &state, inputs.as_ref(), &mut put)?;
     let claim_warnings = ownership::omit_unavailable(core, &caller.rights(), &state, &mut put, inputs.as_ref());
     let selection_warnings = resolve_node_images(core, &state, &mut put, None).await?;
+    let pull_warnings = Box::pin(module::registry::resolve_modules(core, caller, &mut put)).await?;
 
     let dry_run_result = dry_run(&state, &put, &caller.rights());
     let mut outcome = authorize_put(core, caller, &state, &put, dry_run_result)?.0;
@@ -79,6 +75,7 @@ pub async fn plan(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResult
     found.append(&mut outcome.warnings);
     found.extend(claim_warnings);
     found.extend(build_warnings);
+    found.extend(pull_warnings);
     found.extend(selection_warnings);
     let checked = CheckedDeploy { state: &state, put: &put, outcome: &outcome, has_selection, has_settings };
     outcome.warnings = Box::pin(warnings::collect(core, caller, checked, found)).await?;
@@ -116,15 +113,17 @@ pub async fn deploy(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResu
     let settings = put.settings.take().map(|settings| *settings);
     let has_settings = settings.is_some();
 
-    check_modules(core, &put.services)?;
+    // The plan has reported the warnings of a pull.
+    Box::pin(module::registry::resolve_modules(core, caller, &mut put)).await?;
     let build_warnings = Box::pin(build::build_missing_images(core, caller, &mut put, settings.as_ref())).await?;
     context.planned_warnings.extend(build_warnings);
+    module::check_modules(core, &put.services)?;
 
     // Modules that a revision already references were replicated before it was acknowledged.
     let new_modules = {
         let state = core.raft.state();
         let referenced = referenced_modules(&state);
-        let digests = put.services.values().filter_map(|service| service.source.module_digest());
+        let digests = put.services.values().flat_map(|service| service.source.module_digests());
         digests.filter(|digest| !referenced.contains(digest)).map(str::to_owned).collect()
     };
     replication::replicate_to_majority(core, &new_modules).await?;
@@ -461,65 +460,4 @@ pub fn check_service(
             Err(refusal_to_error(Refusal::HostForbidden { service: name.clone(), required_access: access.into() }))
         }
     }
-}
-
-fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(), Refused> {
-    let mut missing = Vec::new();
-    for (label, service) in services {
-        let Source::Module(module) = &service.source else { continue };
-        let Some(digest) = &module.digest else {
-            return Err(invalid_request(format!("service {label}: module {} has no digest", module.path), None));
-        };
-        if !core.blobs.has(digest).map_err(blob_refusal)? {
-            missing.push(format!("{} of service {label} (sha256:{digest})", module.path));
-        }
-    }
-
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let message = format!("these modules have not been uploaded yet: {}", missing.join(", "));
-    Err(invalid_request(message, Some("upload them first, as `orca deploy` does")))
-}
-
-pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> ApiResult {
-    core.authorize(caller, Verb::UploadModule, Object::Cluster)?;
-    if digests.len() > DIGESTS_MAX {
-        return Err(invalid_request(
-            format!("there are {} digests; the limit for one request is {DIGESTS_MAX}", digests.len()),
-            None,
-        ));
-    }
-
-    let mut missing = Vec::new();
-    for digest in digests {
-        if !core.blobs.has(&digest).map_err(blob_refusal)? {
-            missing.push(digest);
-        }
-    }
-    Ok(Response::MissingModules { digests: missing })
-}
-
-/// Starts receiving a module upload.
-pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u64) -> Result<Upload, Refused> {
-    core.authorize(caller, Verb::UploadModule, Object::Cluster)?;
-    let state = core.raft.state();
-    core.blobs.receive(digest, size, &referenced_modules(&state)).await.map_err(blob_refusal)
-}
-
-/// Stores an uploaded module and removes unreferenced ones.
-pub async fn store_module(core: &Core, upload: Upload) -> ApiResult {
-    upload.finish().await.map_err(blob_refusal)?;
-
-    let state = core.raft.state();
-    let blobs = core.blobs.clone();
-    let sweep_state = state.clone();
-    let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&referenced_modules(&sweep_state)));
-    match sweep.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => warn!(error = error_chain(&error), "old modules could not be removed"),
-        Err(error) => warn!(%error, "old modules could not be removed"),
-    }
-
-    Ok(Response::Done { generation: state.generation })
 }

@@ -151,6 +151,10 @@ pub async fn run_once(
         host_access::authorize_code_change(core, caller, &state, &service)?;
     }
 
+    if command.is_empty() && state.services.get(&service).is_some_and(|deployed| deployed.spec().is_module()) {
+        version::require(core, requirement::MODULE_RUNS).await?;
+    }
+
     // A job is retried, and its input could not be repeated.
     let input = input.filter(|_| !command.is_empty());
     // A terminal is optional, but a command must not mistake missing input for empty input.

@@ -91,7 +91,7 @@ async fn transfer(
     receiver: &mut Stream,
 ) -> Result<(), ImageError> {
     let mut reported_bytes = 0;
-    let result = relay_with_progress(offer, sender, receiver, &mut |PullProgress { bytes, total }| {
+    let result = relay_with_progress(offer, sender, receiver, &mut |PullProgress { bytes, total, .. }| {
         if bytes >= reported_bytes + PROGRESS_STEP {
             reported_bytes = bytes;
             context.report_progress(bytes, total.unwrap_or_default());

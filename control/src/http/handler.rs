@@ -538,7 +538,7 @@ pub async fn missing_modules(
     Authenticated(caller): Authenticated,
     JsonBody(Digests { digests }): JsonBody<Digests>,
 ) -> JsonResult {
-    json_response(deploy::missing_modules(&core, &caller, digests))
+    json_response(crate::api::module::missing_modules(&core, &caller, digests))
 }
 
 /// The body is streamed, so the usual size limit does not apply. The upload has its own limit.
@@ -552,11 +552,11 @@ pub async fn put_module(
     let size = headers.get(header::CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
     let size = size.ok_or_else(|| invalid_request("send a module with its Content-Length".to_owned(), None))?;
 
-    let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
+    let mut upload = crate::api::module::receive_module(&core, &caller, &digest, size).await?;
     while let Some(bytes) = body.next().await? {
         upload.push(&bytes).await.map_err(blob_refusal)?;
     }
-    json_response(deploy::store_module(&core, upload).await)
+    json_response(crate::api::module::store_module(&core, upload).await)
 }
 
 pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {

@@ -165,6 +165,15 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
         page.sample("orca_websockets_moved_total", labels, totals.drained_websockets);
     }
 
+    page.header(
+        "orca_module_terminations_total",
+        "counter",
+        "Module instances that were terminated before they finished.",
+    );
+    for (labels, totals) in services.iter().filter(|(_, totals)| totals.terminated > 0) {
+        page.sample("orca_module_terminations_total", labels, totals.terminated);
+    }
+
     page.header("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
     for (labels, totals) in &services {
         for (reason, count) in &totals.defects {

@@ -78,13 +78,13 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<ExportedArchive, Strin
     let state = RestoredStore::read(&snapshot).map_err(|error| error_chain(&error))?.state;
 
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values().rev());
-    let all_digests: Vec<&str> = revisions.filter_map(|record| record.spec.source.module_digest()).collect();
+    let all_digests: Vec<&str> = revisions.flat_map(|record| record.spec.source.module_digests()).collect();
     if state.version < ClusterVersion::V2 || all_digests.is_empty() {
         return Ok(ExportedArchive { file: snapshot, without_module: Vec::new() });
     }
 
     let records = state.services.values().flat_map(|deployed| deployed.target_and_fallback_records());
-    let current_digests: BTreeSet<&str> = records.filter_map(|record| record.spec.source.module_digest()).collect();
+    let current_digests: BTreeSet<&str> = records.flat_map(|record| record.spec.source.module_digests()).collect();
     let mut payload = Vec::new();
     let mut included = BTreeSet::new();
     let mut budget = ROLLBACK_BYTES_MAX;
@@ -110,8 +110,8 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<ExportedArchive, Strin
 
 fn services_without_module(state: &State, has_module: impl Fn(&str) -> bool) -> Vec<ServiceName> {
     let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let lacking = services
-        .filter(|(_, deployed)| deployed.spec().source.module_digest().is_some_and(|digest| !has_module(digest)));
+    let lacking =
+        services.filter(|(_, deployed)| deployed.spec().source.module_digests().any(|digest| !has_module(digest)));
     lacking.map(|(name, _)| name.clone()).collect()
 }
 

@@ -165,11 +165,14 @@ fn load_error(message: String) -> ConfigLoadError {
     ConfigLoadError { message, ..ConfigLoadError::default() }
 }
 
-/// The description and the hint for a module file that is not WebAssembly.
-fn describe_invalid_module(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
+/// The description and the hint for a module file that cannot be deployed.
+fn describe_invalid_module(bytes: &[u8]) -> Option<(String, &'static str)> {
+    if bytes.starts_with(b"\0asm") {
+        return orca_source::component::describe_invalid(bytes);
+    }
     match bytes.starts_with(b"version https://git-lfs") {
-        true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
-        false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
+        true => Some(("a Git LFS pointer, not the file itself".to_owned(), "commit the module itself")),
+        false => Some(("not WebAssembly".to_owned(), "commit the .wasm file that your build produces")),
     }
 }
 

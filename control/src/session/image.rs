@@ -128,7 +128,7 @@ pub async fn relay_with_progress(
             other => return Err(failure_reason(other)),
         }
 
-        let mut progress = PullProgress { bytes: 0, total: None };
+        let mut progress = PullProgress::transfer(0, None);
         let mut is_complete = false;
         while !is_complete {
             let item = timeout(TRANSFER_IDLE_TIMEOUT, sender.next_item::<ImageMessage>()).await;

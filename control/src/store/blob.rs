@@ -76,6 +76,17 @@ impl Blobs {
         path.try_exists().map_err(|source| BlobError::Read { path, source })
     }
 
+    /// As [`has`](Blobs::has), for a module that is about to be deployed. Its retention restarts, so that no sweep removes
+    /// it before a revision refers to it.
+    pub fn reserve(&self, digest: &str) -> Result<bool, BlobError> {
+        let path = self.path(digest)?;
+        match fs::File::open(&path).and_then(|file| file.set_modified(SystemTime::now())) {
+            Ok(()) => Ok(true),
+            // A read-only disk has no sweeps either.
+            Err(_) => self.has(digest),
+        }
+    }
+
     /// Opens the module and returns it with its size, or `None` if this server does not have it.
     pub async fn read(&self, digest: &str) -> Result<Option<(File, u64)>, BlobError> {
         let path = self.path(digest)?;
@@ -270,10 +281,10 @@ impl Drop for Upload {
     }
 }
 
-/// The digests of all modules that a retained revision references.
+/// The digests of all modules, and of their files, that a retained revision references.
 pub fn referenced_modules(state: &State) -> BTreeSet<&str> {
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values());
-    revisions.filter_map(|record| record.spec.source.module_digest()).collect()
+    revisions.flat_map(|record| record.spec.source.module_digests()).collect()
 }
 
 #[cfg(test)]
@@ -302,5 +313,20 @@ mod tests {
         leftover.set_modified(SystemTime::now() - UNUSED_RETENTION).unwrap();
         blobs.receive(&digest, 1, &no_references).await.unwrap();
         assert!(!blobs.has(&used).unwrap(), "an expired module is deleted to free space");
+    }
+
+    #[test]
+    fn a_sweep_keeps_an_old_module_that_a_deploy_has_reserved() {
+        let directory = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(directory.path().to_owned()).unwrap();
+        let digests = ["a", "b"].map(|digit| digit.repeat(64));
+        for digest in &digests {
+            let file = fs::File::create(directory.path().join(digest)).unwrap();
+            file.set_modified(SystemTime::now() - 2 * UNUSED_RETENTION).unwrap();
+        }
+
+        assert!(blobs.reserve(&digests[0]).unwrap());
+        blobs.sweep(&BTreeSet::new()).unwrap();
+        assert_eq!(digests.map(|digest| blobs.reserve(&digest).unwrap()), [true, false]);
     }
 }

@@ -12,6 +12,7 @@ use crate::support::{Client, Node, WAIT_TIMEOUT, web_service_file};
 async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Result<BuildResult, Box<Refused>> {
     let file = Entry::File { mode: 0o644, size: 1, sha256: "0".repeat(64) };
     let request = BuildRequest {
+        module: None,
         service: service.parse().unwrap(),
         spec: BuildSpec::default(),
         placement: Placement::default(),

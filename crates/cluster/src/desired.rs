@@ -145,6 +145,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
         Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),
             digest: module.digest.clone().unwrap_or_default(),
+            files_digest: module.files_digest.clone(),
             limits: spec.limits.clone(),
         }),
     }

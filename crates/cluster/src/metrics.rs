@@ -248,7 +248,7 @@ fn quantile_micros(latency: &Histogram, share: f64) -> Option<u32> {
     latency.quantile(share).map(|time| u32::try_from(time.as_micros()).unwrap_or(u32::MAX))
 }
 
-/// A module has none, because its resource use is not measured.
+/// A module has none, because its limits apply to each instance.
 fn service_limits(deployed: &DeployedService) -> MetricLimits {
     let spec = deployed.spec();
     if spec.is_module() {

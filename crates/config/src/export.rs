@@ -92,11 +92,16 @@ pub fn required_services(service: &Service) -> impl Iterator<Item = &Label> {
 /// A comment on the local files that a deploy needs and the cluster cannot supply.
 fn local_files_comment(service: &Service) -> Option<&'static str> {
     match (&service.source, &service.build) {
-        (Source::Module(_), _) => Some("# A deploy reads the module from its path, relative to this file.\n"),
-        (Source::Image(_), Some(build)) if build.repo.is_none() => {
+        (_, Some(build)) if build.repo.is_none() => {
             Some("# A deploy reads the build context from its path, relative to this file.\n")
         }
-        (Source::Image(_), Some(_) | None) => None,
+        (Source::Module(module), None) if module.registry_reference().is_none() => {
+            Some("# A deploy reads the module from its path, relative to this file.\n")
+        }
+        (Source::Module(module), _) if !module.files.is_empty() => {
+            Some("# A deploy reads the module's files from their sources, relative to this file.\n")
+        }
+        (Source::Image(_) | Source::Module(_), _) => None,
     }
 }
 
@@ -104,11 +109,13 @@ fn local_files_comment(service: &Service) -> Option<&'static str> {
 fn is_same_service(parsed: &Service, deployed: &Service) -> bool {
     let mut deployed = deployed.clone();
     match &mut deployed.source {
-        Source::Module(module) => module.digest = None,
+        Source::Module(module) => {
+            module.digest = None;
+            module.built_from = None;
+            module.files_digest = None;
+        }
+        Source::Image(_) if deployed.build.is_some() => deployed.source = parsed.source.clone(),
         Source::Image(_) => {}
-    }
-    if deployed.build.is_some() {
-        deployed.source = parsed.source.clone();
     }
     *parsed == deployed
 }

@@ -5,6 +5,8 @@
 //! could then read the server's files. Its reader therefore sets a [root](ReadOptions::root), outside which nothing is
 //! opened.
 
+mod modules;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,10 +14,8 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aws_lc_rs::digest;
 use orca_model::id::{LABEL_LENGTH_MAX, Label};
-use orca_model::limit::MODULE_BYTES_MAX;
-use orca_model::spec::{Project, Settings, Source};
+use orca_model::spec::{Project, Settings};
 
 use crate::toml;
 use crate::toml::{EXPANDED_BYTES_MAX, FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
@@ -36,7 +36,7 @@ pub struct ConfigPaths {
 pub struct LoadedConfig {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
-    /// The bytes of their modules, by hex SHA-256.
+    /// The bytes of their modules and of the archives of the modules' files, by hex SHA-256.
     pub modules: BTreeMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     pub sources: Vec<SourceFile>,
@@ -49,8 +49,8 @@ pub struct LoadedConfig {
 pub struct ReadOptions<'a> {
     /// Nothing outside this directory is opened, whatever the files name.
     pub root: Option<&'a Path>,
-    /// Describes content that is not a module, with a hint for fixing it.
-    pub describe_invalid_module: fn(&[u8]) -> Option<(&'static str, &'static str)>,
+    /// Describes content that cannot run as a module, with a hint for fixing it.
+    pub describe_invalid_module: fn(&[u8]) -> Option<(String, &'static str)>,
 }
 
 /// Why the files cannot be deployed.
@@ -194,7 +194,7 @@ pub fn read_with_variables(
     let referenced_files = referenced_files.into_inner();
     let mut loaded = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources, referenced_files };
     for (project, path) in loaded.projects.iter_mut().zip(&paths.services) {
-        options.read_modules(project, path, &mut loaded.modules)?;
+        modules::read(options, project, path, &mut loaded.modules)?;
     }
 
     Ok(loaded)
@@ -233,12 +233,17 @@ pub fn summarize_problems(problems: &[(Problem, Arc<str>)]) -> String {
 
 impl ReadOptions<'_> {
     fn open(&self, path: &Path) -> io::Result<fs::File> {
+        self.check_inside_root(path)?;
+        fs::File::open(path)
+    }
+
+    fn check_inside_root(&self, path: &Path) -> io::Result<()> {
         if let Some(root) = self.root
             && !fs::canonicalize(path)?.starts_with(fs::canonicalize(root)?)
         {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is outside the repository"));
         }
-        fs::File::open(path)
+        Ok(())
     }
 
     /// Reads a file, up to one byte more than [`FILE_BYTES_MAX`] so that an oversized file is detected.
@@ -261,57 +266,6 @@ impl ReadOptions<'_> {
                 _ => FileReadError::Failed(error.to_string()),
             }),
         }
-    }
-
-    /// Fills in the digests of the modules, and keeps their bytes.
-    fn read_modules(
-        &self,
-        project: &mut Project,
-        file: &Path,
-        modules: &mut BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), ConfigLoadError> {
-        // Hundreds of services may share one module.
-        let mut digests: BTreeMap<String, String> = BTreeMap::new();
-        for service in project.services.values_mut() {
-            let Source::Module(module) = &mut service.source else { continue };
-            if let Some(digest) = digests.get(&module.path) {
-                module.digest = Some(digest.clone());
-                continue;
-            }
-
-            let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
-            let name = format!("the module of `{}`, {},", service.name, path.display());
-            let mut bytes = Vec::new();
-            let result = self.open(&path).and_then(|opened| opened.take(MODULE_BYTES_MAX + 1).read_to_end(&mut bytes));
-
-            result.map_err(|error| {
-                let fix = "build it, or correct `module`; the path is relative to the file that refers to it";
-                ConfigLoadError::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
-            })?;
-
-            if bytes.len() as u64 > MODULE_BYTES_MAX {
-                let fix =
-                    "build it for release (`cargo build --release`), and strip it; large data belongs in a volume";
-                let message = format!("{name} exceeds the limit of {} MiB", MODULE_BYTES_MAX >> 20);
-                return Err(ConfigLoadError::new(message).fix(fix));
-            }
-
-            // The node rejects other kinds of WebAssembly with the same message.
-            if !bytes.starts_with(b"\0asm")
-                && let Some((description, fix)) = (self.describe_invalid_module)(&bytes)
-            {
-                return Err(ConfigLoadError::new(format!("{name} is {description}")).fix(fix));
-            }
-
-            let digest = hex::encode(digest::digest(&digest::SHA256, &bytes));
-            module.digest = Some(digest.clone());
-            digests.insert(module.path.clone(), digest.clone());
-            // The spare capacity would count against the memory limit of a repository's reader.
-            bytes.shrink_to_fit();
-            modules.insert(digest, bytes);
-        }
-
-        Ok(())
     }
 }
 
@@ -350,7 +304,8 @@ mod tests {
         fs::write(directory.path().join(SERVICE_FILE), text).unwrap();
         let options = ReadOptions { root: None, describe_invalid_module: |_| None };
         let loaded = read(&find_in_directory(directory.path()).unwrap(), options).unwrap();
-        let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
+        let digests =
+            loaded.projects[0].services.values().map(|service| service.source.module_digests().next().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
         assert_eq!(contents.concat(), b"onetwoone");
     }

@@ -20,6 +20,7 @@ mod grant;
 #[cfg(test)]
 mod host_tests;
 mod job;
+mod module;
 mod observability;
 mod problem;
 mod public_dns;

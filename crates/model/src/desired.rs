@@ -225,6 +225,9 @@ pub struct DesiredModule {
     pub path: String,
     /// The hex SHA-256 by which the node requests the module from a control node.
     pub digest: String,
+    /// The same for the archive of its read-only files. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files_digest: Option<String>,
     pub limits: ModuleLimits,
 }
 

@@ -23,6 +23,7 @@ pub mod image;
 pub mod init;
 pub mod job;
 pub mod merge;
+pub mod module;
 pub mod nfs;
 pub mod notify;
 pub mod observability;
@@ -55,6 +56,7 @@ pub use self::expose::{ExposedPort, Exposure, PortLimits, Transport};
 pub use self::host::{Allowance, HostAccess, HostAccessRequest};
 pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
+pub use self::module::Module;
 pub use self::nfs::NfsExport;
 pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
@@ -150,7 +152,7 @@ pub struct Service {
     /// The preparation for a backup of its volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<ServiceBackup>,
-    /// How its image is built. The deploy sets `source` to the name of the result.
+    /// How its image or module is built. The deploy stores the result in `source`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<Box<BuildSpec>>,
     /// Whether the service is a PostgreSQL server with a synchronous standby, which `replicas` does not count.
@@ -169,22 +171,33 @@ pub enum Source {
 }
 
 impl Source {
-    /// The digest of the module. `None` for an image, and for a module whose file has not been read yet.
-    pub fn module_digest(&self) -> Option<&str> {
+    /// The digests under which the servers store the module and its files. There are none for an image.
+    pub fn module_digests(&self) -> impl Iterator<Item = &str> {
+        let digests = match self {
+            Source::Module(module) => [module.digest.as_deref(), module.files_digest.as_deref()],
+            Source::Image(_) => [None, None],
+        };
+        digests.into_iter().flatten()
+    }
+
+    /// The path of a module, as written.
+    pub fn module_path(&self) -> Option<&str> {
         match self {
-            Source::Module(module) => module.digest.as_deref(),
+            Source::Module(module) => Some(&module.path),
             Source::Image(_) => None,
         }
     }
-}
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Module {
-    /// The path as written, relative to the file that names it. It is kept for display.
-    pub path: String,
-    /// The hexadecimal SHA-256 of the module. It is [`None`] only between parsing the specification and reading the
-    /// module's file.
-    pub digest: Option<String>,
+    /// Applies the result of a build. `name` identifies the build's source, and is also the name of an image.
+    pub fn set_build_result(&mut self, name: &str, module_digest: Option<&str>) {
+        match self {
+            Source::Image(image) => name.clone_into(image),
+            Source::Module(module) => {
+                module.built_from = Some(name.to_owned());
+                module.digest = module_digest.map(str::to_owned);
+            }
+        }
+    }
 }
 
 /// How a container receives its secrets.
@@ -374,11 +387,11 @@ pub struct Schedule {
 pub struct ModuleLimits {
     /// Linear memory of one instance.
     pub memory: Memory,
-    /// The time limit of one request. It applies once until the response starts, and again until its body is complete.
+    /// How long an instance may run without progress. The start of its response, and data in either body, are progress.
     pub timeout: Duration,
     /// The maximum concurrent requests per replica. Further requests wait briefly and then get 503.
     pub concurrency: u32,
-    /// Hosts it may send requests to besides services of its project.
+    /// Hosts it may connect to besides services of its project.
     pub outbound: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "HostLimits::is_default")]
     pub host: HostLimits,

@@ -2,7 +2,7 @@
 //! the credentials of the first URL are sent only to its own server.
 
 use bytes::Bytes;
-use hyper::header::{AUTHORIZATION, LOCATION};
+use hyper::header::{AUTHORIZATION, HeaderMap, LOCATION};
 use hyper::{Request, Response, Uri};
 use tokio::time::timeout;
 use url::Url;
@@ -29,7 +29,17 @@ pub enum DownloadError {
 impl Client {
     /// Sends a GET request, and returns the first response that is not a redirect. The timeout covers all requests.
     pub async fn download(&self, uri: &Uri, limits: Limits) -> Result<Response<Bytes>, DownloadError> {
-        match timeout(limits.timeout, Box::pin(self.follow_redirects(uri, limits))).await {
+        self.download_with_headers(uri, &HeaderMap::new(), limits).await
+    }
+
+    /// As [`download`](Client::download). Like credentials, the headers are sent only to the server of the first URL.
+    pub async fn download_with_headers(
+        &self,
+        uri: &Uri,
+        headers: &HeaderMap,
+        limits: Limits,
+    ) -> Result<Response<Bytes>, DownloadError> {
+        match timeout(limits.timeout, Box::pin(self.follow_redirects(uri, headers.clone(), limits))).await {
             Ok(result) => result,
             Err(_) => {
                 let host = uri.host().unwrap_or_default().to_owned();
@@ -38,8 +48,13 @@ impl Client {
         }
     }
 
-    async fn follow_redirects(&self, uri: &Uri, limits: Limits) -> Result<Response<Bytes>, DownloadError> {
-        let credentials = basic_auth(uri);
+    async fn follow_redirects(
+        &self,
+        uri: &Uri,
+        mut headers: HeaderMap,
+        limits: Limits,
+    ) -> Result<Response<Bytes>, DownloadError> {
+        headers.extend(basic_auth(uri).map(|credentials| (AUTHORIZATION, credentials)));
         let mut target = without_credentials(uri);
         let first_url = Url::parse(&target.to_string()).map_err(|_| RequestError::Address(target.clone()))?;
         let mut url = first_url.clone();
@@ -47,8 +62,8 @@ impl Client {
         for _ in 0..=REDIRECTS_MAX {
             let mut request = Request::new(Bytes::new());
             *request.uri_mut() = target;
-            if let Some(credentials) = credentials.as_ref().filter(|_| is_same_server(&first_url, &url)) {
-                request.headers_mut().insert(AUTHORIZATION, credentials.clone());
+            if is_same_server(&first_url, &url) {
+                request.headers_mut().clone_from(&headers);
             }
 
             let response = self.send(request, limits).await?;

@@ -1,11 +1,35 @@
-//! Identifies files that are passed as a Wasm component but are something else. The CLI checks a file before it uploads
-//! it, and a node before it compiles it.
+//! Identifies files that are passed as a Wasm component but are something else, or that import what Orca does not
+//! provide. The CLI checks a file before it uploads it, and a node before it compiles it.
+
+pub mod interfaces;
 
 use wasmparser::{Parser, Payload};
 
 /// The first bytes of a core module and of a component.
 pub const MODULE_HEADER: &[u8] = b"\0asm\x01\0\0\0";
 pub const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
+
+/// Describes a file that cannot be deployed, as in "the module is …", and suggests a fix. Only the node's compiler finds
+/// the remaining problems of a WebAssembly file.
+pub fn describe_invalid(bytes: &[u8]) -> Option<(String, &'static str)> {
+    if !bytes.starts_with(b"\0asm") {
+        return not_a_component(bytes).map(|(format, fix)| (format.to_owned(), fix));
+    }
+
+    let names = interfaces::unsupported_imports(bytes);
+    let fix = interfaces::import_hint(&names);
+    (!names.is_empty())
+        .then(|| (format!("a component that imports {}, which Orca does not provide", join_names(&names)), fix))
+}
+
+/// Joins names as in "a, b and c".
+pub fn join_names(names: &[String]) -> String {
+    match names {
+        [] => String::new(),
+        [only] => only.clone(),
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+    }
+}
 
 /// The format of a file that is not a component, and a suggested fix. Detected from the first bytes and, for a core
 /// module, from its imports.

@@ -109,6 +109,10 @@ impl Server {
                 forwarded_connections.drain(Duration::MAX).await;
             };
             tokio::join!(dataplane.clone().shutdown(Duration::MAX), forwarding, close_when_unused(&mesh, &dataplane));
+            // Module instances may continue after their responses, until their own timeouts.
+            while dataplane.services().has_background_work() {
+                sleep(MESH_POLL_INTERVAL).await;
+            }
 
             wait_for_final_report(&mut reporter).await;
             // A stop reaches earlier processes only through this one.
@@ -144,7 +148,7 @@ impl Server {
 async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
     if mesh.has_peers() {
         sleep(MESH_OVERLAP).await;
-        while dataplane.expects_requests() || mesh.release() {
+        while dataplane.expects_requests() || dataplane.services().has_background_work() || mesh.release() {
             sleep(MESH_POLL_INTERVAL).await;
         }
     }

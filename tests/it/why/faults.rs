@@ -345,13 +345,14 @@ fn module_faults(environment: &Environment) -> Vec<Fault> {
         // A component with nothing in it.
         invalid_module(environment, "no-export", b"\0asm\x0d\0\x01\0")
             .expect_cause("module-invalid", ["exports neither `wasi:http/incoming-handler"]),
-        // `(component (import "pay" (func)))`
+        // A function that its interface does not have. The CLI refuses only unknown interfaces.
+        // `(component (import "wasi:cli/exit@0.2.0" (instance (export "f" (func)))))`
         invalid_module(
             environment,
             "unknown-import",
-            b"\0asm\x0d\0\x01\0\x07\x05\x01\x40\0\x01\0\x0a\x08\x01\0\x03pay\x01\0",
+            b"\0asm\x0d\0\x01\0\x07\x0e\x01\x42\x02\x01\x40\0\x01\0\x04\0\x01f\x01\0\x0a\x18\x01\0\x13wasi:cli/exit@0.2.0\x05\0",
         )
-        .expect_cause("module-invalid", ["imports `pay`, which Orca does not provide"]),
+        .expect_cause("module-invalid", ["imports `wasi:cli/exit@0.2.0`, which Orca does not provide"]),
         invalid_module(environment, "damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff")
             .expect_cause("module-invalid", ["is truncated after 11 bytes"]),
         Fault::new("traps", probe_module_toml("traps", &deploy_table()))

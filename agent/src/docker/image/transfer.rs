@@ -174,12 +174,12 @@ impl Docker {
                 match item.map_err(|_| StreamError::Deadline(TRANSFER_IDLE_TIMEOUT))??.ok_or(StreamError::Ended)? {
                     Item::Bytes(chunk) => {
                         bytes += chunk.len() as u64;
-                        progress(PullProgress { bytes, total });
+                        progress(PullProgress::transfer(bytes, total));
                         // If the engine stops reading, its response contains the reason.
                         let _ = sender.send(chunk).await;
                     }
                     Item::Message(ImageMessage::End) => {
-                        progress(PullProgress { bytes, total: Some(bytes) });
+                        progress(PullProgress::transfer(bytes, Some(bytes)));
                         return Ok::<u64, TransferError>(bytes);
                     }
                     Item::Message(other) => return Err(other.into()),

@@ -2,12 +2,16 @@
 //! reach only the declared port of a ready replica.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_dataplane::Services;
+use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::report::symptoms::Observation;
-use orca_model::route::Tables;
+use orca_model::route::{Tables, Upstream};
+use orca_wasm::{ConnectionHandler, ServicePorts};
+use tokio::sync::watch;
 
-use super::{Eligible, ForwardTarget, Forwarder};
+use super::{Eligible, ForwardTarget, ForwardedConnections, Forwarder, Ingress};
 use crate::network::callers::{Caller, Callers};
 use crate::network::replica_addresses;
 
@@ -32,19 +36,60 @@ impl Forwarder {
             return None;
         }
 
-        // Host processes get no full access, because they include Wasm modules with `allow_outbound`.
-        let has_full_access = caller.is_in(&service.project) && !upstream.module;
-        let undeclared_port = Some(to.port()).filter(|port| Some(*port) != upstream.endpoint.port);
-        let (eligible, port) = match replica {
-            Some(replica) if has_full_access => (Eligible::Only(replica), Some(to.port())),
-            None if has_full_access => (Eligible::Running { port: to.port() }, undeclared_port),
-            None if undeclared_port.is_none() => (Eligible::Ready, None),
-            Some(_) | None => return None,
-        };
-
+        let target = select_target(service, upstream, replica, to.port(), caller.is_in(&service.project))?;
         callers.report_forwarded(from.ip(), caller);
-        Some(ForwardTarget { service: service.clone(), port, eligible, expects_proxy_header: false, is_relayed: false })
+        Some(target)
     }
+
+    /// A forwarder that has no listener. Its connections end with their instances, and so with this process.
+    pub fn for_modules(services: Services, tables: watch::Receiver<Arc<Tables>>) -> Forwarder {
+        let ingress = Ingress::Name(Arc::new(Callers::from_networks(Vec::new())));
+        Forwarder {
+            ingress,
+            services,
+            tables,
+            forwarded: ForwardedConnections::default(),
+            assigned_count: Arc::default(),
+        }
+    }
+}
+
+/// A module has the access of a container in its project.
+impl ServicePorts for Forwarder {
+    fn admit(&self, project: &Label, service: &ServiceName, port: u16) -> Option<ConnectionHandler> {
+        let tables = Arc::clone(&self.tables.borrow());
+        let is_own_project = service.project == *project;
+        let upstream = tables.services.get(service).filter(|upstream| is_own_project || upstream.endpoint.internal)?;
+        let target = select_target(service, upstream, None, port, is_own_project)?;
+        let forwarder = self.clone();
+
+        Some(Box::new(move |caller| {
+            if let (Ok(from), Ok(to)) = (caller.peer_addr(), caller.local_addr()) {
+                let unassigned = forwarder.forwarded.unassigned.token();
+                tokio::spawn(forwarder.forward_to(target, caller, (from, to), unassigned));
+            }
+        }))
+    }
+}
+
+/// The target of a client that may use the service; `None` if it may not use this port or replica.
+fn select_target(
+    service: &ServiceName,
+    upstream: &Upstream,
+    replica: Option<ReplicaId>,
+    port: u16,
+    is_own_project: bool,
+) -> Option<ForwardTarget> {
+    let has_full_access = is_own_project && !upstream.module;
+    let undeclared_port = Some(port).filter(|port| Some(*port) != upstream.endpoint.port);
+    let (eligible, port) = match replica {
+        Some(replica) if has_full_access => (Eligible::Only(replica), Some(port)),
+        None if has_full_access => (Eligible::Running { port }, undeclared_port),
+        None if undeclared_port.is_none() => (Eligible::Ready, None),
+        Some(_) | None => return None,
+    };
+
+    Some(ForwardTarget { service: service.clone(), port, eligible, expects_proxy_header: false, is_relayed: false })
 }
 
 /// The service that has a virtual address, and the replica if the address is that of a single replica.

@@ -26,6 +26,7 @@ use orca_model::human::count;
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::project::inputs::SecretUpdate;
 use orca_model::report::replica::Engine;
+use orca_model::spec::module::REGISTRY_PREFIX;
 use orca_model::spec::{Allowance, ExposedPort, Project, Service, Settings};
 use orca_model::status::{NodeCondition, NodeStatus};
 use orca_wire::message::call;
@@ -552,7 +553,7 @@ impl DeployTarget {
         };
 
         for request in requests {
-            match session.request(&request).await? {
+            match send(session, &request).await? {
                 Response::Deployed { generation, outcome, .. } => {
                     applied.generation = applied.generation.max(generation);
                     applied.services.extend(outcome.services);
@@ -568,6 +569,17 @@ impl DeployTarget {
     }
 }
 
+/// Sends a plan or a deploy. Its response is late if the leader pulls a module from a registry first.
+async fn send(session: &Session, request: &Request) -> Result<Response, Failure> {
+    let (Request::Plan(deploy) | Request::Deploy(deploy)) = request else { return session.request(request).await };
+    let mut paths = deploy.project.services.values().filter_map(|service| service.source.module_path());
+
+    match paths.any(|path| path.starts_with(REGISTRY_PREFIX)) {
+        true => Box::pin(session.request_slow(request)).await,
+        false => session.request(request).await,
+    }
+}
+
 /// Plans each request and combines the outcomes.
 async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation, PutOutcome), Failure> {
     let mut index = Generation::default();
@@ -575,7 +587,7 @@ async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation
     let mut conflict: Option<Failure> = None;
 
     for request in requests {
-        match session.request(request).await {
+        match send(session, request).await {
             Ok(Response::Unchanged { generation }) => index = index.max(generation),
             Ok(response) => {
                 let Planned { generation, outcome } = decode(response)?;

@@ -23,6 +23,9 @@ use crate::files;
 use crate::output::Output;
 use crate::output::text::{Align, Text, TextStyle, table};
 
+/// Where the `wasm` template expects its module. The other languages write it next to the service file.
+const RUST_OUTPUT_DIRECTORY: &str = "./target/wasm32-wasip2/release/";
+
 #[derive(Debug, Clone, Args)]
 pub struct InitArgs {
     /// Template to use; omit it to list the templates
@@ -33,6 +36,28 @@ pub struct InitArgs {
     /// Overwrite the output file instead of adding to it; other files are never overwritten
     #[arg(long)]
     pub force: bool,
+    /// Language of the `wasm` template [default: rust]
+    #[arg(long, requires = "template")]
+    pub language: Option<Language>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Language {
+    Rust,
+    #[value(name = "javascript", alias = "js")]
+    JavaScript,
+    #[value(alias = "py")]
+    Python,
+}
+
+impl Language {
+    fn name(self) -> &'static str {
+        match self {
+            Language::Rust => "Rust",
+            Language::JavaScript => "JavaScript",
+            Language::Python => "Python",
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -68,15 +93,17 @@ enum Source {
     /// The user's own image, which is built from a Dockerfile if there is one.
     Application,
     EmbeddedModule,
-    RustProject,
+    ModuleProject(Language),
 }
 
 fn template_info(template: Template) -> TemplateInfo {
-    use Source::{Application, EmbeddedModule, Image, RustProject};
+    use Source::{Application, EmbeddedModule, Image, ModuleProject};
     let (description, text, source) = match template {
         Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule),
         Template::Web => ("an HTTP service from an image", templates::WEB, Application),
-        Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject),
+        Template::Wasm => {
+            ("a Wasm service in Rust, JavaScript or Python", templates::WASM, ModuleProject(Language::Rust))
+        }
         Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Application),
         Template::Worker => ("a process without a port", templates::WORKER, Application),
         Template::Job => ("a scheduled job", templates::JOB, Application),
@@ -96,7 +123,13 @@ fn template_info(template: Template) -> TemplateInfo {
 impl TemplateInfo {
     /// The service.toml for this project. Only comments contain the name, so the file also works under another name.
     fn text(&self, project: &Label) -> String {
-        self.text.replace("{project}", project.as_str())
+        let text = self.text.replace("{project}", project.as_str());
+        match self.source {
+            Source::ModuleProject(Language::JavaScript | Language::Python) => text.replace(RUST_OUTPUT_DIRECTORY, "./"),
+            Source::ModuleProject(Language::Rust) | Source::Image | Source::Application | Source::EmbeddedModule => {
+                text
+            }
+        }
     }
 
     /// As [`text`](Self::text), but an application is built from the Dockerfile in `directory`, if there is one.
@@ -118,7 +151,9 @@ impl TemplateInfo {
         match self.source {
             Source::Image | Source::Application => &[],
             Source::EmbeddedModule => scaffold::HELLO_MODULE,
-            Source::RustProject => scaffold::RUST_PROJECT,
+            Source::ModuleProject(Language::Rust) => scaffold::RUST_PROJECT,
+            Source::ModuleProject(Language::JavaScript) => scaffold::JAVASCRIPT_PROJECT,
+            Source::ModuleProject(Language::Python) => scaffold::PYTHON_PROJECT,
         }
     }
 
@@ -128,7 +163,10 @@ impl TemplateInfo {
             Source::Image | Source::Application => vec![deploy_command(path)],
             // This is the first project of a new user, who has no server yet.
             Source::EmbeddedModule => vec![up_command(path)],
-            Source::RustProject => vec![build_command(path), deploy_command(path)],
+            Source::ModuleProject(Language::Rust) => vec![build_command(path), deploy_command(path)],
+            Source::ModuleProject(Language::JavaScript | Language::Python) => {
+                vec![format!("sh {}", path.with_file_name("build.sh").display()), deploy_command(path)]
+            }
         };
         [secrets::commands(&self.project(project)), steps].concat()
     }
@@ -151,7 +189,7 @@ struct InitOutput {
 
 pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     let Some(template) = args.template else { return list(output) };
-    let result = apply_template(template, &args.file, args.force)?;
+    let result = apply_template(template, args.language, &args.file, args.force)?;
 
     if output.json {
         output.print_json("file", &result);
@@ -170,8 +208,22 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     exit_success()
 }
 
-fn apply_template(template: Template, path: &Path, force: bool) -> Result<InitOutput, Failure> {
-    let info = template_info(template);
+fn apply_template(
+    template: Template,
+    language: Option<Language>,
+    path: &Path,
+    force: bool,
+) -> Result<InitOutput, Failure> {
+    let mut info = template_info(template);
+    match (language, &mut info.source) {
+        (None, _) => {}
+        (Some(language), Source::ModuleProject(default)) => *default = language,
+        (Some(_), _) => {
+            let failure = Failure::invalid_input("--language applies only to the `wasm` template");
+            return Err(failure.with_fix("remove it, or run `orca init wasm --language LANGUAGE`"));
+        }
+    }
+
     if force || !scaffold::exists(path) {
         return create_project(&info, path, force);
     }
@@ -211,7 +263,7 @@ fn create_project(info: &TemplateInfo, path: &Path, force: bool) -> Result<InitO
             .with_fix("move it, or use another directory: orca init hello --file hello/service.toml"));
     }
 
-    // An existing Rust project only needs the service.toml, and /dev/stdout is not in a project directory.
+    // An existing project only needs the service.toml, and /dev/stdout is not in a project directory.
     let skips_project_files = conflict.is_some() || directory == Path::new("/dev");
     let extra = if skips_project_files { &[] } else { info.files() };
     let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| write_failure(&path, &error))?;
@@ -219,13 +271,15 @@ fn create_project(info: &TemplateInfo, path: &Path, force: bool) -> Result<InitO
     let mut files = created.keep();
     files.insert(0, path.to_owned());
 
-    let mut notes = Vec::from_iter(conflict.map(|other| {
-        format!(
-            "{} already exists, so no Rust project was created. Set `module` in {} to the path of your component.",
+    let mut notes = Vec::new();
+    if let (Some(other), Source::ModuleProject(language)) = (conflict, info.source) {
+        notes.push(format!(
+            "{} already exists, so no {} project was created. Set `module` in {} to the path of your component.",
             other.display(),
+            language.name(),
             path.display()
-        )
-    }));
+        ));
+    }
     if info.source == Source::Image && find_dockerfile(directory).is_some() {
         notes.push(format!("To add the application of the Dockerfile, run `orca init web --file {}`.", path.display()));
     }
@@ -359,14 +413,14 @@ mod tests {
         let original = "project = 'shop'\n[[service]]\nname = 'api'\nimage = 'api:${TAG}' # no final newline";
         let path = project_with_files(root.path(), &[("service.toml", original), (".env", "TAG=1\n")]);
 
-        let result = apply_template(Template::Postgres, &path, false).unwrap();
+        let result = apply_template(Template::Postgres, None, &path, false).unwrap();
         assert_eq!(result.next_commands[0], "orca secrets generate POSTGRES_PASSWORD --project shop");
         assert!(result.notes[0].contains("DATABASE_URL = \"postgres://"), "{result:?}");
         assert_eq!(Vec::from_iter(read_project(&path).services.keys().map(Label::as_str)), ["api", "postgres"]);
 
         let appended = std::fs::read_to_string(&path).unwrap();
         assert!(appended.starts_with(original), "{appended}");
-        assert!(apply_template(Template::Postgres, &path, false).is_err());
+        assert!(apply_template(Template::Postgres, None, &path, false).is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), appended);
     }
 
@@ -377,7 +431,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             let path = project_with_files(root.path(), &[("service.toml", original)]);
 
-            let failure = apply_template(Template::Web, &path, false).unwrap_err();
+            let failure = apply_template(Template::Web, None, &path, false).unwrap_err();
             assert!(failure.message.contains("already exists"), "{failure:?}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), original);
         }
@@ -388,7 +442,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = project_with_files(root.path(), &[("Dockerfile", "FROM node:22\nEXPOSE 3000\n")]);
         for template in [Template::Web, Template::Worker, Template::Job, Template::Redis] {
-            apply_template(template, &path, false).unwrap();
+            apply_template(template, None, &path, false).unwrap();
         }
 
         for service in read_project(&path).services.values() {
@@ -401,7 +455,7 @@ mod tests {
 
     #[test]
     fn the_rust_project_is_named_after_the_module_of_its_template() {
-        let manifest: toml::Table = include_str!("init/Cargo.toml.in").parse().unwrap();
+        let manifest: toml::Table = include_str!("init/rust/Cargo.toml.in").parse().unwrap();
         let name = manifest["package"]["name"].as_str().unwrap();
         assert!(templates::WASM.contains(&format!("\"./target/wasm32-wasip2/release/{name}.wasm\"")));
     }

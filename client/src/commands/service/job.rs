@@ -5,6 +5,7 @@
 mod attached;
 mod input;
 mod logged;
+mod module;
 pub mod output;
 mod run;
 mod wait;
@@ -16,6 +17,7 @@ use orca_model::id::ServiceName;
 use orca_model::input::InputMode;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::time::Timestamp;
 use orca_wire::message::call;
 use serde::Serialize;
 
@@ -121,6 +123,12 @@ async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> R
     let JobRunArgs { service, detach } = args;
     let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&service).await?;
+    if session.status(Some(service.clone())).await?.services.iter().any(|status| status.module) {
+        let due = Timestamp(request_attempt(&session, &service, Vec::new(), false, None).await?);
+        let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout, input: None };
+        return module::report_run(&run, due, detach).await;
+    }
+
     if detach {
         let number = request_attempt(&session, &service, Vec::new(), false, None).await?;
         match output.json {

@@ -237,6 +237,11 @@ fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Tex
         moved => format!("  WebSockets moved: {}.", format_thousands(moved)),
     };
 
+    let terminated = match during.terminated {
+        0 => String::new(),
+        terminated => format!("  Terminated instances: {}.", format_thousands(terminated)),
+    };
+
     let (style, outcome) = match receipt.failed_requests() {
         0 => (TextStyle::Green, "Done".to_owned()),
         failed => (TextStyle::Yellow, format!("Finished with {}", count(failed, "failed request"))),
@@ -264,6 +269,7 @@ fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Tex
             )
             .append(TextStyle::Plain, p99)
             .append(cut, format!("  Cut connections: {}.", format_thousands(during.interrupted)))
+            .append(TextStyle::Red, terminated)
             .append(TextStyle::Plain, moved),
         Text::styled(TextStyle::Dim, commands),
     ]

@@ -109,6 +109,11 @@ fn fingerprint(spec: &BuildSpec, manifest: &Manifest) -> String {
     hex::encode(&hash.as_ref()[..16])
 }
 
+/// Identifies everything that determines the module at `path` in the result of a build. It has the form of a digest.
+pub fn module_fingerprint(spec: &BuildSpec, manifest: &Manifest, path: &str) -> String {
+    hex::encode(digest(&SHA256, format!("{} {path}", fingerprint(spec, manifest)).as_bytes()))
+}
+
 /// Whether the image of the old build cannot be assumed to be the result of the new one. Only the client knows whether
 /// another local directory has other files.
 pub fn needs_build(old: &BuildSpec, new: &BuildSpec) -> bool {

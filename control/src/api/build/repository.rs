@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use orca_model::spec::{Project, Settings, Source};
+use orca_model::spec::{Project, Settings};
 use orca_wire::message::client::Refused;
 
 use super::Build;
@@ -50,8 +50,8 @@ pub async fn build_project(
             true => Box::pin(build.build_repository()).await?,
             false => Box::pin(build.build_directory(tree, directory.to_owned())).await?,
         };
+        built.apply_to(&mut service.source);
         warnings.extend(built.warnings);
-        service.source = Source::Image(built.image);
     }
     Ok(warnings.into_iter().collect())
 }

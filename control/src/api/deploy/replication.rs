@@ -97,7 +97,7 @@ pub async fn ensure_stored(core: &Core, from: RaftId, digest: &str) -> KeepModul
 }
 
 async fn fetch_if_missing(core: &Core, from: RaftId, digest: &str) -> Result<(), CopyError> {
-    if core.blobs.has(digest)? {
+    if core.blobs.reserve(digest)? {
         return Ok(());
     }
 
@@ -125,6 +125,16 @@ async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, CopyErr
 
     upload.finish().await?;
     Ok(true)
+}
+
+/// Continuously removes the modules of revisions that are no longer retained.
+pub async fn remove_unused_modules(core: Arc<Core>) -> Infallible {
+    const SWEEP_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        crate::api::module::remove_unused(&core).await;
+    }
 }
 
 /// Continuously fetches modules that the state references and this server lacks.

@@ -116,17 +116,17 @@ fn replicas(view: View<'_>) -> Vec<(Labels, Replica<'_>)> {
             .services
             .get(&placement.service)
             .and_then(|deployed| deployed.revisions.get(&placement.revision));
-        let container =
-            record.map(|record| &record.spec).filter(|spec| !spec.is_module() && report.phase.has_process());
+        let running = record.map(|record| &record.spec).filter(|_| report.phase.has_process());
 
         let mut labels = service_labels(&placement.service);
         labels.extend([("replica", id.to_string()), ("node", view.state.node_name(placement.node))]);
         let error_lines = node_report.symptoms.as_ref().and_then(|symptoms| symptoms.error_line_totals.as_ref());
         let replica = Replica {
             report,
-            // A container uses no memory only until its first measurement.
-            usage: container.map(|_| report.usage).filter(|usage| usage.memory.0 > 0),
-            limits: container.map(|spec| spec.resources).unwrap_or_default(),
+            // A replica uses no memory only until its first measurement.
+            usage: running.map(|_| report.usage).filter(|usage| usage.memory.0 > 0),
+            // The limits of a module apply to each instance.
+            limits: running.filter(|spec| !spec.is_module()).map(|spec| spec.resources).unwrap_or_default(),
             symptoms: node_report.symptoms.as_ref().and_then(|symptoms| symptoms.replicas.get(id)),
             error_lines: error_lines.map(|totals| totals.get(id).copied().unwrap_or(0)),
         };

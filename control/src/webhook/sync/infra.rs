@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use orca_cluster::plan::webhook::may_prune;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
@@ -29,13 +28,12 @@ use super::{
     retry_while_unavailable, suspension,
 };
 use crate::api::build::repository::{PushedSource, build_project};
-use crate::api::deploy;
+use crate::api::{deploy, module};
 use crate::auth::Caller;
 use crate::core::Core;
 use crate::git::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
 use crate::operation::deploy::AppliedDeploy;
 use crate::reader::RepositoryConfig;
-use crate::refusal::blob_refusal;
 use crate::webhook::webhook_caller;
 use crate::work;
 
@@ -328,7 +326,7 @@ impl InfraSource {
         }
 
         for (digest, bytes) in &config.modules {
-            upload_module(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
+            module::store_bytes(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
         }
 
         let mut changes = Vec::new();
@@ -406,13 +404,4 @@ fn changed_names(outcome: &PutOutcome) -> Vec<String> {
         ServiceOutcome::Unchanged { .. } => None,
     });
     changes.chain((!outcome.settings.is_empty()).then(|| "settings".to_owned())).collect()
-}
-
-async fn upload_module(core: &Core, caller: &Caller, digest: &str, bytes: &Bytes) -> Result<(), Refused> {
-    if core.blobs.has(digest).map_err(blob_refusal)? {
-        return Ok(());
-    }
-    let mut upload = deploy::receive_module(core, caller, digest, bytes.len() as u64).await?;
-    upload.push(bytes).await.map_err(blob_refusal)?;
-    deploy::store_module(core, upload).await.map(drop)
 }

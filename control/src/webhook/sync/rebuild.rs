@@ -2,10 +2,11 @@
 
 use orca_model::id::ServiceName;
 use orca_model::secret::TokenId;
-use orca_model::spec::{self, Project, Service};
+use orca_model::spec::{Project, Service};
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::{PushOutcome, PushResult, Webhook};
+use orca_wire::message::build::BuildResult;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
@@ -19,10 +20,10 @@ use crate::operation::deploy::AppliedDeploy;
 use crate::refusal::{invalid_request, no_service, operation_failed};
 use crate::webhook::webhook_caller;
 
-/// A service's specification with its new image.
+/// The result of a build, and the specification from which it was built.
 struct BuiltService {
     service: Service,
-    warnings: Vec<String>,
+    result: BuildResult,
 }
 
 /// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
@@ -72,15 +73,14 @@ pub async fn rebuild(
     report.into_prefixed_result(commit.as_ref())
 }
 
-/// Returns the commit, the announced commit if the branch lacks it, and the service's current specification with
-/// the new image.
+/// Returns the commit, the announced commit if the branch lacks it, and the build.
 async fn build_commit(
     core: &Core,
     caller: &Caller,
     name: &ServiceName,
     request: CommitSelector<'_>,
 ) -> Result<(Commit, Option<Commit>, BuiltService), Refused> {
-    let mut service = current_spec(&core.raft.state(), name)?;
+    let service = current_spec(&core.raft.state(), name)?;
     let build = Build::for_service(core, caller, &name.project, &service, false).await?;
     let mut build = build.ok_or_else(|| invalid_request("it no longer has a build".to_owned(), None))?;
 
@@ -94,9 +94,8 @@ async fn build_commit(
         }
     };
 
-    let built = Box::pin(build.build_commit(&checkout)).await?;
-    service.source = spec::Source::Image(built.image);
-    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), BuiltService { service, warnings: built.warnings }))
+    let result = Box::pin(build.build_commit(&checkout)).await?;
+    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), BuiltService { service, result }))
 }
 
 /// Changes only the image, so that a deploy during the build is not reverted.
@@ -110,13 +109,14 @@ async fn deploy_image(
     loop {
         attempts += 1;
         let state = core.raft.state();
-        let service = Service { source: built.service.source.clone(), ..current_spec(&state, name)? };
-        if service.build != built.service.build {
+        let mut service = current_spec(&state, name)?;
+        built.result.apply_to(&mut service.source);
+        if service.build != built.service.build || service.source.module_path() != built.service.source.module_path() {
             return Err(invalid_request("its build settings changed during the build".to_owned(), None));
         }
 
         let mut deploy = deploy_request(name, service, &state);
-        deploy.context.planned_warnings.clone_from(&built.warnings);
+        deploy.context.planned_warnings.clone_from(&built.result.warnings);
         match Box::pin(retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone()))).await {
             Ok(Response::Deployed { generation, outcome, .. }) => {
                 return Ok(AppliedDeploy { project: name.project.clone(), generation, outcome });
@@ -133,7 +133,9 @@ async fn deploy_image(
 /// Fetches the head of the branch, and checks its build and the deploy of a new image.
 pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiResult {
     let state = core.read().await?;
-    let service = Service { source: spec::Source::Image(future_image(name)), ..current_spec(&state, name)? };
+    let mut service = current_spec(&state, name)?;
+    let future_result = if service.is_module() { "0".repeat(64) } else { future_image(name) };
+    service.source.set_build_result(&future_result, Some(&future_result));
     let build = Build::for_service(core, caller, &name.project, &service, true).await?;
     let mut build = build.ok_or_else(|| invalid_request(format!("{name} no longer has a build"), None))?;
 

@@ -282,6 +282,7 @@ fn settings_secret() -> SecretName {
 /// A build that has neither files nor a repository.
 fn build(dry_run: bool) -> Request {
     Request::Build(Box::new(BuildRequest {
+        module: None,
         service: service(),
         spec: BuildSpec::default(),
         placement: Placement::default(),

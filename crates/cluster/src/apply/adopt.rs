@@ -448,6 +448,7 @@ impl StateChange<'_> {
         let record = self.schedule_record(service, cron)?;
         record.next = next;
         record.run = Some(run);
+        record.requested.take_if(|requested| *requested == run.due);
         Some(())
     }
 
@@ -464,7 +465,9 @@ impl StateChange<'_> {
         reason: String,
         next: Option<Timestamp>,
     ) -> Option<()> {
-        self.schedule_record(service, cron)?.next = next;
+        let record = self.schedule_record(service, cron)?;
+        record.next = next;
+        record.requested.take_if(|requested| *requested == due);
         self.record_run_outcome(
             service,
             cron,

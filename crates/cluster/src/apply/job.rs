@@ -2,6 +2,7 @@
 //! attempt is marked `ended` only when its container is known to have stopped, so it is always safe to start the next
 //! attempt after that.
 
+use orca_model::command::requirement::MODULE_RUNS;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
@@ -26,6 +27,11 @@ impl StateChange<'_> {
         input: Option<InputMode>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
+        let may_run_module = command.is_empty() && MODULE_RUNS.check(self.state.version).is_ok();
+        if may_run_module && self.active_service(name)?.spec().is_module() {
+            return self.request_module_run(name);
+        }
+
         let deployed = self.active_service(name)?;
         let refuse = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
 
@@ -78,6 +84,30 @@ impl StateChange<'_> {
         let number = attempt.number;
         self.emit(EventKind::RunRequested, Some(name), format!("{description} as attempt {number}"));
         Ok(Some(CommandDetail::Attempt(number)))
+    }
+
+    /// Adds a run to the first schedule of a module. A run has no attempt number, so its due time is returned instead.
+    fn request_module_run(&mut self, name: &ServiceName) -> Result<Option<CommandDetail>, Refusal> {
+        let due = Timestamp(self.at.0.saturating_add_signed(self.state.wall_clock_offset_ms));
+        let deployed = self.active_service(name)?;
+        let refuse = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
+
+        let Some(cron) = deployed.spec().schedules.first().map(|schedule| schedule.cron.clone()) else {
+            return refuse("it is a Wasm module without a schedule; add the trigger \"cron:…\"".to_owned());
+        };
+        if !deployed.is_scheduled() {
+            return refuse(format!("it is stopped; start it first: orca start {name}"));
+        }
+        if deployed.schedules.values().any(|record| record.run.is_some() || record.requested.is_some()) {
+            return refuse(format!("its previous run has not finished; follow it: orca logs {name} -f"));
+        }
+        let Some(record) = deployed.schedules.get_mut(&cron) else {
+            return refuse(format!("its schedule is not active; check it: orca status {name}"));
+        };
+
+        record.requested = Some(due);
+        self.emit(EventKind::RunRequested, Some(name), "run requested".to_owned());
+        Ok(Some(CommandDetail::Attempt(due.0)))
     }
 
     pub(super) fn stop_attempt(&mut self, name: &ServiceName, number: u64) -> Result<Option<CommandDetail>, Refusal> {

@@ -79,6 +79,10 @@ impl CronPass<'_> {
             return vec![Step::ResetSchedule { service, cron: cron.to_owned(), next }];
         }
 
+        if let Some(step) = self.decide_requested_run(cron, record) {
+            return vec![step];
+        }
+
         let Some(first_due) = record.next.filter(|at| *at <= now) else { return Vec::new() };
         // Find the newest due time that may still start, and the one after it. The search is short, because no schedule
         // is due more than once a minute.
@@ -121,6 +125,19 @@ impl CronPass<'_> {
         }
 
         steps
+    }
+
+    /// Starts the run that `orca job run` has requested, or skips it once it is too late. The schedule is not affected.
+    fn decide_requested_run(&self, cron: &str, record: &ScheduleRecord) -> Option<Step> {
+        let due = record.requested?;
+        let service = self.name.clone();
+        if self.view.wall_time().since(due) >= RUN_START_DELAY_MAX {
+            let reason = self.skip_reason(due, record);
+            return Some(Step::Skip { service, cron: cron.to_owned(), due, reason, next: record.next });
+        }
+
+        let replica = self.ready_replica(cron).filter(|_| record.run.is_none())?;
+        Some(Step::Run { service, cron: cron.to_owned(), due, replica, next: record.next })
     }
 
     /// The outcome of a run, or `None` while it may still be active.
@@ -201,6 +218,7 @@ impl CronPass<'_> {
 pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp, &'static str)> {
     let wall_time = view.wall_time();
     let records = services.iter().flat_map(|(_, deployed)| &deployed.schedules);
+    let requests = records.clone().filter_map(|(_, record)| Some(record.requested? + RUN_START_DELAY_MAX));
     let deadlines = records.filter_map(|(cron, record)| match record.next? {
         due if due > wall_time => Some(due),
         // The run waits for a replica, at most until the next run is due.
@@ -210,6 +228,7 @@ pub fn deadline(view: View<'_>, services: &ServiceList<'_>) -> Option<(Timestamp
             .filter(|at| *at > wall_time)
             .min(),
     });
+    let deadlines = deadlines.chain(requests.filter(|at| *at > wall_time));
     deadlines.min().map(|at| (view.inventory.clock().to_monotonic(at), "a schedule is due"))
 }
 

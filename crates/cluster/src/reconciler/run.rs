@@ -127,7 +127,12 @@ pub(super) mod tests {
             phase: DesiredPhase::Run,
             attach_timeout: None,
             input: None,
-            workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
+            workload: Workload::Module(DesiredModule {
+                path: String::new(),
+                digest: String::new(),
+                files_digest: None,
+                limits,
+            }),
             port: None,
             env: BTreeMap::new(),
             secrets: BTreeMap::new(),

@@ -549,7 +549,7 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     let later = reports + Duration::from_secs(10);
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
-    let pulling = PullProgress { bytes: 1, total: Some(2) };
+    let pulling = PullProgress::transfer(1, Some(2));
     node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
     assert!(!node.take_changed());
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));

@@ -9,8 +9,8 @@ use orca_model::resource::{GpuRequest, GpuVendor, Resources};
 use orca_model::spec::build::{BuildRepo, BuildSpec};
 use orca_model::spec::{
     AutoPromote, Check, Condition, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Job,
-    ModuleLimits, Placement, Probe, Registry, Release, Route, Scheme, SecretsAs, Service, ServiceBackup, Source,
-    Strategy, Volume, VolumeSource,
+    Module, ModuleLimits, Placement, Probe, Registry, Release, Route, Scheme, SecretsAs, Service, ServiceBackup,
+    Source, Strategy, Volume, VolumeSource,
 };
 use toml::Value;
 
@@ -68,9 +68,12 @@ pub(super) fn section(service: &Service) -> Section {
 
     table.set_unless_default("internal", *internal, false);
     match (source, build) {
-        (_, Some(build)) => table.add_table("build", build_table(build)),
+        (Source::Image(_), Some(_)) => {}
         (Source::Image(image), None) => table.set("image", image.as_str()),
-        (Source::Module(module), None) => write_module(&mut table, &module.path, limits),
+        (Source::Module(module), _) => write_module(&mut table, module, limits),
+    }
+    if let Some(build) = build {
+        table.add_table("build", build_table(build));
     }
 
     table.set_optional("port", port.map(u32::from));
@@ -148,7 +151,16 @@ fn secret_reference(name: &str) -> String {
     format!("${{secrets.{name}}}")
 }
 
-fn write_module(service: &mut Section, path: &str, limits: &ModuleLimits) {
+fn write_module(service: &mut Section, module: &Module, limits: &ModuleLimits) {
+    let path = module.path.as_str();
+    let files = module.files.iter().map(|(path, source)| {
+        let mut file = Section::default();
+        file.set("path", path.as_str());
+        file.set("source", source.as_str());
+        file
+    });
+    service.add_tables("file", files);
+
     // The memory limit is a copy of `resources.memory`.
     let ModuleLimits { memory, timeout, concurrency, outbound, host } = limits;
     let defaults = ModuleLimits { memory: *memory, ..ModuleLimits::default() };

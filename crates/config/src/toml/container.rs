@@ -13,8 +13,9 @@ use super::value::memory_size;
 use crate::env_file;
 
 /// Returns the options and the key path of each of their files.
-pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<KeyPath>) {
-    let (files, key_paths) = files(table).into_iter().unzip();
+pub(super) fn read(table: &mut Table<'_>, is_module: bool) -> (ContainerOptions, Vec<KeyPath>) {
+    // The files of a module are part of its source.
+    let (files, key_paths) = if is_module { Default::default() } else { files(table).into_iter().unzip() };
     let options = ContainerOptions {
         entrypoint: table.get("entrypoint").map(|item| owned_strings(item.arguments())),
         user: table.get("user").and_then(|item| user(&item)),

@@ -6,20 +6,21 @@ use std::time::Duration;
 use ::toml::de::DeValue;
 use orca_model::expansion::ENTRY_BYTES;
 use orca_model::id::Label;
-use orca_model::resource::{Cpu, Memory, Resources};
+use orca_model::resource::{Cpu, Resources};
 use orca_model::spec::build::PLACEHOLDER_IMAGE;
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::expose::{PortError, PortMapping};
 use orca_model::spec::template::Template;
 use orca_model::spec::{
-    AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module,
-    ModuleLimits, NfsExport, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme,
-    SecretsAs, Service, Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
+    AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HttpRequest, ModuleLimits,
+    NfsExport, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service,
+    Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
 };
 
 use super::budget::ROUTE_BYTES;
+use super::module;
 use super::table::{Item, Part, Table};
-use super::value::{arguments, memory_size};
+use super::value::{arguments, memory_size, small_size_limit};
 use super::{backup, build, container, depends_on, edge, release, scheduling, suggestion, timezone};
 use crate::env_file;
 
@@ -93,7 +94,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     }
 
     let (mut expose, exposed) = read_expose(table);
-    let (container, files) = container::read(table);
+    let (container, files) = container::read(table, is_module);
     for exposure in expose.values_mut() {
         exposure.limits = edge.port_limits;
     }
@@ -320,7 +321,7 @@ pub(super) fn allows_secrets(key_path: &[KeySegment]) -> bool {
     )
 }
 
-/// Reads the workload, which exactly one of four keys specifies.
+/// Reads the workload, which exactly one of four keys specifies. Only a module can also have a `build`.
 fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     const EXACTLY_ONE_HINT: &str = "a service must have exactly one of `image`, `module`, `build` and `template`";
 
@@ -329,7 +330,7 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     let mut first_key = None;
     for key in ["image", "module", "build", "template"] {
         let Some(item) = table.get(key) else { continue };
-        if let Some(first_key) = first_key {
+        if let Some(first_key) = first_key.filter(|first_key| (*first_key, key) != ("module", "build")) {
             item.report_conflict(format!("`{name}` has both `{first_key}` and `{key}`"), EXACTLY_ONE_HINT);
         }
 
@@ -337,9 +338,9 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
         match key {
             "image" => source = source.or(item.string().map(|text| Source::Image(text.to_owned()))),
             "module" => {
-                let (path, module_limits) = read_module(table, &item);
+                let (module, module_limits) = module::read(table, &item);
                 limits = module_limits;
-                source = source.or(path.map(|path| Source::Module(Module { path, digest: None })));
+                source = source.or(Some(Source::Module(module)));
             }
             "build" => source = source.or_else(|| Some(Source::Image(PLACEHOLDER_IMAGE.to_owned()))),
             _ => {
@@ -362,66 +363,9 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     }
 
     // A placeholder for an invalid value. It never leaves this module, because the error has been reported.
-    let source = source.unwrap_or_else(|| match first_key {
-        Some("module") => Source::Module(Module { path: "unknown.wasm".to_owned(), digest: None }),
-        Some(_) | None => Source::Image("unknown".to_owned()),
-    });
+    let source = source.unwrap_or_else(|| Source::Image("unknown".to_owned()));
 
     (source, limits)
-}
-
-/// Reads `module = "./api.wasm"`, or a table with the path and limits.
-fn read_module(table: &mut Table<'_>, item: &Item<'_>) -> (Option<String>, ModuleLimits) {
-    let defaults = ModuleLimits::default();
-    if !item.value.is_table() {
-        return (module_path(item), defaults);
-    }
-
-    table.table("module", |module| {
-        let path = match module.get("path") {
-            Some(item) => module_path(&item),
-            None => {
-                module.report_missing("path", "this module has no `path`", "add `path = \"./….wasm\"`");
-                None
-            }
-        };
-
-        let limits = ModuleLimits {
-            memory: defaults.memory,
-            timeout: module.seconds("timeout_secs").unwrap_or(defaults.timeout),
-            concurrency: module.count("max_concurrent").unwrap_or(defaults.concurrency),
-            outbound: read_strings(module, "outbound").into_iter().collect(),
-            host: host_limits(module),
-        };
-
-        (path, limits)
-    })
-}
-
-fn host_limits(module: &mut Table<'_>) -> HostLimits {
-    let defaults = HostLimits::DEFAULT;
-    let resources = module.count("max_resources").unwrap_or(defaults.resources);
-    HostLimits {
-        resources,
-        call_size: optional_size(module, "max_call_size").unwrap_or(defaults.call_size),
-        header_size: optional_size(module, "max_header_size").unwrap_or(defaults.header_size),
-        random_size: optional_size(module, "max_random_size").unwrap_or(defaults.random_size),
-    }
-}
-
-fn optional_size(table: &mut Table<'_>, key: &'static str) -> Option<Memory> {
-    table.get(key).and_then(|item| small_size_limit(&item))
-}
-
-fn module_path(item: &Item<'_>) -> Option<String> {
-    let text = item.string()?;
-    let is_path = text.ends_with(".wasm") || ["./", "../", "/"].iter().any(|start| text.starts_with(start));
-    if !is_path && !text.is_empty() {
-        let workaround = "download the component, and specify its path: `module = \"./api.wasm\"`";
-        item.report_unsupported("a module from a registry", workaround);
-        return None;
-    }
-    Some(text.to_owned())
 }
 
 fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
@@ -511,18 +455,6 @@ fn read_resources(table: &mut Table<'_>) -> Resources {
         let cpu = resources.get("cpu").and_then(|item| read_cpu(&item));
         Resources { memory, cpu, gpu: scheduling::gpu(resources) }
     })
-}
-
-/// Reads a small size limit, such as that of HTTP headers. The hint for a bare number suggests KiB instead of MiB.
-fn small_size_limit(item: &Item<'_>) -> Option<Memory> {
-    if let DeValue::Integer(number) = item.value
-        && let Ok(bytes) = number.as_str().parse::<u64>()
-    {
-        let kibibytes = if bytes < 1024 { bytes } else { bytes.div_ceil(1024) };
-        item.report_wrong_type("an amount of memory", Some(format!("write it with a unit: \"{kibibytes}Ki\"")));
-        return None;
-    }
-    memory_size(item)
 }
 
 /// Reads a number of CPUs, rounded to a thousandth.
@@ -1049,8 +981,4 @@ fn is_host_network(item: &Item<'_>) -> bool {
         return false;
     }
     item.word(&["host"]).is_some()
-}
-
-fn read_strings(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
-    table.get(key).iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect()
 }

@@ -49,6 +49,18 @@ fn smaller_unit_hint(text: &str) -> Option<String> {
     Some(format!("use a smaller unit: \"{scaled}{smaller}\""))
 }
 
+/// Reads a small size limit, such as that of HTTP headers. The hint for a bare number suggests KiB instead of MiB.
+pub(super) fn small_size_limit(item: &Item<'_>) -> Option<Memory> {
+    if let DeValue::Integer(number) = item.value
+        && let Ok(bytes) = number.as_str().parse::<u64>()
+    {
+        let kibibytes = if bytes < 1024 { bytes } else { bytes.div_ceil(1024) };
+        item.report_wrong_type("an amount of memory", Some(format!("write it with a unit: \"{kibibytes}Ki\"")));
+        return None;
+    }
+    memory_size(item)
+}
+
 /// Reads the command under `key`. The result is empty if the key is absent.
 pub(super) fn arguments(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
     table.get(key).iter().flat_map(Item::arguments).map(|(_, text)| text.to_owned()).collect()

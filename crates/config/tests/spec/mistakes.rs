@@ -1313,14 +1313,14 @@ secrets_as = "files"
               |
             4 | port = 80
               | ^^^^
-              = hint: Orca calls a module directly: it has no process, no port and no files
+              = hint: Orca calls a module directly: it has no process, no port and no volumes
 
             error: a module cannot have `command`
              --> service.toml:5:1
               |
             5 | command = ["x"]
               | ^^^^^^^
-              = hint: Orca calls a module directly: it has no process, no port and no files
+              = hint: Orca calls a module directly: it has no process, no port and no volumes
 
             error: a module does not support `tcp` probes
              --> service.toml:6:10
@@ -1334,7 +1334,7 @@ secrets_as = "files"
               |
             7 | secrets_as = "files"
               | ^^^^^^^^^^
-              = hint: Orca calls a module directly: it has no process, no port and no files
+              = hint: Orca calls a module directly: it has no process, no port and no volumes
         "#]],
     );
 }
@@ -2025,12 +2025,12 @@ template = "postgres"
                |        ^^^^^^
                = hint: remove it: a volume can grow as large as its disk
 
-            error: not supported yet: a module from a registry
+            error: this is neither a file nor a reference to a registry
               --> service.toml:15:10
                |
             15 | module = "ghcr.io/org/fn:1"
                |          ^^^^^^^^^^^^^^^^^^
-               = hint: download the component, and specify its path: `module = "./api.wasm"`
+               = hint: write a path, as in "./api.wasm", or a reference, as in "oci://ghcr.io/acme/api:1"
 
             error: not supported yet: a trigger `queue:`
               --> service.toml:16:13
@@ -2927,13 +2927,13 @@ fn init_on_a_module() {
     assert_errors(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\ninit = true\n",
         expect![[r#"
-        error: a module cannot have `init`
-         --> service.toml:4:1
-          |
-        4 | init = true
-          | ^^^^
-          = hint: Orca calls a module directly: it has no process, no port and no files
-    "#]],
+            error: a module cannot have `init`
+             --> service.toml:4:1
+              |
+            4 | init = true
+              | ^^^^
+              = hint: Orca calls a module directly: it has no process, no port and no volumes
+        "#]],
     );
     assert_key_errors(
         "init = \"no\"",

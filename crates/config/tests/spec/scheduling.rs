@@ -54,7 +54,7 @@ fn each_mistake_is_reported_once() {
         (WEB, "resources.cpu = 1\nautoscale = { max = 3, cpu = 100 }", "1 to 90 percent of `resources.cpu`"),
         (WEB, "autoscale = { max = 3, cpu = 70 }\nvolume = [{ name = \"d\", path = \"/d\" }]", "cannot share a volume"),
         (WORKER, "autoscale = { max = 3, requests_per_second = 10 }", "no requests are routed"),
-        (MODULE, "autoscale = { max = 3, cpu = 70 }", "is not measured"),
+        (MODULE, "autoscale = { max = 3, cpu = 70 }", "cannot be scaled by its CPU use"),
         (JOB, "autoscale = { max = 3, cpu = 70 }", "a job cannot have `autoscale`"),
     ] {
         let problems = project(&format!("{service_header}{keys}")).unwrap_err();

@@ -417,7 +417,7 @@ fn a_healthy_service_has_no_diagnosis() {
 #[test]
 fn a_requested_stop_takes_precedence_over_replica_progress() {
     let mut world = World::new("");
-    world.report("api", R7, Phase::Pulling).pulling = Some(PullProgress { bytes: 12_400_000, total: Some(80_100_000) });
+    world.report("api", R7, Phase::Pulling).pulling = Some(PullProgress::transfer(12_400_000, Some(80_100_000)));
     world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pulling 12.4 of 80.1 MB
           fix: none

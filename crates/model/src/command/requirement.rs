@@ -37,6 +37,8 @@ pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.g
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
 pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an image that belongs to a project");
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
+pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "building a module");
+pub const MODULE_RUNS: Requirement = Requirement::new(ClusterVersion::V3, "starting a scheduled module");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const REPOSITORY_REPAIR: Requirement = Requirement::new(ClusterVersion::V3, "`orca backup repair`");
@@ -460,6 +462,7 @@ fn window(value: &Window) -> Requirement {
         unserved: _,
         interrupted: _,
         drained_websockets: _,
+        terminated: _,
         p99_us: _,
         is_lower_bound: _,
     } = value;
@@ -486,6 +489,7 @@ fn counters(value: &Counters) -> Requirement {
         statuses: _,
         interrupted: _,
         drained_websockets: _,
+        terminated: _,
         latency: _,
         latency_total_us: _,
         unserved: _,

@@ -523,10 +523,19 @@ pub struct PullProgress {
     pub bytes: u64,
     /// The total size in bytes; null until the size of every layer is known.
     pub total: Option<u64>,
+    /// Whether a module is being compiled. `bytes` is then the share of its size that has been compiled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compiling: bool,
+}
+
+impl PullProgress {
+    pub fn transfer(bytes: u64, total: Option<u64>) -> PullProgress {
+        PullProgress { bytes, total, compiling: false }
+    }
 }
 
 impl fmt::Display for PullProgress {
-    /// Writes `pulling 12.4 of 80.1 MB`, or `unpacking 80.1 MB` when the download is complete.
+    /// Writes `pulling 12.4 of 80.1 MB`, `unpacking 80.1 MB` when the download is complete, or `compiling 13.5 MB, 40%`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, name, digits) = match self.total.unwrap_or(self.bytes) {
             0..=999_999 => (1e3, "kB", 0),
@@ -535,6 +544,11 @@ impl fmt::Display for PullProgress {
         };
         let bytes = self.bytes as f64 / unit;
         match self.total {
+            None if self.compiling => write!(f, "waiting to be compiled"),
+            Some(total) if self.compiling => {
+                let percent = self.bytes.saturating_mul(100).checked_div(total).unwrap_or(0);
+                write!(f, "compiling {:.digits$} {name}, {percent}%", total as f64 / unit)
+            }
             None => write!(f, "pulling, {bytes:.digits$} {name} so far"),
             Some(total) if self.bytes >= total => write!(f, "unpacking {bytes:.digits$} {name}"),
             Some(total) => write!(f, "pulling {bytes:.digits$} of {:.digits$} {name}", total as f64 / unit),
@@ -781,7 +795,7 @@ mod tests {
     }
 
     fn progress(bytes: u64, total: Option<u64>) -> String {
-        PullProgress { bytes, total }.to_string()
+        PullProgress::transfer(bytes, total).to_string()
     }
 
     #[test]
@@ -789,6 +803,10 @@ mod tests {
         assert_eq!(progress(12_400_000, Some(80_100_000)), "pulling 12.4 of 80.1 MB");
         assert_eq!(progress(90_000_000, Some(2_300_000_000)), "pulling 0.1 of 2.3 GB");
         assert_eq!(progress(12_400_000, None), "pulling, 12.4 MB so far");
+
+        let compilation = |bytes, total| PullProgress { bytes, total, compiling: true }.to_string();
+        assert_eq!(compilation(5_400_000, Some(13_500_000)), "compiling 13.5 MB, 40%");
+        assert_eq!(compilation(0, None), "waiting to be compiled");
         assert_eq!(progress(900_000, Some(900_000)), "unpacking 900 kB");
     }
 }

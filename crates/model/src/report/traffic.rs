@@ -126,6 +126,9 @@ pub struct Counters {
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "moved")]
     pub drained_websockets: u64,
+    /// Module instances that were terminated before they finished, because of a limit or the stop of their replica.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub terminated: u64,
     pub latency: Histogram,
     /// The sum of all latencies, in microseconds.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -320,6 +323,7 @@ impl Counters {
         }
         self.interrupted = self.interrupted.saturating_add(other.interrupted);
         self.drained_websockets = self.drained_websockets.saturating_add(other.drained_websockets);
+        self.terminated = self.terminated.saturating_add(other.terminated);
         self.latency.add(&other.latency);
         self.latency_total_us = self.latency_total_us.saturating_add(other.latency_total_us);
         self.unserved = self.unserved.saturating_add(other.unserved);
@@ -339,6 +343,7 @@ impl Counters {
             statuses,
             interrupted: self.interrupted.saturating_sub(earlier.interrupted),
             drained_websockets: self.drained_websockets.saturating_sub(earlier.drained_websockets),
+            terminated: self.terminated.saturating_sub(earlier.terminated),
             latency: self.latency.minus(&earlier.latency),
             latency_total_us: self.latency_total_us.saturating_sub(earlier.latency_total_us),
             unserved: self.unserved.saturating_sub(earlier.unserved),
@@ -494,6 +499,7 @@ mod tests {
             statuses: [u64::MAX; 5],
             interrupted: 1,
             drained_websockets: 0,
+            terminated: 0,
             latency: saturated,
             latency_total_us: 1,
             unserved: 0,

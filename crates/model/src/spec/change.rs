@@ -316,9 +316,17 @@ fn compare_source(change: &mut Change, old: &Source, new: &Source) {
             change.compare(Effect::Replace, "image", old, new, String::clone);
         }
         (Source::Module(old), Source::Module(new)) => {
-            let Module { path, digest } = new;
+            let Module { path, digest, built_from, files, files_digest } = new;
             if old.digest != *digest {
                 change.note(Effect::Replace, format!("module {path} content changed"));
+            }
+            if old.digest == *digest && old.built_from != *built_from {
+                change.note(Effect::Remember, "the module's source changed, with the same result");
+            }
+            if old.files_digest != *files_digest {
+                change.note(Effect::Replace, "the module's files changed");
+            } else if old.files != *files {
+                change.note(Effect::Remember, "the module's files have another source");
             }
             // A module with the same bytes at another path is the same module.
             change.compare(Effect::Remember, "module", &old.path, path, String::clone);

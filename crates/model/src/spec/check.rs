@@ -352,7 +352,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
             validator.reject_module_settings(limits, if job.is_some() { 0 } else { schedules.len() });
         }
         Source::Module(module) => {
-            validator.check_module(module);
+            validator.check_module(service, module);
             validator.reject_container_settings(service);
         }
     }

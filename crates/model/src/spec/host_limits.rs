@@ -15,6 +15,14 @@ pub struct HostLimits {
     pub header_size: Memory,
     /// The random bytes that one call returns.
     pub random_size: Memory,
+    /// The data in `/tmp`, of all instances of a replica together. From cluster version 3.
+    #[serde(skip_serializing_if = "is_default_tmp_size")]
+    pub tmp_size: Memory,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
+fn is_default_tmp_size(size: &Memory) -> bool {
+    *size == HostLimits::DEFAULT.tmp_size
 }
 
 impl HostLimits {
@@ -24,6 +32,7 @@ impl HostLimits {
         call_size: Memory(4 << 20),
         header_size: Memory(64 << 10),
         random_size: Memory(64 << 10),
+        tmp_size: Memory(64 << 20),
     };
     /// Enough for any component that `wasmtime serve` runs with its defaults.
     pub const MAX: HostLimits = HostLimits {
@@ -31,6 +40,7 @@ impl HostLimits {
         call_size: Memory(128 << 20),
         header_size: Memory(1 << 20),
         random_size: Memory(64 << 20),
+        tmp_size: Memory(4 << 30),
     };
     /// A request needs a few handles before the module runs.
     pub const RESOURCES_MIN: u32 = 16;
@@ -41,11 +51,12 @@ impl HostLimits {
     }
 
     /// Each size with its key in `[service.module]`.
-    pub fn sizes(&self) -> [(&'static str, Memory); 3] {
+    pub fn sizes(&self) -> [(&'static str, Memory); 4] {
         [
             ("max_call_size", self.call_size),
             ("max_header_size", self.header_size),
             ("max_random_size", self.random_size),
+            ("max_tmp_size", self.tmp_size),
         ]
     }
 }

@@ -150,6 +150,9 @@ pub struct Window {
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
     #[serde(rename = "moved")]
     pub drained_websockets: u64,
+    /// Module instances that were terminated before they finished, because of a limit or the stop of their replica.
+    #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
+    pub terminated: u64,
     pub p99_us: Option<u64>,
     /// Whether the counts are lower bounds, because a proxy was restarted or killed before it reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -227,6 +230,7 @@ impl Window {
             unserved: counters.unserved,
             interrupted: counters.interrupted,
             drained_websockets: counters.drained_websockets,
+            terminated: counters.terminated,
             p99_us: counters.latency.quantile(0.99).map(|p99| u64::try_from(p99.as_micros()).unwrap_or(u64::MAX)),
             is_lower_bound: *is_lower_bound,
         }

@@ -148,7 +148,7 @@ impl ImageSender {
                         stream.send_bytes(&chunk).await?;
                         range.start += length;
                         bytes += length;
-                        progress(PullProgress { bytes, total });
+                        progress(PullProgress::transfer(bytes, total));
                     }
                 }
             }

@@ -18,7 +18,7 @@ use orca_model::id::ServiceName;
 use orca_model::image_access::ImageUser;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::registry::RegistryLogin;
-use orca_model::spec::{BuildSpec, Placement};
+use orca_model::spec::{BuildSpec, Placement, Source};
 use serde::{Deserialize, Serialize};
 
 use super::refused::Refused;
@@ -41,6 +41,10 @@ pub struct BuildRequest {
     /// `[gitops] allow_hosts` of the settings that are deployed with this build. Only an admin's list has an effect.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allow_hosts: BTreeSet<String>,
+    /// The path of a component in the last stage. The build then produces a module instead of an image. From cluster
+    /// version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub module: Option<String>,
 }
 
 /// From the leader to the client.
@@ -65,13 +69,23 @@ pub enum BuildMessage {
 /// The result of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildResult {
+    /// For a module, the fingerprint of its source.
     pub image: String,
+    /// The digest of a module. It is a placeholder while the build is needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub module: Option<String>,
     pub outcome: BuildOutcome,
     /// Present if the source is a repository.
     pub commit: Option<String>,
     /// The warnings about files that the server checked out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+impl BuildResult {
+    pub fn apply_to(&self, source: &mut Source) {
+        source.set_build_result(&self.image, self.module.as_deref());
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +133,9 @@ pub struct Job {
     /// The owner of the image, whose access also limits the images that the Dockerfile may name. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_user: Option<ImageUser>,
+    /// See [`BuildRequest::module`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub module: Option<String>,
 }
 
 impl fmt::Debug for Job {
@@ -140,6 +157,10 @@ pub enum NodeMessage {
         line: String,
     },
     Done,
+    /// Replaces `Done` in the build of a module. The component follows as raw bytes.
+    Module {
+        size: u64,
+    },
     Failed {
         reason: String,
     },

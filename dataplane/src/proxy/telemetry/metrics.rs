@@ -40,6 +40,7 @@ struct CounterValues {
     statuses: [u64; 5],
     interrupted: u64,
     drained_websockets: u64,
+    terminated: u64,
     latency: [u64; HISTOGRAM_BUCKETS],
     latency_total_us: u64,
     defects: BTreeMap<ResponseDefect, u64>,
@@ -73,6 +74,7 @@ impl Default for CounterValues {
             statuses: [0; 5],
             interrupted: 0,
             drained_websockets: 0,
+            terminated: 0,
             latency: [0; HISTOGRAM_BUCKETS],
             latency_total_us: 0,
             defects: BTreeMap::new(),
@@ -134,6 +136,12 @@ impl CounterSet {
         self.0.lock().samples.entry(replica).or_default().record(record);
     }
 
+    pub fn record_termination(&self) {
+        let mut values = self.0.lock();
+        values.mark_changed();
+        values.terminated += 1;
+    }
+
     pub fn record_defect(&self, defect: ResponseDefect) {
         let mut values = self.0.lock();
         values.mark_changed();
@@ -148,7 +156,7 @@ impl CounterSet {
     fn read(&self) -> Counters {
         let mut values = self.0.lock();
         values.is_changed = false;
-        if values.requests == 0 && values.defects.is_empty() {
+        if values.requests == 0 && values.terminated == 0 && values.defects.is_empty() {
             return Counters::default();
         }
 
@@ -157,6 +165,7 @@ impl CounterSet {
             statuses: values.statuses,
             interrupted: values.interrupted,
             drained_websockets: values.drained_websockets,
+            terminated: values.terminated,
             latency: Histogram::from_counts(values.latency.to_vec()),
             latency_total_us: values.latency_total_us,
             unserved: 0,

@@ -37,6 +37,8 @@ struct Build {
     service: ServiceName,
     spec: BuildSpec,
     placement: Placement,
+    /// The path of the component in the last stage, if the service is a module.
+    module: Option<String>,
     /// Absent for a repository, which a server checks out.
     context: Option<Context>,
     rebuild: bool,
@@ -91,12 +93,13 @@ impl Builds {
                     service: name,
                     spec: spec.clone(),
                     placement: service.placement.clone(),
+                    module: service.source.module_path().map(str::to_owned),
                     context,
                     rebuild,
                     allow_hosts: allow_hosts.clone(),
                 };
                 let (built, _) = Box::pin(build.request(session, output, true)).await?;
-                files.set_image(&build.service, &built.image);
+                files.set_build_result(&build.service, &built);
                 builds.push((build, built));
             }
         }
@@ -154,22 +157,24 @@ impl Builds {
 
     /// Builds the missing images. The image of a repository is set again, because its branch may have moved.
     pub async fn run(self, session: &Session, output: &Output, files: &mut ProjectFiles) -> Result<(), Failure> {
-        let mut rebuilt: Vec<(String, Placement)> = Vec::new();
+        let mut finished: Vec<(BuildResult, Placement)> = Vec::new();
         for (build, planned) in self.0 {
             let service = &build.service;
             let started = Instant::now();
-            // Without `--rebuild`, the server finds the image that was built for an earlier service.
-            let key = (planned.image.clone(), build.placement.clone());
-            let (built, bytes_sent) = match planned.outcome {
-                BuildOutcome::Needed if rebuilt.contains(&key) => {
-                    (BuildResult { outcome: BuildOutcome::Unchanged, ..planned }, 0)
+            let earlier = finished
+                .iter()
+                .find(|(built, placement)| built.image == planned.image && *placement == build.placement);
+            let (built, bytes_sent) = match (planned.outcome, earlier) {
+                (BuildOutcome::Needed, Some((earlier, _))) => {
+                    (BuildResult { outcome: BuildOutcome::Unchanged, module: earlier.module.clone(), ..planned }, 0)
                 }
-                BuildOutcome::Needed => Box::pin(build.request(session, output, false)).await?,
-                BuildOutcome::Built | BuildOutcome::Unchanged => (planned, 0),
+                (BuildOutcome::Needed, None) => Box::pin(build.request(session, output, false)).await?,
+                (BuildOutcome::Built | BuildOutcome::Unchanged, _) => (planned, 0),
             };
-            files.set_image(service, &built.image);
-            if build.rebuild {
-                rebuilt.push((built.image.clone(), build.placement.clone()));
+            files.set_build_result(service, &built);
+            // In the other cases, the server finds the image that was built for an earlier service.
+            if build.rebuild || built.module.is_some() {
+                finished.push((built.clone(), build.placement.clone()));
             }
 
             let is_new = built.outcome == BuildOutcome::Built;
@@ -199,6 +204,7 @@ impl Build {
             dry_run,
             rebuild: self.rebuild,
             allow_hosts: self.allow_hosts.clone(),
+            module: self.module.clone(),
         };
         let mut stream = session.stream(&Request::Build(Box::new(request))).await?;
         stream.allow_long_pauses();

@@ -19,8 +19,21 @@ pub const HELLO_MODULE: &[TemplateFile] =
     &[TemplateFile { name: "hello.wasm", content: include_bytes!("../../../../../examples/hello/hello.wasm") }];
 
 pub const RUST_PROJECT: &[TemplateFile] = &[
-    TemplateFile { name: "Cargo.toml", content: include_bytes!("Cargo.toml.in") },
-    TemplateFile { name: "src/lib.rs", content: include_bytes!("lib.rs.in") },
+    TemplateFile { name: "Cargo.toml", content: include_bytes!("rust/Cargo.toml.in") },
+    TemplateFile { name: "src/lib.rs", content: include_bytes!("rust/lib.rs.in") },
+];
+
+pub const JAVASCRIPT_PROJECT: &[TemplateFile] = &[
+    TemplateFile { name: "app.js", content: include_bytes!("javascript/app.js.in") },
+    TemplateFile { name: "build.sh", content: include_bytes!("javascript/build.sh.in") },
+    TemplateFile { name: "package.json", content: include_bytes!("javascript/package.json.in") },
+    TemplateFile { name: "wit/world.wit", content: include_bytes!("javascript/world.wit.in") },
+];
+
+pub const PYTHON_PROJECT: &[TemplateFile] = &[
+    TemplateFile { name: "app.py", content: include_bytes!("python/app.py.in") },
+    TemplateFile { name: "build.sh", content: include_bytes!("python/build.sh.in") },
+    TemplateFile { name: "requirements.txt", content: include_bytes!("python/requirements.txt.in") },
 ];
 
 /// The first of the files that exists in `directory` with different content.

@@ -21,9 +21,9 @@ use crate::spec::public_dns::PublicDns;
 use crate::spec::template::Template;
 use crate::spec::{
     Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
-    Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PlacementStrategy,
-    PortLimits, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service,
-    ServiceBackup, Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
+    Host, HostAccess, HostLimits, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement,
+    PlacementStrategy, PortLimits, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs,
+    Service, ServiceBackup, Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
 };
 
 /// The requirement of `cluster.toml`.
@@ -369,7 +369,18 @@ pub fn service(value: &Service) -> Requirement {
 
 fn source(value: &Source) -> Requirement {
     match value {
-        Source::Image(_) | Source::Module(Module { path: _, digest: _ }) => Requirement::NONE,
+        Source::Image(_) => Requirement::NONE,
+        Source::Module(module @ Module { path: _, digest: _, built_from, files, files_digest: _ }) => {
+            Requirement::all([
+                Requirement::when(
+                    module.registry_reference().is_some(),
+                    ClusterVersion::V3,
+                    "a module from a registry",
+                ),
+                Requirement::when(!files.is_empty(), ClusterVersion::V3, "a module with files"),
+                built_from.as_ref().map_or(Requirement::NONE, |_| super::MODULE_BUILDS),
+            ])
+        }
     }
 }
 
@@ -516,7 +527,10 @@ fn cron(text: &str) -> Requirement {
 fn module_limits(value: &ModuleLimits) -> Requirement {
     let ModuleLimits { memory: _, timeout: _, concurrency: _, outbound: _, host } = value;
     let subject = "a module's `max_resources`, `max_call_size`, `max_header_size` or `max_random_size`";
-    Requirement::when(!host.is_default(), ClusterVersion::V2, subject)
+    Requirement::all([
+        Requirement::when(!host.is_default(), ClusterVersion::V2, subject),
+        Requirement::when(host.tmp_size != HostLimits::DEFAULT.tmp_size, ClusterVersion::V3, "`max_tmp_size`"),
+    ])
 }
 
 fn registry(value: &Registry) -> Requirement {

@@ -33,10 +33,7 @@ impl BuildSpec {
 
 impl SpecValidator {
     pub(super) fn check_build(&mut self, service: &Service, build: &BuildSpec) {
-        if service.is_module() {
-            self.add("build", "only a container can be built").point_at_key().related_to(&["module"]);
-        }
-        if service.registry.is_some() {
+        if service.registry.is_some() && !service.is_module() {
             self.add("registry", "`registry` has no effect with `build`")
                 .with_hint("remove it; for a private base image, pull it on the nodes first")
                 .point_at_key()

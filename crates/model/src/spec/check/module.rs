@@ -1,11 +1,17 @@
 //! Validation of Wasm modules: their limits and schedules, and the keys that apply only to modules or only to containers.
 
+use std::collections::BTreeMap;
+
 use super::{
     CONCURRENCY_MAX, DURATION_MAX, KeyPath, Kind, OUTBOUND_MAX, SCHEDULES_MAX, SpecValidator, TIMEOUT_MIN, cron,
 };
-use crate::spec::paths::FILE_PATH_LENGTH_MAX;
+use crate::spec::module::TEMPORARY_DIRECTORY;
+use crate::spec::paths::{FILE_PATH_LENGTH_MAX, check_file_path, is_within};
 use crate::spec::template::SECRET_REFERENCE_PREFIX;
 use crate::spec::{Host, HostAccess, HostError, HostLimits, Module, ModuleLimits, SecretsAs, Service, image};
+
+/// The entries of `[[service.file]]`. A directory counts once.
+const MODULE_FILES_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 enum OutboundHostError {
@@ -31,32 +37,60 @@ impl SpecValidator {
         }
     }
 
-    pub(super) fn check_module(&mut self, module: &Module) {
-        let Module { path, digest } = module;
-        if path.is_empty()
-            || path.contains('\0')
-            || path.contains(SECRET_REFERENCE_PREFIX)
-            || path.len() > FILE_PATH_LENGTH_MAX
-        {
+    pub(super) fn check_module(&mut self, service: &Service, module: &Module) {
+        let Module { path, digest, built_from, files, files_digest } = module;
+        if !is_local_path(path) {
             self.add("module.path", "this is not a valid file path")
                 .with_hint("specify a component: `module = \"./api.wasm\"`");
         }
-        if digest.as_deref().is_some_and(|digest| !image::is_sha256(digest)) {
+
+        match module.registry_reference() {
+            Some(_) if service.build.is_some() => {
+                self.add("module.path", "a module cannot be both pulled from a registry and built")
+                    .with_hint("remove `build`, or specify the component's path in the result of the build")
+                    .related_to(&["build"]);
+            }
+            Some(reference) => {
+                if let Err(problem) = image::check(reference) {
+                    self.add("module.path", problem.to_string()).with_hint("for example \"oci://ghcr.io/acme/api:1\"");
+                }
+            }
+            None if service.registry.is_some() => {
+                self.add("registry", "a module cannot have `registry` unless it is pulled from one")
+                    .point_at_key()
+                    .with_hint("remove it, or write `module = \"oci://HOST/NAME:TAG\"`")
+                    .related_to(&["module"]);
+            }
+            None => {}
+        }
+
+        if [digest, files_digest, built_from].into_iter().flatten().any(|digest| !image::is_sha256(digest)) {
             self.push("module.digest", "a digest must have 64 characters from 0-9 and a-f".to_owned());
+        }
+        self.check_module_files(files);
+    }
+
+    fn check_module_files(&mut self, files: &BTreeMap<String, String>) {
+        self.check_count("file", files.len(), MODULE_FILES_MAX, "files and directories");
+        for (path, source) in files.iter().take(MODULE_FILES_MAX) {
+            if let Err(problem) = check_module_file(path, files.keys()) {
+                self.push("file", problem);
+            } else if !is_local_path(source) {
+                self.push("file", format!("the source of `{path}` is not a valid file path"));
+            }
         }
     }
 
     /// Rejects settings that apply only to containers.
     pub(super) fn reject_container_settings(&mut self, service: &Service) {
-        let Service { command, port, secrets_as, volumes, registry, host, init, .. } = service;
+        let Service { command, port, secrets_as, volumes, host, init, .. } = service;
         let HostAccess { privileged, network } = *host;
-        let hint = "Orca calls a module directly: it has no process, no port and no files";
+        let hint = "Orca calls a module directly: it has no process, no port and no volumes";
         for (is_set, key) in [
             (!command.is_empty(), "command"),
             (port.is_some(), "port"),
             (*secrets_as == SecretsAs::Files, "secrets_as"),
             (!volumes.is_empty(), "volume"),
-            (registry.is_some(), "registry"),
             (privileged, "privileged"),
             (network, "network"),
             (init.is_some(), "init"),
@@ -112,6 +146,26 @@ impl SpecValidator {
                     .with_hint("for example \"api.example.com\" or \"*.example.com:8443\"");
             }
         }
+    }
+}
+
+fn is_local_path(path: &str) -> bool {
+    (1..=FILE_PATH_LENGTH_MAX).contains(&path.len()) && !path.contains('\0') && !path.contains(SECRET_REFERENCE_PREFIX)
+}
+
+/// Checks the path at which an instance finds a file or directory. `all_paths` may include it.
+fn check_module_file<'a>(path: &str, mut all_paths: impl Iterator<Item = &'a String>) -> Result<(), String> {
+    check_file_path(path).map_err(|problem| format!("`{path}`: {problem}"))?;
+    if path != "/" && path[1..].split('/').any(|name| matches!(name, "" | "." | "..")) {
+        return Err(format!("`{path}` must not contain `.`, `..`, or a repeated or trailing `/`"));
+    }
+    if is_within(path, TEMPORARY_DIRECTORY) {
+        return Err(format!("`{path}` is in `{TEMPORARY_DIRECTORY}`, which is empty for each instance"));
+    }
+
+    match all_paths.find(|other| *other != path && is_within(path, other)) {
+        Some(parent) => Err(format!("`{path}` is inside `{parent}`, which is also listed; use separate paths")),
+        None => Ok(()),
     }
 }
 

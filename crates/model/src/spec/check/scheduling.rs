@@ -82,7 +82,7 @@ impl SpecValidator {
             None => (CPU_MAX.0 / 10, "one CPU"),
         };
         if service.is_module() {
-            self.add("autoscale.cpu", "the CPU use of a module is not measured")
+            self.add("autoscale.cpu", "a module cannot be scaled by its CPU use")
                 .with_hint("scale on `requests_per_second`")
                 .related_to(&["module"]);
         } else if !(1..=max).contains(&percent) {

@@ -1,19 +1,14 @@
-//! Outbound requests of modules. A module can reach the services of its project by name, and the hosts that its service
-//! lists. All other requests are refused before any DNS lookup.
+//! The HTTP requests of modules.
 //!
-//! A listed host is reached only at a public address or in a network of `[policy] allow_outbound`. The connection uses
-//! the address that was checked, so a DNS change cannot bypass the check. No policy opens the cluster's container addresses.
-//!
-//! The data plane ([`Services`]) selects the replica of a service in the same way as for clients. The request is in
-//! flight until its response is read, so a drain waits for it. Other modules are called in this process. Recursive
-//! calls are bounded by `max_concurrent` and by the limit of open requests.
+//! The data plane ([`Services`](orca_dataplane::Services)) selects the replica of a service in the same way as for clients.
+//! The request is in flight until its response is read, so a drain waits for it. Other modules are called in this
+//! process. Recursive calls are bounded by `max_concurrent` and by the limit of open requests.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -22,17 +17,11 @@ use http::uri::{PathAndQuery, Scheme, Uri};
 use http::{Method, Request, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use hyper_util::rt::TokioIo;
-use ipnet::IpNet;
 use orca_dataplane::mesh::Duplex;
-use orca_dataplane::{
-    Attempts, Body, BodyError, ModuleError, ModuleResponse, RequestTrace, SelectedReplica, Services, WhenBusy,
-};
-use orca_model::id::{Label, ServiceName};
+use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, RequestTrace, SelectedReplica, WhenBusy};
+use orca_model::id::ServiceName;
 use orca_model::network::path;
 use orca_model::network::path::PathProblem;
-use orca_model::spec::outbound::is_permitted;
-use parking_lot::RwLock;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -42,7 +31,8 @@ use tokio_rustls::TlsConnector;
 use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
-use orca_logs::{Source, Writer};
+use super::pool::{Connection, ConnectionKey, IDLE_TIMEOUT, IDLE_TIMEOUT_WITHOUT_RETRY, Peer, Pool};
+use super::{Access, Denial, normalize_host};
 
 /// Maximum concurrent requests of one replica. Further requests wait until one finishes or their module times out.
 const CONNECTIONS_MAX: usize = 256;
@@ -51,52 +41,27 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout for a replica. It is short, because the replica is on the local network and another may respond.
 const REPLICA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The networks in `[policy] allow_outbound`. All replicas of a node share the set, so a change applies to their next
-/// requests.
-pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
-
-/// The outbound rules and state shared by the requests of one replica.
-pub(super) struct Policy {
-    /// The external hosts in the `outbound` list of the service.
-    listed: BTreeSet<String>,
-    allowed_networks: AllowedNetworks,
-    project: Label,
-    services: Services,
-    log: Writer,
-    connections: Arc<Semaphore>,
+/// The client that the instances of one replica share. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct HttpClient {
+    access: Arc<Access>,
+    pool: Pool,
+    requests: Arc<Semaphore>,
 }
 
-impl Policy {
-    pub(super) fn new(
-        listed: BTreeSet<String>,
-        allowed_networks: AllowedNetworks,
-        project: Label,
-        services: Services,
-        log: Writer,
-    ) -> Policy {
-        Policy {
-            listed,
-            allowed_networks,
-            project,
-            services,
-            log,
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        }
+impl HttpClient {
+    pub(crate) fn new(access: Arc<Access>) -> HttpClient {
+        HttpClient { access, pool: Pool::default(), requests: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
     }
 
-    async fn send(
-        &self,
-        request: Request<WasiBody>,
-        options: Option<RequestOptions>,
-    ) -> Result<ResponseAndDriver, Error> {
+    async fn send(&self, request: Request<WasiBody>, options: RequestOptions) -> Result<Response<WasiBody>, Error> {
         let target = Target::from_uri(request.uri())?;
-        let options = options.unwrap_or_default();
         let destination = self.destination(&target).await?;
-        let permit = Arc::clone(&self.connections).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&self.requests).acquire_owned().await.expect("the semaphore is never closed");
 
         // As in the proxy, a request waits for a service that temporarily has no replica.
         let hold_time = match &destination {
-            Destination::Service(service) => self.services.hold(service),
+            Destination::Service(service) => self.access.services.hold(service),
             Destination::External(_) => Duration::ZERO,
         };
         let timeout_max = CONNECT_TIMEOUT + hold_time;
@@ -112,70 +77,100 @@ impl Policy {
         }
 
         let trace = RequestTrace::new(&request);
-        let routing = async {
-            match destination {
-                Destination::Service(service) => {
-                    let (routed, selected) = self.route_to_service(&target, &service, request).await?;
-                    Ok::<_, Error>((routed, Some(selected)))
-                }
-                Destination::External(address) => {
-                    let stream = connect(address).await.map_err(Error::Connect)?;
-                    Ok((RoutedRequest::Connected(target.apply_tls(stream).await?, request.into()), None))
-                }
-            }
-        };
+        let mut idle_max = if is_repeatable(&request) { IDLE_TIMEOUT } else { IDLE_TIMEOUT_WITHOUT_RETRY };
+        let (result, connection, selected) = loop {
+            let routing = self.route(&target, &destination, request, idle_max);
+            let (routed, selected) =
+                timeout(connect_timeout, routing).await.map_err(|_| Error::ConnectionTimeout)??;
 
-        let (routed, selected) = timeout(connect_timeout, routing).await.map_err(|_| Error::ConnectionTimeout)??;
-        let result = match routed {
-            RoutedRequest::Connected(stream, request) => exchange(stream, *request, &options).await,
-            RoutedRequest::Called(pending_response) => {
-                self.await_module_response(&target, pending_response, &options).await.map(|response| {
+            match routed {
+                RoutedRequest::Connected(mut connection, sent) => {
+                    match exchange(&mut connection, *sent, &options).await {
+                        Err(ExchangeError::Closed(returned)) => {
+                            request = *returned;
+                            idle_max = Duration::ZERO;
+                        }
+                        Err(ExchangeError::Failed(error)) => break (Err(error), None, selected),
+                        Ok(response) => break (Ok(response), Some(connection), selected),
+                    }
+                }
+                RoutedRequest::Called(pending_response) => {
+                    let result = self.await_module_response(&target, pending_response, &options).await;
                     // A response to HEAD has no body, as on a real connection, where hyper removes it.
-                    let response = if is_head { response.map(|_| Body::empty()) } else { response };
-                    (response, Box::new(async { Ok(()) }) as ConnectionDriver)
-                })
+                    let result =
+                        result.map(|response| if is_head { response.map(|_| Body::empty()) } else { response });
+                    break (result, None, selected);
+                }
             }
         };
 
         if let Some(selected) = &selected {
-            selected.count(&trace, result.as_ref().ok().map(|(response, _)| response.status()));
+            selected.count(&trace, result.as_ref().ok().map(Response::status));
         }
-
-        let (response, driver) = result?;
+        let response = result?;
         if let Some(selected) = &selected {
             selected.record_success();
         }
 
-        let idle_timeout = options.between_bytes_timeout;
-        let guard = RequestGuard { _permit: permit, _selected: selected };
-        Ok((
-            response.map(|body| ResponseBody { body, idle_timeout, idle_timer: None, _guard: guard }.boxed_unsync()),
-            driver,
-        ))
+        Ok(response.map(|body| {
+            let mut body = ResponseBody {
+                body,
+                idle_timeout: options.between_bytes_timeout,
+                idle_timer: None,
+                connection: connection.map(|connection| (self.pool.clone(), connection)),
+                _guard: RequestGuard { _permit: permit, _selected: selected },
+            };
+            if body.is_end_stream() {
+                body.release_connection();
+            }
+            body.boxed_unsync()
+        }))
     }
 
     /// Resolves the destination of a request, if it is permitted.
     async fn destination(&self, target: &Target) -> Result<Destination, Error> {
-        // The host is a service (`store`), or a service and its project (`store.shop`).
-        let (service, project) = target.host.split_once('.').unwrap_or((&target.host, self.project.as_str()));
-        let service = Label::new(project).and_then(|project| Ok(ServiceName::new(project, Label::new(service)?)));
-        if let Some(service) = service.ok().and_then(|service| self.services.resolve(&service, &self.project)) {
+        let Target { tls, host, port } = target;
+        if let Some(service) = self.access.find_service(host) {
             return Ok(Destination::Service(service));
         }
-
-        if !is_listed(&self.listed, target) {
-            let problem = "it is not a service of this project, and not listed in `outbound`";
-            return Err(self.refuse(target, problem, Error::HttpRequestDenied));
+        if let Err(denial) = self.access.check_listed(host, *port, &[if *tls { 443 } else { 80 }]) {
+            return Err(self.refuse(target, &denial.to_string(), Error::HttpRequestDenied));
         }
 
-        match permitted_address(target, &self.allowed_networks).await {
-            // A network in `allow_outbound`, such as 10.0.0.0/8, may include the containers of all projects.
-            Ok(address) if self.services.is_container_address(address.ip()) => {
-                let problem = "its address is in `container_cidr`; call the service by its name";
-                Err(self.refuse(target, problem, Error::DestinationIpProhibited))
+        let addresses = tokio::net::lookup_host((host.as_str(), *port)).await.map_err(|error| {
+            self.refuse(target, &format!("its name does not resolve ({error})"), Error::DestinationIpProhibited)
+        })?;
+        let mut denial = Denial::NotPublic;
+        for address in addresses {
+            match self.access.check_address(address.ip()) {
+                Ok(()) => return Ok(Destination::External(address)),
+                Err(error) => denial = error,
             }
-            Ok(address) => Ok(Destination::External(address)),
-            Err(problem) => Err(self.refuse(target, &problem.to_string(), Error::DestinationIpProhibited)),
+        }
+        Err(self.refuse(target, &denial.to_string(), Error::DestinationIpProhibited))
+    }
+
+    /// Uses a connection from the pool if it has been idle for less than `idle_max`.
+    async fn route(
+        &self,
+        target: &Target,
+        destination: &Destination,
+        request: Request<Body>,
+        idle_max: Duration,
+    ) -> Result<(RoutedRequest, Option<SelectedReplica>), Error> {
+        match destination {
+            Destination::Service(service) => {
+                let (routed, selected) = self.route_to_service(target, service, request, idle_max).await?;
+                Ok((routed, Some(selected)))
+            }
+            Destination::External(address) => {
+                let key = target.connection_key(Peer::External(*address));
+                let connection = match self.pool.take(&key, idle_max).await {
+                    Some(connection) => connection,
+                    None => target.open_connection(key, connect(*address).await.map_err(Error::Connect)?).await?,
+                };
+                Ok((RoutedRequest::Connected(connection, request.into()), None))
+            }
         }
     }
 
@@ -186,15 +181,17 @@ impl Policy {
         target: &Target,
         service: &ServiceName,
         mut request: Request<Body>,
+        idle_max: Duration,
     ) -> Result<(RoutedRequest, SelectedReplica), Error> {
+        let services = &self.access.services;
         let trace = RequestTrace::new(&request);
         let started = Instant::now();
         let mut attempts = Attempts::default();
         loop {
             // Subscribes before the lookup, so that no later change is missed.
-            let changed = self.services.changed();
-            let Some(selected) = self.services.choose(service, attempts.avoided()) else {
-                if timeout_at(started + self.services.hold(service), changed).await.is_err() {
+            let changed = services.changed();
+            let Some(selected) = services.choose(service, attempts.avoided()) else {
+                if timeout_at(started + services.hold(service), changed).await.is_err() {
                     let problem = "the service has no ready replica";
                     return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                 }
@@ -206,6 +203,11 @@ impl Policy {
             let is_repeated = attempts.avoided().contains(&selected.replica());
             match selected.is_module() {
                 false => {
+                    let key = target.connection_key(Peer::Replica(selected.replica()));
+                    if let Some(connection) = self.pool.take(&key, idle_max).await {
+                        return Ok((RoutedRequest::Connected(connection, request.into()), selected));
+                    }
+
                     let connected = timeout(REPLICA_CONNECT_TIMEOUT, selected.connect()).await;
                     // The replica was removed from the routing tables or changed its address, which may have been
                     // reassigned. The result does not apply to the current replicas.
@@ -216,7 +218,7 @@ impl Policy {
                     let error = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                         Ok(stream) => {
                             return Ok((
-                                RoutedRequest::Connected(target.apply_tls(stream).await?, request.into()),
+                                RoutedRequest::Connected(target.open_connection(key, stream).await?, request.into()),
                                 selected,
                             ));
                         }
@@ -258,7 +260,7 @@ impl Policy {
         options: &RequestOptions,
     ) -> Result<Response<Body>, Error> {
         let response = with_response_timeout(options, pending_response).await?.map_err(|error| {
-            self.log.line(Source::Orca, &format!("request to {target} failed: {error}"));
+            self.access.report(&format!("request to {target} failed: {error}"));
             match error {
                 ModuleError::Busy | ModuleError::NodeMemory => Error::ConnectionLimitReached,
                 ModuleError::Unavailable => Error::DestinationUnavailable,
@@ -272,7 +274,7 @@ impl Policy {
 
     /// Writes the reason for a refusal to the module's log, and returns `error`.
     fn refuse(&self, target: &Target, problem: &str, error: Error) -> Error {
-        self.log.line(Source::Orca, &format!("request to {target} refused: {problem}"));
+        self.access.report(&format!("request to {target} refused: {problem}"));
         error
     }
 }
@@ -295,19 +297,21 @@ struct Target {
 impl Target {
     fn from_uri(uri: &Uri) -> Result<Target, Error> {
         let tls = uri.scheme() == Some(&Scheme::HTTPS);
-        let host = uri.host().ok_or(Error::HttpRequestUriInvalid)?;
-        let host = host.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.').to_ascii_lowercase();
+        let host = normalize_host(uri.host().ok_or(Error::HttpRequestUriInvalid)?);
         let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
         Ok(Target { tls, host, port })
     }
 
-    async fn apply_tls(&self, stream: Box<dyn Duplex>) -> Result<Box<dyn Duplex>, Error> {
-        if !self.tls {
-            return Ok(stream);
+    fn connection_key(&self, peer: Peer) -> ConnectionKey {
+        ConnectionKey { peer, tls_name: self.tls.then(|| self.host.clone()) }
+    }
+
+    async fn open_connection(&self, key: ConnectionKey, mut stream: Box<dyn Duplex>) -> Result<Connection, Error> {
+        if self.tls {
+            let name = ServerName::try_from(self.host.clone()).map_err(|_| Error::HttpRequestUriInvalid)?;
+            stream = Box::new(TlsConnector::from(tls_config()).connect(name, stream).await.map_err(Error::Tls)?);
         }
-        let name = ServerName::try_from(self.host.clone()).map_err(|_| Error::HttpRequestUriInvalid)?;
-        let stream = TlsConnector::from(tls_config()).connect(name, stream).await.map_err(Error::Tls)?;
-        Ok(Box::new(stream))
+        Ok(Connection::open(key, stream).await?)
     }
 }
 
@@ -323,44 +327,6 @@ async fn connect(address: SocketAddr) -> io::Result<Box<dyn Duplex>> {
     // Requests are written whole, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
-}
-
-/// Whether a list such as `api.example.com`, `*.example.com:8443` names the target. An entry without a port means
-/// the default port of the scheme.
-fn is_listed(list: &BTreeSet<String>, target: &Target) -> bool {
-    let default_port = if target.tls { 443 } else { 80 };
-    list.iter().any(|entry| {
-        let (host, port) = match entry.rsplit_once(':') {
-            Some((host, port)) if !host.contains(':') => (host, port.parse().unwrap_or(default_port)),
-            _ => (entry.as_str(), default_port),
-        };
-        let host_matches = match host.strip_prefix("*.") {
-            // At least one label must precede the dot, as in routes.
-            Some(suffix) => target.host.strip_suffix(suffix).is_some_and(|rest| rest.len() > 1 && rest.ends_with('.')),
-            None => host == target.host,
-        };
-        host_matches && port == target.port
-    })
-}
-
-/// The reason why a listed host has no address that a module may connect to.
-#[derive(Debug, thiserror::Error)]
-enum AddressError {
-    #[error("its name does not resolve ({0})")]
-    Unresolved(io::Error),
-    #[error(
-        "its name does not resolve to a public address; an admin can allow a private network with `[policy] \
-         allow_outbound` in cluster.toml"
-    )]
-    NotPublic,
-}
-
-/// Resolves the target to its first address that is public or in an allowed network.
-async fn permitted_address(target: &Target, allowed_networks: &AllowedNetworks) -> Result<SocketAddr, AddressError> {
-    let mut addresses =
-        tokio::net::lookup_host((target.host.as_str(), target.port)).await.map_err(AddressError::Unresolved)?;
-    let allowed_networks = allowed_networks.read();
-    addresses.find(|address| is_permitted(&allowed_networks, address.ip())).ok_or(AddressError::NotPublic)
 }
 
 /// Uses the host's CAs, which are loaded once, when a module first needs them.
@@ -382,13 +348,12 @@ fn tls_config() -> Arc<ClientConfig> {
     Arc::clone(config)
 }
 
-/// Drives the connection while the response is read, and completes when it closes.
-type ConnectionDriver = Box<dyn Future<Output = Result<(), Error>> + Send>;
-type ResponseAndDriver = (Response<WasiBody>, ConnectionDriver);
+/// The second part is for a client whose connection has no task of its own.
+type ResponseAndDriver = (Response<WasiBody>, Box<dyn Future<Output = Result<(), Error>> + Send>);
 
 /// A request with a resolved destination.
 enum RoutedRequest {
-    Connected(Box<dyn Duplex>, Box<Request<Body>>),
+    Connected(Connection, Box<Request<Body>>),
     /// The module is called when this is polled.
     Called(ModuleResponse),
 }
@@ -425,34 +390,36 @@ fn resolve_path(request: &mut Request<Body>) -> Result<(), PathProblem> {
     Ok(())
 }
 
-/// Sends one request on a connection that is not reused.
+/// Whether a request can be sent again after it may have arrived.
+fn is_repeatable(request: &Request<Body>) -> bool {
+    request.method().is_safe() && request.body().is_end_stream()
+}
+
+enum ExchangeError {
+    /// The server has closed an idle connection, and the request can be sent on a new one.
+    Closed(Box<Request<Body>>),
+    Failed(Error),
+}
+
 async fn exchange(
-    stream: Box<dyn Duplex>,
+    connection: &mut Connection,
     request: Request<Body>,
     options: &RequestOptions,
-) -> Result<(Response<Body>, ConnectionDriver), Error> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let mut connection = Box::pin(connection);
-    let pending_response = async {
-        // `connection` must be polled for the response to arrive.
-        let mut sending = std::pin::pin!(sender.send_request(request));
-        let mut is_closed = false;
-        std::future::poll_fn(|context| {
-            if let Poll::Ready(response) = sending.as_mut().poll(context) {
-                return Poll::Ready(response.map_err(Error::from));
-            }
-            if !is_closed {
-                let result = ready!(connection.as_mut().poll(context));
-                is_closed = true;
-                result?;
-            }
-            sending.as_mut().poll(context).map_err(Error::from)
-        })
-        .await
+) -> Result<Response<Body>, ExchangeError> {
+    let is_copy_needed = connection.is_reused() && is_repeatable(&request);
+    let (head, body) = request.into_parts();
+    let copy = is_copy_needed.then(|| Request::from_parts(head.clone(), Body::empty()));
+
+    let sending = connection.sender.try_send_request(Request::from_parts(head, body));
+    let mut error = match with_response_timeout(options, sending).await.map_err(ExchangeError::Failed)? {
+        Ok(response) => return Ok(response.map(Body::from)),
+        Err(error) => error,
     };
 
-    let response = with_response_timeout(options, pending_response).await??;
-    Ok((response.map(Body::from), Box::new(async move { connection.await.map_err(Error::from) })))
+    match error.take_message().or(copy).filter(|_| connection.is_reused()) {
+        Some(request) => Err(ExchangeError::Closed(request.into())),
+        None => Err(ExchangeError::Failed(error.into_error().into())),
+    }
 }
 
 /// Applies the response timeout that the module set. Without one, the module's own deadline applies.
@@ -468,7 +435,17 @@ struct ResponseBody {
     body: Body,
     idle_timeout: Option<Duration>,
     idle_timer: Option<Pin<Box<tokio::time::Sleep>>>,
+    /// Returned to the pool at the end of the body.
+    connection: Option<(Pool, Connection)>,
     _guard: RequestGuard,
+}
+
+impl ResponseBody {
+    fn release_connection(&mut self) {
+        if let Some((pool, connection)) = self.connection.take() {
+            pool.put(connection);
+        }
+    }
 }
 
 impl http_body::Body for ResponseBody {
@@ -478,6 +455,9 @@ impl http_body::Body for ResponseBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             self.idle_timer = None;
+            if frame.is_none() || self.body.is_end_stream() {
+                self.release_connection();
+            }
             return Poll::Ready(frame.map(|frame| {
                 frame.map_err(|error| match error {
                     BodyError::Broken(error) => Error::from(error),
@@ -502,18 +482,18 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// The outbound side of one instance.
-pub(super) struct Outbound(pub(super) Arc<Policy>);
-
-impl WasiHttpHooks for Outbound {
+impl WasiHttpHooks for HttpClient {
     fn send_request(
         &mut self,
         request: Request<WasiBody>,
         options: Option<RequestOptions>,
         _problem: Box<dyn Future<Output = Result<(), Error>> + Send>,
     ) -> Box<dyn Future<Output = Result<ResponseAndDriver, Error>> + Send> {
-        let policy = Arc::clone(&self.0);
-        Box::new(async move { policy.send(request, options).await })
+        let client = self.clone();
+        Box::new(async move {
+            let response = client.send(request, options.unwrap_or_default()).await?;
+            Ok::<ResponseAndDriver, _>((response, Box::new(async { Ok(()) })))
+        })
     }
 
     // The next three methods match the defaults, but do not log a warning for each request to an unreachable host.
@@ -533,6 +513,8 @@ impl WasiHttpHooks for Outbound {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -553,7 +535,9 @@ mod tests {
             ("https://api.example.com@10.0.0.1/", false),
         ] {
             let target = Target::from_uri(&url.parse().unwrap()).unwrap();
-            assert_eq!(is_listed(&list, &target), listed, "{url} is {target:?}");
+            let result =
+                super::super::check_listed(&list, &target.host, target.port, &[if target.tls { 443 } else { 80 }]);
+            assert_eq!(result.is_ok(), listed, "{url} is {target:?}");
         }
     }
 
