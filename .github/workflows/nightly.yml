@@ -25,6 +25,7 @@ jobs:
           - long data
           - long postgres-backup
           - long availability
+          - long wasm
           - long stream
           - long node-add
           - long init

@@ -36,6 +36,8 @@ const CHECKS: [(&str, &str, &[&str]); 3] = [
 const WEB: &str = "client/web";
 /// The npm project with the libraries that the scripts in `tests/lifecycle` import.
 const NODE_LIBRARIES: &str = "tests/source/node";
+/// The npm project with the application of `cargo xtask long wasm`.
+const WASM_APPLICATION: &str = "tests/wasm";
 
 pub fn check_scripts(root: &Path) -> Result<()> {
     let mut files = tidy::files(root)?;
@@ -54,7 +56,19 @@ pub fn check_scripts(root: &Path) -> Result<()> {
     ["lint", "typecheck"].into_iter().try_for_each(|script| npm(&web, &["run", "--silent", script]))?;
 
     ensure_packages(&root.join(NODE_LIBRARIES))?;
-    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/lifecycle"])
+    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/lifecycle"])?;
+
+    let application = root.join(WASM_APPLICATION);
+    ensure_packages(&application)?;
+    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/wasm"])?;
+    let mut eslint = Command::new(std::path::absolute(web.join("node_modules/.bin/eslint"))?);
+    run(eslint.current_dir(application).args([
+        "--max-warnings",
+        "0",
+        "--config",
+        "../../client/web/eslint.config.js",
+        ".",
+    ]))
 }
 
 /// Installs ESLint, TypeScript and Playwright.

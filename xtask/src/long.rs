@@ -13,9 +13,11 @@ mod nixpacks;
 mod operations;
 mod postgres_backup;
 mod proxy;
+mod script;
 mod symptoms;
 mod templates;
 mod vm;
+mod wasm;
 mod web;
 
 use std::fs;
@@ -60,6 +62,9 @@ pub enum Task {
     /// Back up a large PostgreSQL database under writes, measure the longest stall and the disk use, and restore and verify
     /// each backup. Tests the `orca` in ORCA_TEST_BINARY if it is set
     PostgresBackup(postgres_backup::Arguments),
+    /// Test JavaScript and Python components with PostgreSQL on two machines. Downloads jco, componentize-py and
+    /// PostgreSQL. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    Wasm,
     /// Test point-in-time recovery with PostgreSQL 15 and 18, which are downloaded with micromamba, DNS records and the
     /// floating address. Tests the `orca` in ORCA_TEST_BINARY if it is set
     Availability {
@@ -165,6 +170,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Recovery => lifecycle::test_recovery(root),
         Task::PostgresBackup(arguments) => postgres_backup::test(root, &arguments),
         Task::Availability { only } => availability::test(root, &only),
+        Task::Wasm => wasm::test(root),
         Task::NodeAdd => test_node_add(root),
         Task::Init => test_init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),

@@ -1,0 +1,67 @@
+//! Runs the shell scripts that test Orca on systemd machines. `tests/availability/common.sh` lists what they expect.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::cargo::run;
+use crate::directory::recreate_directory;
+use crate::image;
+use crate::packages::{ensure_machine_programs, ensure_package};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
+
+pub struct Scripts {
+    root: PathBuf,
+    /// For downloads and results.
+    pub output: PathBuf,
+    orca: PathBuf,
+    search_path: OsString,
+}
+
+impl Scripts {
+    /// `name` is that of the output directory.
+    pub fn prepare(root: &Path, name: &str) -> Result<Scripts> {
+        // A build can replace this program, after which its path is no longer reported.
+        let xtask = std::env::current_exe()?;
+        ensure_machine_programs()?;
+        image::build(root)?;
+        let orca = super::orca_under_test(root, "it")?;
+
+        let output = std::path::absolute(root.join(target(root)).join(name))?;
+        let search_path = install_programs(&output.join("bin"), &orca, &xtask)?;
+        Ok(Scripts { root: std::path::absolute(root)?, output, orca, search_path })
+    }
+
+    pub fn build_postgres_image(&self, major: &str) -> Result<()> {
+        ensure_package("busybox", "busybox-static")?;
+        run(Command::new(self.root.join("tests/postgres/image.sh")).arg(major).arg(&self.output))
+    }
+
+    /// `path` is relative to the repository root.
+    pub fn command(&self, path: &str) -> Command {
+        let mut script = Command::new(self.root.join(path));
+        script.current_dir(&self.root).env("PATH", &self.search_path).env(ORCA_BINARY_VARIABLE, &self.orca);
+        script.env("SLOT", std::env::var("ORCA_BED_SLOT").unwrap_or_else(|_| "0".to_owned()));
+        script.env("BED_DIR", self.root.join("target/cluster"));
+        script
+    }
+}
+
+/// Creates `orca` and `bed` in the directory, and returns a PATH that starts with it.
+fn install_programs(directory: &Path, orca: &Path, xtask: &Path) -> Result<OsString> {
+    recreate_directory(directory)?;
+    symlink(orca, directory.join("orca"))?;
+    symlink(xtask, directory.join("xtask"))?;
+
+    let bed = directory.join("bed");
+    fs::write(&bed, "#!/bin/sh\nexec xtask cluster \"$@\"\n")?;
+    fs::set_permissions(&bed, fs::Permissions::from_mode(0o755))?;
+
+    let inherited = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::iter::once(directory.to_owned()).chain(std::env::split_paths(&inherited));
+    Ok(std::env::join_paths(directories)?)
+}

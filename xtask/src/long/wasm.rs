@@ -1,0 +1,21 @@
+//! Tests components from the JavaScript and Python toolchains on two systemd machines, with PostgreSQL.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::script::Scripts;
+use crate::cargo::run;
+use crate::packages::ensure_package;
+
+const POSTGRES_MAJOR: &str = "18";
+
+pub fn test(root: &Path) -> Result<()> {
+    let scripts = Scripts::prepare(root, "long-wasm")?;
+    ensure_package("npm", "npm")?;
+    scripts.build_postgres_image(POSTGRES_MAJOR)?;
+
+    let components = scripts.output.join("components");
+    run(scripts.command("tests/wasm/build.sh").arg(&components))?;
+    run(scripts.command("tests/wasm/cluster.sh").arg(&components).env("POSTGRES_MAJOR", POSTGRES_MAJOR))
+}
