@@ -14,7 +14,7 @@ use orca_model::backup::VolumeName;
 use orca_model::desired::DesiredReplica;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
-use orca_transfer::directory::{self, ChunkReader, QUEUE_LENGTH, TreeSender, receive_pass, send_pass};
+use orca_transfer::directory::{self, ChunkConsumer, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
@@ -213,10 +213,8 @@ async fn receive(
         directories.push((volume.clone(), docker.create_location(volume, location).await?));
     }
 
-    let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
     let (result_sender, mut result_receiver) = mpsc::channel(1);
-    spawn_blocking(move || {
-        let mut reader = ChunkReader::new(queue_receiver);
+    let writer = ChunkConsumer::start(move |mut reader| {
         loop {
             let result = directories.iter().try_for_each(|(volume, directory)| {
                 let result = receive_pass(directory, &mut reader);
@@ -224,7 +222,7 @@ async fn receive(
             });
             let is_last = result.is_err() || directories.is_empty();
             if result_sender.blocking_send(result).is_err() || is_last {
-                return;
+                return Ok(());
             }
         }
     });
@@ -232,7 +230,7 @@ async fn receive(
     let Stream { sender, receiver } = stream;
     let forward_chunks = async {
         while let Some(bytes) = receiver.next_bytes().await? {
-            if queue.send(bytes).await.is_err() {
+            if !writer.send(bytes).await {
                 // The thread has failed, and `report_passes` returns its error.
                 std::future::pending::<()>().await;
             }

@@ -47,7 +47,7 @@ use self::send::Sink;
 pub use self::send::{TreeSender, measure};
 
 /// The number of chunks, of 64 KiB each, that may wait between the stream and the thread.
-pub const QUEUE_LENGTH: usize = 16;
+const QUEUE_LENGTH: usize = 16;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends a tree as the initial content of a volume. The inner error is a failure to read it.
@@ -161,17 +161,37 @@ impl Sink for ChunkWriter {
     }
 }
 
+/// Passes received chunks to a function on a blocking thread, which reads them as one stream.
+#[derive(Debug)]
+pub struct ChunkConsumer<T> {
+    queue: mpsc::Sender<Bytes>,
+    task: JoinHandle<io::Result<T>>,
+}
+
+impl<T: Send + 'static> ChunkConsumer<T> {
+    pub fn start(consume: impl FnOnce(ChunkReader) -> io::Result<T> + Send + 'static) -> ChunkConsumer<T> {
+        let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
+        let task = spawn_blocking(move || consume(ChunkReader { queue_receiver, chunk: Bytes::new() }));
+        ChunkConsumer { queue, task }
+    }
+
+    /// Returns `false` if the function has ended. [`finish`](Self::finish) then returns the reason.
+    pub async fn send(&self, chunk: Bytes) -> bool {
+        self.queue.send(chunk).await.is_ok()
+    }
+
+    /// Ends the function's input, and waits for its result.
+    pub async fn finish(self) -> io::Result<T> {
+        drop(self.queue);
+        self.task.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    }
+}
+
 /// The receiving thread's end of the queue.
 #[derive(Debug)]
 pub struct ChunkReader {
     queue_receiver: mpsc::Receiver<Bytes>,
     chunk: Bytes,
-}
-
-impl ChunkReader {
-    pub fn new(queue_receiver: mpsc::Receiver<Bytes>) -> ChunkReader {
-        ChunkReader { queue_receiver, chunk: Bytes::new() }
-    }
 }
 
 impl Read for ChunkReader {

@@ -10,12 +10,10 @@ use orca_wire::Stream;
 use orca_wire::message::copy::{CopyError, CopyMessage, CopySummary};
 use orca_wire::stream::{Item, StreamError};
 use rustix::io::Errno;
-use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use super::inode::Inode;
 use super::resolve::Resolved;
-use super::{ChunkReader, ExtractOptions, PassReader, QUEUE_LENGTH, TreeSender, extract};
+use super::{ChunkConsumer, ExtractOptions, PassReader, TreeSender, extract};
 
 /// A file or a directory to send.
 #[derive(Debug)]
@@ -88,14 +86,12 @@ impl Destination {
             Some(_) | None => return Err(ReceiveError::Stream(StreamError::Ended)),
         };
 
-        let (queue, chunks) = mpsc::channel(QUEUE_LENGTH);
-        let writing = spawn_blocking(move || self.write(is_directory.then_some(mode), &mut ChunkReader::new(chunks)));
+        let writer = ChunkConsumer::start(move |mut reader| self.write(is_directory.then_some(mode), &mut reader));
         let interruption = loop {
             match stream.next_item::<CopyMessage>().await {
                 Ok(Some(Item::Bytes(bytes))) => {
                     progress(bytes.len() as u64);
-                    // The queue closes when writing has ended, and its result has the reason.
-                    if queue.send(bytes).await.is_err() {
+                    if !writer.send(bytes).await {
                         break None;
                     }
                 }
@@ -106,8 +102,7 @@ impl Destination {
             }
         };
 
-        drop(queue);
-        let written = writing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let written = writer.finish().await;
         interruption.map_or_else(|| written.map_err(ReceiveError::Destination), Err)
     }
 

@@ -9,13 +9,11 @@ use std::time::Instant;
 
 use orca_model::backup::Snapshot;
 use orca_model::human::count;
-use orca_transfer::directory::{ChunkReader, ExtractOptions, ExtractSummary, QUEUE_LENGTH, extract};
+use orca_transfer::directory::{ChunkConsumer, ChunkReader, ExtractOptions, ExtractSummary, extract};
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{BackupSource, DownloadMessage};
 use orca_wire::stream::Item;
 use serde::Serialize;
-use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use crate::commands::exit_success;
 use crate::commands::storage::backup::PROGRESS_INTERVAL;
@@ -93,9 +91,8 @@ async fn receive(
     options: ExtractOptions,
     output: &Output,
 ) -> Result<ExtractSummary, Failure> {
-    let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
     let target = directory.to_owned();
-    let extraction = spawn_blocking(move || write_files(target, ChunkReader::new(queue_receiver), &options));
+    let extraction = ChunkConsumer::start(move |reader| write_files(target, reader, &options));
 
     let mut received_bytes = 0;
     let mut last_progress = Instant::now();
@@ -112,14 +109,12 @@ async fn receive(
             output.print_notice(&Text::styled(TextStyle::Dim, format!("downloaded {}", output.size(received_bytes))));
         }
 
-        // The queue closes when the extraction has ended, and its result has the reason.
-        if queue.send(bytes).await.is_err() {
+        if !extraction.send(bytes).await {
             break None;
         }
     };
 
-    drop(queue);
-    let extracted = extraction.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    let extracted = extraction.finish().await;
     match stream_failure {
         Some(failure) if received_bytes == 0 => Err(failure),
         Some(failure) if extracted.is_err() => {
