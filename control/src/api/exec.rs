@@ -14,9 +14,9 @@ use orca_model::report::replica::Phase;
 use orca_model::state::PlacementState;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
-use orca_wire::message::agent::{AgentRpc, ExecInput, ExecOutput, ExecRpc};
+use orca_wire::message::agent::{AgentRpc, ExecRpc};
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
-use orca_wire::stream::StreamError;
+use orca_wire::stream::{RelayError, StreamError};
 
 use super::{audit, host_access};
 use crate::auth::{Caller, Object, Verb};
@@ -28,7 +28,7 @@ const QUOTED_LENGTH_MAX: usize = 200;
 
 pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream) -> Result<(), StreamError> {
     match start_command(core, caller, exec).await {
-        Ok(rpc) => relay_streams(stream, rpc).await,
+        Ok(rpc) => relay(stream, rpc).await,
         Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
@@ -48,7 +48,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
             .map_err(|error| operation_failed(error_chain(&error)))
     };
     match opened.await {
-        Ok(rpc) => relay_streams(stream, rpc).await,
+        Ok(rpc) => relay(stream, rpc).await,
         Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
@@ -126,31 +126,24 @@ async fn find_running_replica(
     Ok((id, node))
 }
 
-/// Relays both directions until the command's exit has been reported or one side disconnects.
-async fn relay_streams(mut client: Stream, agent: Stream) -> Result<(), StreamError> {
+/// Relays frames in both directions, until the node has finished or the client has disconnected.
+async fn relay(mut client: Stream, mut agent: Stream) -> Result<(), StreamError> {
     client.allow_long_pauses();
     let client_closed = client.closed();
-    let Stream { sender: mut client_sender, receiver: mut client_receiver } = client;
-    let Stream { sender: mut agent_sender, receiver: mut agent_receiver } = agent;
-
-    let relay_input = async {
-        while let Some(message) = client_receiver.next::<ExecInput>().await? {
-            agent_sender.send(&message).await?;
+    let mut has_sent = false;
+    let input = async {
+        match Stream::relay_frames(&mut client.receiver, &mut agent.sender, &mut false).await {
+            // The node stops reading when the command has exited, and the rest of the output is still in transit.
+            Ok(()) | Err(RelayError::To(_)) => std::future::pending().await,
+            Err(RelayError::From(error)) => error,
         }
-        agent_sender.finish().await?;
-        // An exec finishes when the command exits.
-        std::future::pending::<Result<(), StreamError>>().await
-    };
-    let relay_output = async {
-        while let Some(message) = agent_receiver.next::<ExecOutput>().await? {
-            client_sender.send(&message).await?;
-        }
-        client_sender.finish().await
     };
 
     tokio::select! {
-        result = relay_input => result,
-        result = relay_output => result,
+        error = input => Err(error),
+        result = Stream::relay_frames(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
+            result.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
+        }
         () = client_closed => Ok(()),
     }
 }
@@ -159,6 +152,7 @@ async fn relay_streams(mut client: Stream, agent: Stream) -> Result<(), StreamEr
 mod tests {
     use std::time::Duration;
 
+    use orca_wire::message::agent::ExecOutput;
     use tokio::time::timeout;
 
     use super::*;
@@ -188,7 +182,7 @@ mod tests {
             agent_stream.finish().await.unwrap();
             agent_stream
         });
-        let mut bridging = tokio::spawn(relay_streams(client_stream, rpc));
+        let mut bridging = tokio::spawn(relay(client_stream, rpc));
         let early_result = timeout(Duration::from_millis(500), &mut bridging).await;
         assert!(early_result.is_err(), "the stream to a paused client timed out: {early_result:?}");
 

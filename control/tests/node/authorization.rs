@@ -12,11 +12,11 @@ use orca_model::state::Role;
 use orca_model::volume::VolumeId;
 use orca_wire::Access;
 use orca_wire::identity::Token;
-use orca_wire::message::client::{CreateToken, Deploy, Exec, Reason, Refused, Request, Response, SetSecret};
+use orca_wire::message::client::{CreateToken, Deploy, Reason, Refused, Request, Response, SetSecret};
 use orca_wire::message::update::{UpdateEvent, UpdateRequest};
 use orca_wire::message::volume::VolumeRequest;
 
-use crate::support::{Client, Node, deploy_request, http, web_service_file};
+use crate::support::{Client, Node, deploy_request, exec_request, http, web_service_file};
 
 fn service() -> ServiceName {
     "shop/web".parse().unwrap()
@@ -301,17 +301,7 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     assert!(matches!(response, Response::Deployed { .. }), "{response:?}");
 
     // Other roles still cannot enter the service or re-resolve its image name.
-    let command = vec!["sh".to_owned()];
-    let exec = Exec {
-        service: service(),
-        replica: None,
-        command,
-        terminal: None,
-        stdin: false,
-        user: None,
-        environment: Default::default(),
-    };
-    for request in [Request::Exec(exec), Request::Redeploy { service: service() }] {
+    for request in [exec_request(service(), &["sh"]), Request::Redeploy { service: service() }] {
         expect_unauthorized(deployer.request(request.clone()).await);
         let response = admin.request(request).await;
         let is_authorized = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Conflict);

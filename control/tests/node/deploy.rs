@@ -6,11 +6,11 @@ use orca_model::id::{Revision, ServiceName};
 use orca_model::state::Role;
 use orca_model::status::ServiceState;
 use orca_wire::message::agent::{ExecOutput, LogLine};
-use orca_wire::message::client::{EventsQuery, Exec, LogsQuery, Progress, Reason, Request, Response};
+use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Reason, Request, Response};
 use tokio::time::timeout;
 
 use crate::support::{
-    Client, HttpResponse, Node, WAIT_TIMEOUT, deploy_request, http_allow_incomplete, web_service_file,
+    Client, HttpResponse, Node, WAIT_TIMEOUT, deploy_request, exec_request, http_allow_incomplete, web_service_file,
 };
 
 fn service_name() -> ServiceName {
@@ -378,17 +378,7 @@ async fn exec_output_is_relayed_and_an_event_is_recorded() {
 
     admin.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
-    let command = vec!["echo".to_owned(), "hello".to_owned()];
-    let exec = Exec {
-        service: service_name(),
-        replica: None,
-        command,
-        terminal: None,
-        stdin: false,
-        user: None,
-        environment: Default::default(),
-    };
-    let mut stream = admin.open(Request::Exec(exec)).await;
+    let mut stream = admin.open(exec_request(service_name(), &["echo", "hello"])).await;
     let printed: ExecOutput = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(&printed, ExecOutput::Stdout(bytes) if bytes.0 == b"echo hello"), "{printed:?}");
 

@@ -1,17 +1,17 @@
 //! Tests that every request which changes an input of a service with host access needs a cluster admin.
 
 use orca_model::command::volume::Deletion;
-use orca_model::id::Revision;
+use orca_model::id::{Revision, ServiceName};
 use orca_model::spec::Settings;
 use orca_model::state::Role;
 use orca_model::volume::{VolumeId, VolumeStatus};
-use orca_wire::message::client::{Deploy, Exec, Reason, Request, Response, SetSecret};
+use orca_wire::message::client::{Deploy, Reason, Request, Response, SetSecret};
 use orca_wire::message::copy::{CopyOperation, CopyRequest};
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{Seed, VolumeRequest};
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request};
+use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, exec_request};
 
 const HOST_SERVICE: &str = r#"
 [[service]]
@@ -38,18 +38,9 @@ async fn expect_accepted(client: &Client, request: Request) -> Response {
 }
 
 fn restricted_requests() -> Vec<Request> {
-    let sync = "shop/sync".parse().unwrap();
+    let sync: ServiceName = "shop/sync".parse().unwrap();
     let scripts = "shop/scripts".parse().unwrap();
     let command = vec!["sh".to_owned()];
-    let exec = Exec {
-        service: sync,
-        replica: None,
-        command: command.clone(),
-        terminal: None,
-        stdin: false,
-        user: None,
-        environment: Default::default(),
-    };
     let current = Some(VolumeStatus::Ready);
     let deletion = Deletion { volume: scripts, id: VolumeId(1), generation: 1, current, copies: Vec::new() };
 
@@ -62,19 +53,19 @@ fn restricted_requests() -> Vec<Request> {
         Request::Deploy(Deploy { replace: true, ..deploy_request(&writer("sync", "sync:2")) }),
         Request::Deploy(Deploy { prune: true, ..deploy_request(&writer("sync", "sync:1")) }),
         Request::Remove { service: "shop/agent".parse().unwrap(), volumes: false },
-        Request::Rollback { service: exec.service.clone(), to: Some(Revision(1)), allow_empty_volumes: false },
-        Request::Redeploy { service: exec.service.clone() },
-        Request::RunOnce { service: exec.service.clone(), command, attach: false, input: None },
-        Request::RestoreBackup { service: exec.service.clone(), snapshot: None, target: None, at: None },
+        Request::Rollback { service: sync.clone(), to: Some(Revision(1)), allow_empty_volumes: false },
+        Request::Redeploy { service: sync.clone() },
+        Request::RunOnce { service: sync.clone(), command, attach: false, input: None },
+        Request::RestoreBackup { service: sync.clone(), snapshot: None, target: None, at: None },
         Request::RestoreVolume(Box::new(volume_restore("shop/other", "shop/scripts"))),
         Request::RestoreVolume(Box::new(volume_restore("shop/scripts", "shop/other"))),
         Request::DownloadBackup(Box::new(volume_restore("shop/scripts", "shop/other").source)),
         Request::CopyFiles(CopyRequest {
-            service: exec.service.clone(),
+            service: sync.clone(),
             replica: None,
             operation: CopyOperation::Download { path: "/etc/hosts".to_owned() },
         }),
-        Request::Exec(exec),
+        exec_request(sync, &["sh"]),
         Request::Volume(VolumeRequest::Rename {
             volume: "shop/other".parse().unwrap(),
             to: "scripts".parse().unwrap(),

@@ -27,7 +27,7 @@ use orca_wire::message::agent::{
     PastLogs, ToAgent,
 };
 use orca_wire::message::backup::BackupStep;
-use orca_wire::message::client::{CreateToken, Deploy, Request, Response};
+use orca_wire::message::client::{CreateToken, Deploy, Exec, Request, Response};
 use orca_wire::message::logs::{LogRecord, NodeLogItem, RecordRole};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Plane, Stream};
@@ -219,6 +219,18 @@ pub fn deploy_request(text: &str) -> Deploy {
 }
 
 /// A `service.toml` with two replicas of `web`.
+pub fn exec_request(service: ServiceName, command: &[&str]) -> Request {
+    Request::Exec(Exec {
+        service,
+        replica: None,
+        command: command.iter().map(|argument| (*argument).to_owned()).collect(),
+        terminal: None,
+        stdin: false,
+        user: None,
+        environment: Default::default(),
+    })
+}
+
 pub fn web_service_file(image: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 80\nreplicas = 2\n")
 }

@@ -6,8 +6,9 @@ use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
-use orca_wire::stream::{RelayError, StreamError};
+use orca_wire::stream::StreamError;
 
+use super::relay;
 use crate::api::host_access;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
@@ -29,28 +30,6 @@ pub async fn attach(
     match opened.await {
         Ok(agent) => relay(client, agent).await,
         Err(refused) => client.respond(&Response::Refused(refused)).await,
-    }
-}
-
-/// Relays frames in both directions, until the node has finished or the client has disconnected.
-pub(super) async fn relay(mut client: Stream, mut agent: Stream) -> Result<(), StreamError> {
-    client.allow_long_pauses();
-    let client_closed = client.closed();
-    let mut has_sent = false;
-    let input = async {
-        match Stream::relay_frames(&mut client.receiver, &mut agent.sender, &mut false).await {
-            // The node stops reading when the command has exited, and the rest of the output is still in transit.
-            Ok(()) | Err(RelayError::To(_)) => std::future::pending().await,
-            Err(RelayError::From(error)) => error,
-        }
-    };
-
-    tokio::select! {
-        error = input => Err(error),
-        result = Stream::relay_frames(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
-            result.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
-        }
-        () = client_closed => Ok(()),
     }
 }
 

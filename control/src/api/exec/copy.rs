@@ -13,8 +13,7 @@ use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::copy::{CopyOperation, CopyRequest};
 use orca_wire::stream::StreamError;
 
-use super::attach::relay;
-use super::{find_running_replica, truncate};
+use super::{find_running_replica, relay, truncate};
 use crate::api::host_access;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::{Core, version};

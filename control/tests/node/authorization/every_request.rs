@@ -22,8 +22,8 @@ use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::status::StatusReporting;
 use orca_wire::message::build::BuildRequest;
 use orca_wire::message::client::{
-    Ask, Connect, CreateToken, EventsQuery, Exec, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason,
-    Refused, Request, SetSecret,
+    Ask, Connect, CreateToken, EventsQuery, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason, Refused,
+    Request, SetSecret,
 };
 use orca_wire::message::copy::{CopyOperation, CopyRequest};
 use orca_wire::message::logs::{LogSearch, LogSelection, LogSource, LogTarget};
@@ -33,7 +33,7 @@ use orca_wire::message::volume::{NodeVolume, Seed, VolumeRequest};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, now, web_service_file};
+use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, exec_request, now, web_service_file};
 
 /// Collects the samples of all arms. The patterns also form a `match`, so a new request does not compile until it has
 /// an arm with at least one sample.
@@ -90,7 +90,7 @@ fn samples() -> Vec<(Role, Request)> {
             (Viewer, Request::Stale(Box::new(Request::Nodes)))
             and (Admin, Request::Stale(Box::new(Request::SaveSnapshot))),
 
-        Request::Exec(_) => (Deployer, exec()),
+        Request::Exec(_) => (Deployer, exec_request(service(), &["sh"])),
         Request::CopyFiles(_) => (Deployer, copy_files()),
         Request::Connect(_) => (Deployer, Request::Connect(Connect { service: service(), replica: None, port: 80 })),
         Request::Scale { .. } =>
@@ -309,19 +309,6 @@ fn search_logs(source: LogSource) -> Request {
 
 fn generate() -> Request {
     Request::Generate(Generate { description: "redis".to_owned(), project: label(), without_model: true })
-}
-
-fn exec() -> Request {
-    let command = vec!["sh".to_owned()];
-    Request::Exec(Exec {
-        service: service(),
-        replica: None,
-        command,
-        terminal: None,
-        stdin: false,
-        user: None,
-        environment: Default::default(),
-    })
 }
 
 fn run_once(command: Vec<String>) -> Request {
