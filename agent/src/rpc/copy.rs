@@ -61,23 +61,25 @@ pub async fn serve(
     }
 }
 
+fn no_process(replica: ReplicaId) -> io::Error {
+    io::Error::other(format!("{replica} is not running, or its node cannot see Docker's processes"))
+}
+
 impl Container {
     fn open(docker: &Docker, replica: ReplicaId) -> io::Result<Container> {
-        let no_process =
-            || io::Error::other(format!("{replica} is not running, or its node cannot see Docker's processes"));
-        let pid = docker.observed_pid(replica).ok_or_else(no_process)?;
+        let pid = docker.observed_pid(replica).ok_or_else(|| no_process(replica))?;
 
         let root = File::open(format!("/proc/{pid}/root")).map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => io::Error::other("Orca must run as root on the node to copy files"),
-            _ => no_process(),
+            _ => no_process(replica),
         })?;
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let owner = real_id(&status, "Uid:").zip(real_id(&status, "Gid:")).ok_or_else(no_process)?;
+        let owner = real_id(&status, "Uid:").zip(real_id(&status, "Gid:")).ok_or_else(|| no_process(replica))?;
 
         // If the process still exists, its PID was not reused in between.
         match is_running(docker, replica, pid) {
             true => Ok(Container { pid, root, owner }),
-            false => Err(no_process()),
+            false => Err(no_process(replica)),
         }
     }
 

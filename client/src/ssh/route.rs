@@ -59,7 +59,9 @@ impl SshRoute {
     /// The paths become absolute, because a saved route is used from other directories.
     pub fn new(hosts: Vec<Destination>, mut options: SshOptions) -> SshRoute {
         for path in [&mut options.ssh_key, &mut options.ssh_config].into_iter().flatten() {
-            if let (true, Ok(absolute)) = (path.exists(), std::path::absolute(&path)) {
+            if path.exists()
+                && let Ok(absolute) = std::path::absolute(&path)
+            {
                 *path = absolute;
             }
         }
@@ -72,17 +74,18 @@ impl SshRoute {
 
     /// All callers of one route must pass the same `access`.
     pub async fn endpoint(&self, access: Access) -> Result<Endpoint, Failure> {
-        let connect = || async {
-            let is_interactive = !self.no_prompts && io::stderr().is_terminal();
-            let relay = self.connect(is_interactive).await?;
-            let (endpoint, datagrams) =
-                Endpoint::relayed(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
+        self.endpoint.get_or_try_init(|| self.start_endpoint(access)).await.cloned()
+    }
 
-            // The task must not keep the endpoint, whose end stops it.
-            tokio::spawn(SshRoute { endpoint: Arc::default(), ..self.clone() }.forward(relay, datagrams));
-            Ok(endpoint)
-        };
-        self.endpoint.get_or_try_init(connect).await.cloned()
+    async fn start_endpoint(&self, access: Access) -> Result<Endpoint, Failure> {
+        let is_interactive = !self.no_prompts && io::stderr().is_terminal();
+        let relay = self.connect(is_interactive).await?;
+        let (endpoint, datagrams) =
+            Endpoint::relayed(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
+
+        // The task must not keep the endpoint, whose end stops it.
+        tokio::spawn(SshRoute { endpoint: Arc::default(), ..self.clone() }.forward(relay, datagrams));
+        Ok(endpoint)
     }
 
     /// Connects again after a failure. QUIC repeats the datagrams that were lost, so requests and streams continue.

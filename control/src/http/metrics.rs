@@ -264,7 +264,7 @@ fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
     type Value<'a> = Box<dyn Fn(&orca_model::id::ServiceName) -> u64 + 'a>;
     let gauges: [(&Metric, Value<'_>); 3] = [
         (
-            catalog::REPLICAS_WANTED,
+            catalog::REPLICAS_DESIRED,
             Box::new(|name| {
                 overview.state.services.get(name).map_or(0, |deployed| u64::from(deployed.desired_replicas()))
             }),

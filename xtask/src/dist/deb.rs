@@ -75,20 +75,14 @@ fn debian_version(version: &str) -> String {
 fn install_files(source: &Path, files: &Path) -> Result<()> {
     let share = files.join("usr/share");
     let documents = share.join("doc").join(PACKAGE);
-    let install = |name: &str, to: PathBuf| {
-        let parent = to.parent().expect("the path is below a directory");
-        fs::create_dir_all(parent)
-            .and_then(|()| fs::rename(source.join(name), &to))
-            .with_context(|| format!("cannot package {name}"))
-    };
 
-    install("orca", files.join("usr/bin/orca"))?;
-    install("man", share.join("man"))?;
+    move_file(source, "orca", files.join("usr/bin/orca"))?;
+    move_file(source, "man", share.join("man"))?;
     for completion in COMPLETIONS {
-        install(&format!("completions/{}", completion.file), share.join(completion.debian_path))?;
+        move_file(source, &format!("completions/{}", completion.file), share.join(completion.debian_path))?;
     }
     for (name, installed_name) in [("README.md", "README.md"), ("CHANGELOG.md", "changelog"), (NOTICES, NOTICES)] {
-        install(name, documents.join(installed_name))?;
+        move_file(source, name, documents.join(installed_name))?;
     }
     run_quietly(
         Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(share.join("man")).arg(&documents),
@@ -100,6 +94,13 @@ fn install_files(source: &Path, files: &Path) -> Result<()> {
          {NOTICES}.gz has the licences of the libraries in the binary.\n\n"
     );
     write(&documents.join("copyright"), [introduction.into_bytes(), read(&source.join("LICENSE-MIT"))?].concat())
+}
+
+fn move_file(source: &Path, name: &str, to: PathBuf) -> Result<()> {
+    let parent = to.parent().expect("the path is below a directory");
+    fs::create_dir_all(parent)
+        .and_then(|()| fs::rename(source.join(name), &to))
+        .with_context(|| format!("cannot package {name}"))
 }
 
 /// The `Depends` field: the packages of the shared libraries that the binary loads.

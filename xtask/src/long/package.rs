@@ -25,24 +25,24 @@ pub enum Method {
 }
 
 pub fn test(root: &Path, only: &[Method]) -> Result<()> {
-    let is_selected = |method| only.is_empty() || only.contains(&method);
+    let methods = if only.is_empty() { Method::value_variants() } else { only };
     let output = std::path::absolute(root.join(target(root)).join(OUTPUT))?;
 
-    if is_selected(Method::Deb) || is_selected(Method::Archive) {
+    if methods.contains(&Method::Deb) || methods.contains(&Method::Archive) {
         let release = output.join("release");
         let scripts = Scripts::prepare_with(root, OUTPUT, || build_release(root, &release))?;
         ensure_package("minisign", "minisign")?;
 
-        if is_selected(Method::Deb) {
+        if methods.contains(&Method::Deb) {
             ensure_package("lintian", "lintian")?;
             run(scripts.command("tests/package/deb.sh").arg(&release))?;
         }
-        if is_selected(Method::Archive) {
+        if methods.contains(&Method::Archive) {
             run(scripts.command("tests/package/archive.sh").arg(&release))?;
         }
     }
 
-    if is_selected(Method::Cargo) {
+    if methods.contains(&Method::Cargo) {
         let scripts = Scripts::prepare_with(root, OUTPUT, || install_with_cargo(root, &output.join("cargo")))?;
         run(&mut scripts.command("tests/package/cargo.sh"))?;
     }

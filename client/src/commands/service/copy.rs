@@ -112,7 +112,8 @@ pub async fn run(args: &CopyArgs, global: &GlobalOptions, output: &Output) -> Re
     if output.json {
         output.print_json("copied", &Copied { service, replica: *replica, summary });
     } else {
-        let (files, size) = (count(summary.files, "file"), output.size(summary.bytes));
+        let files = count(summary.files, "file");
+        let size = output.size(summary.bytes);
         output.print(&format!("Copied {files} ({size}) {direction} {service} {replica}.\n"));
     }
     exit_success()

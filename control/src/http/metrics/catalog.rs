@@ -67,7 +67,7 @@ metrics! {
     }
 
     "Replicas" {
-        REPLICAS_WANTED: gauge "orca_replicas_wanted", SERVICE,
+        REPLICAS_DESIRED: gauge "orca_replicas_wanted", SERVICE,
             "Desired number of replicas.";
         REPLICAS_READY: gauge "orca_replicas_ready", SERVICE,
             "Number of replicas that receive requests.";

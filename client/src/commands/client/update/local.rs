@@ -11,6 +11,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use minisign::KeyPair;
+use orca_model::id::NodeId;
 use orca_model::release::Version;
 use orca_model::status::NodeStatus;
 use orca_wire::message::call;
@@ -77,21 +78,22 @@ pub async fn prepare(
 
 /// The hosts must be exactly the nodes of the cluster.
 fn check_hosts(hosts: &[Host], cluster: &str, nodes: &[NodeStatus]) -> Result<(), Failure> {
-    let node_id = |host: &Host| {
-        host.facts.orca.member.filter(|member| member.cluster.to_string() == cluster).map(|member| member.node)
-    };
-    if let Some(host) = hosts.iter().find(|host| !nodes.iter().any(|node| Some(node.id) == node_id(host))) {
+    if let Some(host) = hosts.iter().find(|host| !nodes.iter().any(|node| Some(node.id) == node_id(host, cluster))) {
         return Err(Failure::new(Exit::Conflict, format!("{} is not a node of this cluster", host.destination))
             .with_fix("omit the host, or select its cluster with --context"));
     }
 
-    let missing = nodes.iter().filter(|node| !hosts.iter().any(|host| node_id(host) == Some(node.id)));
+    let missing = nodes.iter().filter(|node| !hosts.iter().any(|host| node_id(host, cluster) == Some(node.id)));
     let missing: Vec<&str> = missing.map(|node| node.name.as_str()).collect();
     if !missing.is_empty() {
         return Err(Failure::invalid_input(format!("--ssh lists no host for {}", missing.join(", ")))
             .with_fix("list the host of every node, because all nodes get the same version"));
     }
     Ok(())
+}
+
+fn node_id(host: &Host, cluster: &str) -> Option<NodeId> {
+    host.facts.orca.member.filter(|member| member.cluster.to_string() == cluster).map(|member| member.node)
 }
 
 fn common_version(binaries: &Payloads) -> Result<Version, Failure> {
@@ -185,8 +187,9 @@ mod tests {
     #[tokio::test]
     async fn each_run_has_a_new_key_and_the_same_archives() {
         let binaries = binaries(&[("aarch64", "1.2.0"), ("x86_64", "1.2.0")]);
-        let sign = || sign_release(&"1.2.0".parse().unwrap(), &binaries).unwrap();
-        let ((files, key), (other_files, other_key)) = (sign(), sign());
+        let version = "1.2.0".parse().unwrap();
+        let (files, key) = sign_release(&version, &binaries).unwrap();
+        let (other_files, other_key) = sign_release(&version, &binaries).unwrap();
         assert_eq!(files[LIST_FILE], other_files[LIST_FILE]);
 
         let source = Source::in_memory(files);
