@@ -372,6 +372,12 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
     deploy.wait().assert_exit_code(7).assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
     assert_settled(&node, "web", 1, "1");
     wait_until("only the old container to remain", WAIT_TIMEOUT, || container_ids(&node, "web") == old);
+
+    let is_reported = || node.json(&["status", "web"]).to_string().contains("because v2 was abandoned");
+    assert!(is_reported());
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    wait_until("the end of the warning", WAIT_TIMEOUT, || !is_reported());
+    assert_eq!(container_ids(&node, "web"), old);
 }
 
 #[test]

@@ -159,7 +159,7 @@ pub async fn deploy(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResu
         let checked = CheckedDeploy { state: &state, put: &put, outcome: &outcome, has_selection, has_settings };
         outcome.warnings = Box::pin(warnings::collect(core, caller, checked, found)).await?;
 
-        if !outcome.changes_anything() && put.record.is_none() {
+        if !outcome.needs_applying() && put.record.is_none() {
             return Ok(Response::Deployed {
                 generation: state.generation,
                 outcome: keep_selected_services(outcome, has_selection),
@@ -245,6 +245,7 @@ fn mark_unchanged(mut outcome: PutOutcome) -> PutOutcome {
         opened_ports: _,
         unplaced: _,
         changed_secrets: _,
+        withdrawn_updates: _,
         warnings,
         operation: _,
     } = outcome;

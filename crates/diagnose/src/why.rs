@@ -517,14 +517,10 @@ fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> 
 
 /// The failure of the last update, with its end time.
 fn abandoned_update(deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
-    let last = deployed.receipts.back()?;
+    let last = deployed.abandoned_update()?;
     let failure = last.failure.as_ref()?;
-    if failure.is_user_requested || last.outcome.is_done() || deployed.rollout.is_some() {
-        return None;
-    }
     let cause = format!("it serves {}, because {} was abandoned: {}", deployed.target, last.revision, failure.cause);
-    // A first deploy that failed but has since recovered is not reported.
-    (deployed.target != last.revision).then(|| (last.ended, diagnose_rollback(cause, failure)))
+    Some((last.ended, diagnose_rollback(cause, failure)))
 }
 
 fn diagnose_rollback(cause: String, failure: &RolloutFailure) -> Diagnosis {
@@ -830,7 +826,10 @@ fn replica_failure(
         }
     });
 
+    // An abandoned revision is not tried again.
+    let retry = report.and_then(|report| replica::retry_evidence(report.current_error.as_ref()?));
     let mut evidence = diagnosis.evidence;
+    evidence.retain(|line| retry.as_ref() != Some(line));
     if let Some(report) = report
         && report.phase != Phase::Ready
         && let Some(since) = view.now.since(report.since).as_secs().checked_sub(1).filter(|secs| *secs > 0)

@@ -322,6 +322,10 @@ pub struct DeployedService {
     /// The replicas that are not restarted, by template. From cluster version 3.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub finished: BTreeMap<Revision, FinishedReplicas>,
+    /// The last failed revision that a later deploy withdrew, by requesting the serving configuration again. From
+    /// cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<Revision>,
 }
 
 /// One revision of a service.

@@ -311,7 +311,7 @@ pub async fn deploy(
     }
 
     if is_up_to_date {
-        if files.has_new_record() {
+        if files.has_new_record() || outcome.needs_applying() {
             target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))?;
         }
         let jobs = if options.detach { Vec::new() } else { jobs::awaited_jobs(&files.projects, &outcome.services) };
@@ -592,17 +592,7 @@ async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation
             Ok(response) => {
                 let Planned { generation, outcome } = decode(response)?;
                 index = index.max(generation);
-                combined.services.extend(outcome.services);
-                combined.settings = outcome.settings;
-                combined.unlisted.extend(outcome.unlisted);
-                combined.revoked_host_access.extend(outcome.revoked_host_access);
-                combined.untrusted.extend(outcome.untrusted);
-                combined.opened_ports.extend(outcome.opened_ports);
-                combined.unplaced.extend(outcome.unplaced);
-                combined.changed_secrets.extend(outcome.changed_secrets);
-                // Each project's plan repeats the warnings about the settings.
-                combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
-                combined.warnings.extend(outcome.warnings);
+                add_outcome(&mut combined, outcome);
             }
             Err(failure) if failure.conflicts.is_empty() => return Err(failure),
             // Continue with the other projects, so that all failures are reported together.
@@ -617,6 +607,36 @@ async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation
     }
 
     conflict.map_or(Ok((index, combined)), Err)
+}
+
+fn add_outcome(combined: &mut PutOutcome, outcome: PutOutcome) {
+    let PutOutcome {
+        services,
+        settings,
+        unlisted,
+        revoked_host_access,
+        untrusted,
+        opened_ports,
+        unplaced,
+        changed_secrets,
+        withdrawn_updates,
+        warnings,
+        operation: _,
+    } = outcome;
+
+    combined.services.extend(services);
+    combined.settings = settings;
+    combined.unlisted.extend(unlisted);
+    combined.revoked_host_access.extend(revoked_host_access);
+    combined.untrusted.extend(untrusted);
+    combined.opened_ports.extend(opened_ports);
+    combined.unplaced.extend(unplaced);
+    combined.changed_secrets.extend(changed_secrets);
+    combined.withdrawn_updates.extend(withdrawn_updates);
+
+    // Each project's plan repeats the warnings about the settings.
+    combined.warnings.retain(|warning| !warnings.contains(warning));
+    combined.warnings.extend(warnings);
 }
 
 /// Uploads the WebAssembly modules that the cluster does not have yet.
@@ -653,6 +673,7 @@ fn print_plan(session: &Session, output: &Output, index: Generation, outcome: &P
             opened_ports,
             unplaced,
             changed_secrets: _,
+            withdrawn_updates: _,
             warnings,
             operation: _,
         } = outcome;

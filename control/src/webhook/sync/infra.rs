@@ -345,7 +345,7 @@ impl InfraSource {
                 continue;
             }
             // An unchanged project creates no log entry, but may still be rolling out or have failed.
-            if !planned.changes_anything() && deploy.inputs.is_none() {
+            if !planned.needs_applying() && deploy.inputs.is_none() {
                 applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
                 continue;
             }

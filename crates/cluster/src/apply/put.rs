@@ -26,6 +26,7 @@ use orca_model::spec::change::{Change, Effect, change};
 use orca_model::spec::image::short_digest;
 use orca_model::spec::{ExposedPort, Service, change};
 use orca_model::state::{Direction, Removal, State};
+use orca_model::version::ClusterVersion;
 
 pub use self::certificates::find_untrusted_hosts;
 pub use self::conflict::conflicts_of;
@@ -86,7 +87,14 @@ fn dry_run_with_rules(
 
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
-        outcome.services.insert(name.clone(), dry_run_service(state, put, &name, spec)?);
+        let service_outcome = dry_run_service(state, put, &name, spec)?;
+        if state.version >= ClusterVersion::V3
+            && service_outcome.is_settled()
+            && state.services[&name].abandoned_update().is_some()
+        {
+            outcome.withdrawn_updates.insert(name.clone());
+        }
+        outcome.services.insert(name, service_outcome);
     }
 
     for (name, deployed) in &state.services {

@@ -635,6 +635,37 @@ pub(crate) mod tests {
         }
     }
 
+    /// Deploys this image, and records that its rollout has returned to the settled revision.
+    fn fail_update(state: &mut State, image: u32) {
+        deploy(state, "shop", &service_file(image, "/", 1));
+        let deployed = deployed(state);
+        let failure =
+            RolloutFailure { cause: "exited".to_owned(), evidence: Vec::new(), fix: None, is_user_requested: false };
+        let receipt = successful_receipt(deployed.target);
+        deployed.receipts.push_back(Receipt { outcome: Outcome::RolledBack, failure: Some(failure), ..receipt });
+        deployed.target = deployed.settled.unwrap();
+        deployed.rollout = None;
+    }
+
+    #[test]
+    fn a_deploy_of_the_serving_configuration_withdraws_a_failed_update() {
+        for (version, remains_reported) in [(ClusterVersion::V2, true), (ClusterVersion::V3, false)] {
+            let mut state = State { version, ..State::default() };
+            deploy(&mut state, "shop", &service_file(1, "/", 1));
+            settle(&mut state);
+
+            for image in [2, 3] {
+                fail_update(&mut state, image);
+                deploy(&mut state, "shop", "[[service]]\nname = 'other'\nimage = 'other'\n");
+                assert!(deployed(&mut state).abandoned_update().is_some());
+
+                deploy(&mut state, "shop", &service_file(1, "/", 1));
+                assert_eq!(deployed(&mut state).abandoned_update().is_some(), remains_reported, "{version}");
+                assert_eq!(deployed(&mut state).target, Revision(1));
+            }
+        }
+    }
+
     fn scale(replicas: u32) -> Command {
         Command::Scale { service: web(), replicas }
     }

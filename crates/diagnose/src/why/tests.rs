@@ -124,6 +124,7 @@ impl World {
             maintenance: false,
             autoscaled: None,
             finished: Default::default(),
+            withdrawn: None,
         };
 
         self.state.services.insert(name(service), deployed);
@@ -1472,6 +1473,29 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
           log: no DATABASE_URL
           fix: the reason is in its last lines
     "#]]);
+}
+
+#[test]
+fn the_failure_of_an_abandoned_revision_announces_no_retry() {
+    let mut world = World::new("");
+    let spec = world.api().spec().clone();
+    let report = world.report("api", R7, Phase::BackOff);
+    let cause = Cause::NoEngine { reason: "no socket".to_owned() };
+    report.current_error = Some(ReplicaError { at: NOW, cause, retry_at: Some(NOW + Duration::from_secs(4)) });
+    let report = report.clone();
+
+    let failure = world.with_view(|view| replica_failure(view, &name("api"), &spec, R7, Some(&report)));
+    assert!(render(world.why()).contains("next try"));
+    assert!(!format!("{:?}", failure.evidence).contains("next try"), "{failure:?}");
+}
+
+#[test]
+fn a_withdrawn_update_is_not_reported() {
+    let mut world = World::new("");
+    world.report("api", R7, Phase::Ready);
+    world.api().receipts.push_back(rollback_receipt(NOW));
+    world.api().withdrawn = Some(Revision(2));
+    world.assert_diagnosis(&expect!["nothing"]);
 }
 
 #[test]

@@ -223,6 +223,11 @@ pub struct PutOutcome {
     /// The secrets whose passwords changed in the files, and that keep their stored values. Only present in a plan.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub changed_secrets: BTreeSet<String>,
+    /// Unchanged services whose last update failed. The deploy withdraws that update, so it is no longer reported as a
+    /// problem.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
+    pub withdrawn_updates: BTreeSet<ServiceName>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -283,6 +288,11 @@ impl PutOutcome {
     #[must_use]
     pub fn without_unlisted(self) -> PutOutcome {
         PutOutcome { unlisted: BTreeSet::new(), ..self }
+    }
+
+    /// Whether the deploy must be applied, which it may even if no service and no setting changes.
+    pub fn needs_applying(&self) -> bool {
+        self.changes_anything() || !self.withdrawn_updates.is_empty()
     }
 
     pub fn changes_anything(&self) -> bool {

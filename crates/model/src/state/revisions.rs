@@ -5,7 +5,7 @@
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it. A
 //! *receipt* is the record of a finished rollout.
 
-use super::{DeployedService, Direction, RevisionRecord};
+use super::{DeployedService, Direction, Receipt, RevisionRecord};
 use crate::id::Revision;
 use crate::spec::change::change;
 use crate::spec::image::short_digest;
@@ -60,6 +60,14 @@ impl DeployedService {
     /// record the earlier ones.
     pub fn has_settled(&self, revision: Revision) -> bool {
         self.settled == Some(revision) || self.receipts.iter().any(|receipt| receipt.from == Some(revision))
+    }
+
+    /// The receipt of an update that failed and was rolled back, until another deploy replaces or withdraws it.
+    pub fn abandoned_update(&self) -> Option<&Receipt> {
+        let last = self.receipts.back().filter(|last| !last.outcome.is_done() && self.rollout.is_none())?;
+        let has_failed = last.failure.as_ref().is_some_and(|failure| !failure.is_user_requested);
+        // A first deploy remains the target, and may have recovered.
+        (has_failed && self.target != last.revision && self.withdrawn != Some(last.revision)).then_some(last)
     }
 
     /// Whether the last rollout of this revision succeeded.

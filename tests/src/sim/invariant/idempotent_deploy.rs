@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_cluster::attempts::awaits_release;
 use orca_cluster::inventory::DEAD_AFTER;
-use orca_model::command::{CommandResult, Refusal};
+use orca_model::command::{CommandDetail, CommandResult, Refusal};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::state::Placements;
@@ -40,6 +40,12 @@ impl Baseline {
     }
 }
 
+/// The first unchanged deploy after a failed update is stored, because it ends the warning about that update.
+fn only_withdraws_update(result: &CommandResult) -> bool {
+    let CommandResult::Done { detail: CommandDetail::Put(outcome), .. } = result else { return false };
+    !outcome.changes_anything() && !outcome.withdrawn_updates.is_empty()
+}
+
 /// No ready replica is affected by redeploying unchanged services, a secret rotation, a leader change, an agent
 /// restart or a brief node outage.
 pub fn check(world: &mut World) {
@@ -51,7 +57,11 @@ pub fn check(world: &mut World) {
     for name in services {
         let spec = world.state.services[&name].spec().clone();
         let command = workload::put_service(&name, spec);
-        match world.command(command) {
+        let mut result = world.command(command.clone());
+        if only_withdraws_update(&result) {
+            result = world.command(command);
+        }
+        match result {
             CommandResult::Unchanged { .. } => {}
             CommandResult::Refused(Refusal::Several(refusals)) if refusals.iter().all(is_due_to_later_change) => {}
             CommandResult::Refused(refusal) if is_due_to_later_change(&refusal) => {}

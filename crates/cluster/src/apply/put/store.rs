@@ -24,7 +24,7 @@ impl StateChange<'_> {
     pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         // The caller's rights were already checked against this state, because a project-scoped put sets `if_generation`.
         let outcome = dry_run_with_rules(ConflictRules::FirstRelease, self.state, &put, &Rights::CLUSTER_ADMIN)?;
-        if !outcome.changes_anything() && put.record.is_none() {
+        if !outcome.needs_applying() && put.record.is_none() {
             return Ok(None);
         }
 
@@ -86,6 +86,10 @@ impl StateChange<'_> {
             }
         }
 
+        for name in &outcome.withdrawn_updates {
+            let deployed = self.state.services.get_mut(name).expect("it is unchanged");
+            deployed.withdrawn = deployed.abandoned_update().map(|receipt| receipt.revision);
+        }
         if self.state.version >= ClusterVersion::V2 {
             self.record_awaited_dependencies(&outcome);
         }
@@ -168,6 +172,7 @@ impl StateChange<'_> {
             maintenance: false,
             autoscaled: None,
             finished: BTreeMap::new(),
+            withdrawn: None,
         };
 
         self.state.services.insert(name.clone(), deployed);

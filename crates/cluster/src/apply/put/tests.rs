@@ -62,7 +62,7 @@ fn a_domain_with_tls_passthrough_is_not_shared_in_either_order() {
     let path_route = put("two", &format!("{service}routes = [\"/api/*\"]\n"));
 
     for [first, second] in [[&passthrough, &path_route], [&path_route, &passthrough]] {
-        let mut state = State { version: orca_model::version::ClusterVersion::NEWEST, ..State::default() };
+        let mut state = State { version: ClusterVersion::NEWEST, ..State::default() };
         let command = Command::PutServices(first.clone());
         state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
 
