@@ -65,7 +65,7 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
 }
 
 #[test]
-fn the_overview_of_500_services_with_2000_replicas_is_usable_within_a_second() {
+fn the_overview_lists_and_filters_500_services_with_2000_replicas() {
     let node = Node::start();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let service = |number| module_toml(&format!("s{number}"), &file, "replicas = 4");

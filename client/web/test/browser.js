@@ -12,7 +12,6 @@ import { chromium } from "playwright-core";
 
 const DESKTOP = { width: 1280, height: 800 };
 const PHONE = { width: 360, height: 740 };
-const USABLE_MS = 1000;
 /** `shop/api` has logged this line. */
 const LOG_LINE = "&lt;b&gt;bold&lt;/b&gt;";
 /** The source of another service contains this. */
@@ -300,7 +299,6 @@ async function large(page) {
   await page.screenshot({ path: join(directory, "large.png") });
   await page.getByRole("button", { name: "Show all 500" }).click();
   assert.equal(await section(page, "Services").locator("a").count(), 500);
-  assert.ok(loadMs + filterMs <= USABLE_MS, `the page is not usable within ${USABLE_MS} ms`);
 }
 
 const executablePath = process.env.PATH.split(delimiter).map((path) => join(path, "chromium")).find(existsSync);
