@@ -766,8 +766,10 @@ fn the_first_token_is_printed_to_a_terminal() {
     let server = node.server_command();
     let words = std::iter::once(server.get_program()).chain(server.get_args());
     let words: Vec<_> = words.map(|word| word.to_str().unwrap()).collect();
+    // Under `nohup`, the server would inherit an ignored SIGHUP.
+    let line = format!("exec env --default-signal=HUP {}", words.join(" "));
     let mut script = node.command();
-    script.args(["--quiet", "--command", &format!("exec {}", words.join(" ")), "/dev/null"]);
+    script.args(["--quiet", "--command", &line, "/dev/null"]);
     let mut terminal = Command::new("script");
     terminal.env_clear().envs(script.get_envs().filter_map(|(name, value)| Some((name, value?))));
     terminal.args(script.get_args());
