@@ -2,6 +2,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
+use std::time::Instant;
 
 use orca_model::floating_address::FloatingRole;
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
@@ -41,6 +42,14 @@ impl Host {
 
         assert!(output.status.success(), "ip {arguments}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The kernel joins the group that receives solicitations for a new IPv6 address in the background.
+    fn wait_for_multicast_group(&self, group: &str) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while !self.ip("-6 maddress show dev eth0").contains(group) {
+            assert!(Instant::now() < deadline, "the host has not joined {group}");
+        }
     }
 
     fn select(&self, address: IpAddr) -> Result<Binding, BindingError> {
@@ -92,6 +101,9 @@ fn the_address_is_found_by_other_hosts_and_is_never_a_source() {
         assert!(holder.with_binding(address, |binding| binding.add(LIFETIME)));
         assert!(!holder.with_binding(address, |binding| binding.add(LIFETIME)), "the second call renews it");
         holder.with_binding(address, Binding::announce);
+        if address.is_ipv6() {
+            holder.wait_for_multicast_group("ff02::1:ff00:10");
+        }
 
         assert_eq!(other.with_binding(address, Binding::probe), Some(MacAddress([2, 0, 0, 0, 0, 1])));
         assert_eq!(holder.with_binding(address, Binding::probe), None, "its own response is no conflict");
