@@ -172,7 +172,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "generate",
         &[
-            "orca generate postgres with a 10 GB volume and a web app on example.com",
+            "orca generate postgres with a volume and a web app on example.com",
             "orca generate redis and two workers --file service.toml",
         ],
     ),

@@ -1,4 +1,4 @@
-//! Generates a service.toml from a description such as "postgres with a 10 GB volume and a web app on example.com".
+//! Generates a service.toml from a description such as "postgres with a volume and a web app on example.com".
 //! Recognized words select and modify [templates](mod@templates); unrecognized words are reported. Every file that this
 //! module returns has passed the parser. A language model, if configured, receives the same draft and rules.
 
