@@ -19,6 +19,7 @@ use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::Operation;
 use orca_model::report::waiting::NodeRejection;
+use orca_model::resource::Memory;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::state::State;
 use orca_model::status::moves::MovePlan;
@@ -98,9 +99,8 @@ pub fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refuse
         return Ok(());
     }
 
-    let free = free_bytes / 1_000_000;
-    let needed = needed.div_ceil(1_000_000);
-    let message = format!("{node} has {free} MB of free disk space, but {needed} MB are needed");
+    let missing = Memory(needed - free_bytes);
+    let message = format!("{node} has {} of free disk space, and needs {missing} more", Memory(free_bytes));
     Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"))
 }
 
@@ -151,4 +151,15 @@ pub fn pull_credentials(
         opened.insert(name.clone(), OpaqueBytes(value.expose().to_vec()));
     }
     Ok(opened)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lack_of_space_is_reported_with_the_missing_amount() {
+        let refused = check_space("n2", 10 << 30, 10 << 30).unwrap_err();
+        assert_eq!(refused.message, "n2 has 10Gi of free disk space, and needs 32Mi more");
+    }
 }

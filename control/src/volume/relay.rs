@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use orca_model::id::NodeId;
+use orca_model::resource::Memory;
 use orca_transfer::directory::{PassReader, TreeSender};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -48,7 +49,7 @@ pub enum TransferError {
     TimedOut { node: String, idle_timeout: Duration },
     #[error("{node} sent an unexpected reply")]
     UnexpectedReply { node: String },
-    #[error("{node} has only {} MB of free disk space", .free_bytes / 1_000_000)]
+    #[error("{node} has only {} of free disk space", Memory(*.free_bytes))]
     NoSpace { node: String, free_bytes: u64 },
     #[error("the directory cannot be read")]
     Unreadable(#[source] io::Error),

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use orca_model::resource::Memory;
 use orca_wire::message::image::TRANSFER_IDLE_TIMEOUT;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::task::spawn_blocking;
@@ -94,7 +95,7 @@ async fn create_unlinked_file(directory: &Path, size: u64) -> io::Result<tokio::
     let disk = spawn_blocking(move || rustix::fs::statvfs(&owned_directory)).await??;
     let needed = size.saturating_add(FREE_BYTES_MIN);
     if disk.f_bavail.saturating_mul(disk.f_frsize) < needed {
-        return Err(io::Error::other(format!("it needs {} MB of free space", needed / 1_000_000)));
+        return Err(io::Error::other(format!("it needs {} of free space", Memory(needed))));
     }
 
     let path = directory.join(format!("orca-image-{:x}", rand::random::<u64>()));

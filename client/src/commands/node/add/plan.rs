@@ -9,6 +9,7 @@ use orca_model::human::age;
 use orca_model::id::{ClusterId, NodeId};
 use orca_model::network::SERVICE_CIDR;
 use orca_model::network::overlay::CONTAINER_CIDR;
+use orca_model::resource::Memory;
 
 use super::addresses::{self, Names};
 use super::arguments::NodeAddArgs;
@@ -405,7 +406,7 @@ fn is_shared_default_address(hosts: &[Host], address: IpAddr) -> bool {
 fn resource_warnings(facts: &HostInfo) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(free) = facts.free_bytes.filter(|free| *free < FREE_BYTES_MIN) {
-        warnings.push(format!("only {} MiB are free in /var/lib", free >> 20));
+        warnings.push(format!("only {} are free in /var/lib", Memory(free)));
     }
     for (key, range) in [("container_cidr", IpNet::V4(CONTAINER_CIDR)), ("service_cidr", IpNet::V4(SERVICE_CIDR))] {
         if let Some(network) =
