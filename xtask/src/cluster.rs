@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -18,6 +19,9 @@ use crate::process::run_quietly;
 /// The third octet of the cluster's addresses, 0 by default. Two checkouts need different values. Tests reserve theirs
 /// from 1 upwards.
 const SLOT_VARIABLE: &str = "ORCA_BED_SLOT";
+/// The name of the cluster's directory is `cluster`, followed by this suffix. Two clusters of one checkout need different
+/// values.
+const SUFFIX_VARIABLE: &str = "ORCA_BED_SUFFIX";
 /// The `orca` to install, instead of a build of this repository.
 const ORCA_BINARY_VARIABLE: &str = "ORCA_TEST_BINARY";
 const IMAGES: [&str; 4] = ["orca-test/app:1", "orca-test/app:2", "orca-test/app:3", "orca-test/bare:1"];
@@ -110,12 +114,30 @@ impl FaultTarget {
     }
 }
 
+/// Runs a test script whose `xtask cluster` and `orca` commands refer to machines that no concurrent test uses.
+pub fn run_script(root: &Path, script: &mut Command) -> Result<()> {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+
+    let suffix = format!("-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    let directory = std::path::absolute(directory(root, &suffix))?;
+    let testbed = Testbed::reserve(&directory)?;
+    let slot = testbed.slot().to_string();
+
+    script.env(SLOT_VARIABLE, &slot).env(SUFFIX_VARIABLE, suffix);
+    script.env("SLOT", &slot).env("BED_DIR", &directory).env("ORCA_CONTEXT", directory.join("contexts.toml"));
+    run_cargo(script).and(testbed.down())
+}
+
+fn directory(root: &Path, suffix: &str) -> PathBuf {
+    root.join(format!("target/cluster{suffix}"))
+}
+
 pub fn run(root: &Path, task: Task) -> Result<()> {
     ensure_machine_programs()?;
 
     let slot = std::env::var(SLOT_VARIABLE).map_or(Ok(0), |slot| slot.parse());
     let slot = slot.with_context(|| format!("{SLOT_VARIABLE} must be a number from 0 to 255"))?;
-    let testbed = Testbed::at(slot, &root.join("target/cluster"));
+    let testbed = Testbed::at(slot, &directory(root, &std::env::var(SUFFIX_VARIABLE).unwrap_or_default()));
     let machine = |number| existing_machine(&testbed, number);
 
     match task {

@@ -73,6 +73,9 @@ pub enum Task {
         /// Run only the cases whose name contains this, such as postgres, dns or floating
         #[arg(long, default_value = "", value_name = "NAME")]
         only: String,
+        /// Number of cases that run concurrently. More than one per core needs an optimized `orca`
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+        jobs: u8,
     },
     /// Test the prompts and roles of `orca node add`, repeat it after failures, and use a cluster through SSH alone
     NodeAdd,
@@ -183,7 +186,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Lifecycle(arguments) => lifecycle::test(root, &arguments),
         Task::Recovery => lifecycle::test_recovery(root),
         Task::PostgresBackup(arguments) => postgres_backup::test(root, &arguments),
-        Task::Availability { only } => availability::test(root, &only),
+        Task::Availability { only, jobs } => availability::test(root, &only, jobs),
         Task::Wasm => wasm::test(root),
         Task::NodeAdd => test_node_add(root),
         Task::Tutorial => test_tutorial(root),

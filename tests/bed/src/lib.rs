@@ -98,6 +98,10 @@ impl Testbed {
         Ipv4Addr::new(10, 77, self.slot, 1)
     }
 
+    pub fn slot(&self) -> u8 {
+        self.slot
+    }
+
     pub fn directory(&self) -> &Path {
         &self.directory
     }

@@ -1,19 +1,23 @@
 //! Tests the loss of a server on systemd machines. Each script in `tests/availability/cases` creates its own machines.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Mutex, mpsc};
+use std::thread;
+use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::script::Scripts;
-use crate::cargo::run;
+use crate::cluster::run_script;
 use crate::packages::ensure_package;
 
 /// A case whose name starts with `postgres-` runs once with each of these releases.
 const POSTGRES_MAJORS: [&str; 2] = ["15", "18"];
 
-/// Runs the cases whose name contains `only`. All run even if one fails.
-pub fn test(root: &Path, only: &str) -> Result<()> {
+/// Runs the cases whose name contains `only`, `jobs` at a time. All run even if one fails.
+pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
     let cases = list_cases(root, only)?;
     ensure!(!cases.is_empty(), "no case in tests/availability/cases has `{only}` in its name");
 
@@ -27,18 +31,44 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
         POSTGRES_MAJORS.into_iter().try_for_each(|major| scripts.build_postgres_image(major))?;
     }
 
-    let mut failed = Vec::new();
-    for case in &cases {
+    let runs = cases.iter().flat_map(|case| {
         let majors = if uses_postgres(case) { &POSTGRES_MAJORS[..] } else { &[""][..] };
-        for major in majors {
-            if run(scripts.command(&format!("tests/availability/cases/{case}")).env("POSTGRES_MAJOR", major)).is_err() {
-                failed.push(format!("{case} {major}").trim_end().to_owned());
-            }
-        }
-    }
+        majors.iter().map(move |major| (case, *major))
+    });
+    let queue = Mutex::new(runs);
+    let (failures, failed) = mpsc::channel();
 
+    thread::scope(|scope| {
+        for _ in 0..jobs {
+            scope.spawn(|| {
+                for (case, major) in std::iter::from_fn(|| queue.lock().expect("the iterator does not panic").next()) {
+                    if let Err(error) = run_case(root, &scripts, case, major) {
+                        failures.send(error.to_string()).expect("the receiver outlives the threads");
+                    }
+                }
+            });
+        }
+    });
+
+    let failed: Vec<String> = failed.try_iter().collect();
     ensure!(failed.is_empty(), "these cases failed: {}", failed.join(", "));
     Ok(())
+}
+
+/// Prints the output when the case has finished, so that concurrent cases do not interleave.
+fn run_case(root: &Path, scripts: &Scripts, case: &str, major: &str) -> Result<()> {
+    let name = format!("{}-{major}", case.trim_end_matches(".sh")).trim_end_matches('-').to_owned();
+    let path = scripts.output.join(format!("{name}.log"));
+    let log = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+
+    let mut script = scripts.command(&format!("tests/availability/cases/{case}"));
+    script.env("POSTGRES_MAJOR", major).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    let started = Instant::now();
+    let result = run_script(root, &mut script);
+
+    let status = result.as_ref().map_or_else(|error| format!("{error:#}"), |()| "passed".to_owned());
+    eprintln!("{}== {name}: {status} ({:.0?})", String::from_utf8_lossy(&fs::read(path)?), started.elapsed());
+    result.context(name)
 }
 
 fn list_cases(root: &Path, only: &str) -> Result<Vec<String>> {

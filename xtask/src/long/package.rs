@@ -8,6 +8,7 @@ use clap::ValueEnum;
 
 use super::script::Scripts;
 use crate::cargo::{cargo, run};
+use crate::cluster::run_script;
 use crate::directory::recreate_directory;
 use crate::packages::ensure_package;
 use crate::test::{ORCA_BINARY_VARIABLE, target};
@@ -35,16 +36,16 @@ pub fn test(root: &Path, only: &[Method]) -> Result<()> {
 
         if methods.contains(&Method::Deb) {
             ensure_package("lintian", "lintian")?;
-            run(scripts.command("tests/package/deb.sh").arg(&release))?;
+            run_script(root, scripts.command("tests/package/deb.sh").arg(&release))?;
         }
         if methods.contains(&Method::Archive) {
-            run(scripts.command("tests/package/archive.sh").arg(&release))?;
+            run_script(root, scripts.command("tests/package/archive.sh").arg(&release))?;
         }
     }
 
     if methods.contains(&Method::Cargo) {
         let scripts = Scripts::prepare_with(root, OUTPUT, || install_with_cargo(root, &output.join("cargo")))?;
-        run(&mut scripts.command("tests/package/cargo.sh"))?;
+        run_script(root, &mut scripts.command("tests/package/cargo.sh"))?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::cargo::{cargo, run};
+use crate::cluster::run_script;
 use crate::packages::{ensure_machine_programs, ensure_package};
 use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{conda, docker, image};
@@ -24,7 +25,7 @@ pub fn test(root: &Path) -> Result<()> {
 
     let mut test = Command::new("python3");
     test.arg("-B").arg(root.join("tests/proxy/peers.py")).arg(std::env::current_exe()?);
-    run(test.env(ORCA_BINARY_VARIABLE, &orca).env("ORCA_CONTEXT", root.join("target/cluster/contexts.toml")))?;
+    run_script(root, test.env(ORCA_BINARY_VARIABLE, &orca))?;
 
     test_with_epoll(root, &orca)
 }

@@ -50,8 +50,6 @@ impl Scripts {
     pub fn command(&self, path: &str) -> Command {
         let mut script = Command::new(self.root.join(path));
         script.current_dir(&self.root).env("PATH", &self.search_path).env(ORCA_BINARY_VARIABLE, &self.orca);
-        script.env("SLOT", std::env::var("ORCA_BED_SLOT").unwrap_or_else(|_| "0".to_owned()));
-        script.env("BED_DIR", self.root.join("target/cluster"));
         script
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo::run;
+use crate::cluster::run_script;
 use crate::image;
 use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA_BINARY_VARIABLE, target};
@@ -19,5 +19,5 @@ pub fn test(root: &Path, set: &str, only: &str) -> Result<()> {
     test.arg("-B").arg(root.join("tests/symptoms/run.py")).args([set, "--only", only]);
     test.arg("--xtask").arg(std::env::current_exe()?);
     test.arg("--output").arg(root.join(target(root)).join("symptoms").join(set));
-    run(test.env(ORCA_BINARY_VARIABLE, orca).env("BED_DIR", root.join("target/cluster")))
+    run_script(root, test.env(ORCA_BINARY_VARIABLE, orca))
 }

@@ -6,6 +6,7 @@ use anyhow::Result;
 
 use super::script::Scripts;
 use crate::cargo::run;
+use crate::cluster::run_script;
 use crate::packages::ensure_package;
 
 const POSTGRES_MAJOR: &str = "18";
@@ -17,5 +18,5 @@ pub fn test(root: &Path) -> Result<()> {
 
     let components = scripts.output.join("components");
     run(scripts.command("tests/wasm/build.sh").arg(&components))?;
-    run(scripts.command("tests/wasm/cluster.sh").arg(&components).env("POSTGRES_MAJOR", POSTGRES_MAJOR))
+    run_script(root, scripts.command("tests/wasm/cluster.sh").arg(&components).env("POSTGRES_MAJOR", POSTGRES_MAJOR))
 }
