@@ -7,22 +7,27 @@ use anyhow::{Result, ensure};
 
 use crate::process::{run_for_text, run_quietly};
 
-/// Tools that tests start themselves: a registry, an ACME CA, a client for both, a terminal, a backup reader and a
-/// metrics scraper. Each is a Debian package of the same name.
-const PROGRAMS: [&str; 7] = ["docker-registry", "pebble", "curl", "tmux", "restic", "prometheus", "faketime"];
+/// The programs that tests start and that a minimal Debian system lacks, with their packages.
+const PROGRAMS: [(&str, &str); 11] = [
+    ("curl", "curl"),
+    ("docker-registry", "docker-registry"),
+    ("faketime", "faketime"),
+    ("git", "git"),
+    ("kill", "procps"),
+    ("knotd", "knot"),
+    ("mkfs.xfs", "xfsprogs"),
+    ("pebble", "pebble"),
+    ("prometheus", "prometheus"),
+    ("restic", "restic"),
+    ("tmux", "tmux"),
+];
 /// The package with the gRPC project's own library, for Debian's Python.
 const GRPC: &str = "python3-grpcio";
-/// The package of `knotd`, which accepts dynamic DNS updates.
-const DNS_SERVER: &str = "knot";
-/// The package of `mkfs.xfs`, which creates a file system with reflinks.
-const XFS_TOOLS: &str = "xfsprogs";
 
 /// Installs the missing tools that tests start themselves.
 pub fn ensure_test_programs() -> Result<()> {
     let has_grpc = run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_ok();
-    let missing = PROGRAMS.into_iter().filter(|program| !is_installed(program));
-    let missing = missing.chain((!is_installed("knotd")).then_some(DNS_SERVER));
-    let missing = missing.chain((!is_installed("mkfs.xfs")).then_some(XFS_TOOLS));
+    let missing = PROGRAMS.into_iter().filter(|(program, _)| !is_installed(program)).map(|(_, package)| package);
     for package in missing.chain((!has_grpc).then_some(GRPC)) {
         ensure!(is_root(), "some tests need `{package}`: sudo apt-get install {package}");
         install(package)?;
