@@ -66,6 +66,10 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
     match error {
         LineError::Unreachable(peer) => unreachable_peer_advice(name, others, peer),
         LineError::NoSuchHost(peer) => unknown_host_advice(name, others, peer),
+        // The forwarder accepts a connection to any port of a service, and closes it if the replica refuses it.
+        LineError::ConnectionClosed(peer) if names_other_port(name, others, peer) => {
+            unreachable_peer_advice(name, others, peer)
+        }
         LineError::ConnectionClosed(_) => Advice::new(
             None,
             format!("a server closed its connection: {line}"),
@@ -172,6 +176,12 @@ fn port_suffix(port: Option<u16>) -> String {
     port.map(|port| format!(":{port}")).unwrap_or_default()
 }
 
+/// Whether `peer` has the name of a service, but not its declared port.
+fn names_other_port(name: &ServiceName, others: &[ReachableService], peer: &Peer) -> bool {
+    let named = peer.host.as_deref().and_then(|host| others.iter().find(|other| other.has_host_name(name, host)));
+    named.and_then(|other| other.port).zip(peer.port).is_some_and(|(declared, used)| declared != used)
+}
+
 fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer: &Peer) -> Advice {
     const GENERIC_FIX: &str = "compare the host and port in its variables with the services that `orca status` lists";
     let port = port_suffix(peer.port);
@@ -193,7 +203,7 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
     let named = others.iter().find(|other| other.has_host_name(name, host));
     match named.or_else(|| others.iter().find(|other| is_address && other.is_down_at(peer.port))) {
         Some(other) if !other.is_ready => unready_service_advice(other),
-        Some(other) if peer.port.is_some() && other.port.is_some() && peer.port != other.port => Advice::new(
+        Some(other) if names_other_port(name, others, peer) => Advice::new(
             Some(89),
             format!("it connects to {host}{port}, but {} listens at {}", other.name, other.address(name)),
             format!("use {}", other.address(name)),
