@@ -83,6 +83,20 @@ fn reachable_service(name: &str, image: &str, port: u16, is_ready: bool) -> Reac
 }
 
 #[test]
+fn a_connection_to_an_undeclared_port_names_the_declared_one() {
+    let others = [reachable_service("shop/db", "postgres:18", 5432, true)];
+    let cause = |port: u16, reason: &str| {
+        let text = format!("connection to server at \"db\" (10.212.0.16), port {port} failed: {reason}");
+        line::advice(&"shop/api".parse().unwrap(), &others, &line::classify(&text).expect(&text), &text).cause
+    };
+
+    for reason in ["Connection refused", "server closed the connection unexpectedly"] {
+        assert_eq!(cause(5433, reason), "it connects to db:5433, but shop/db listens at db:5432");
+        assert!(!cause(5432, reason).contains("listens at"), "{reason}");
+    }
+}
+
+#[test]
 fn ordinary_output_is_not_a_cause() {
     for output in [
         "[WARN  tini (7)] Tini is not running as PID 1 and isn't registered as a child subreaper.",
