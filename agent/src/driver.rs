@@ -25,7 +25,7 @@ use orca_model::report::traffic::HandoverCounters;
 use orca_model::route::Tables;
 use orca_wasm::module_files;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
@@ -138,14 +138,19 @@ impl Driver {
             }
             let mut report_due = report_timer.due_at(self.reconciler.report_interval(), self.reconciler.is_busy());
             if Instant::now() >= report_due {
+                self.report(&engine, checkpoint_queue.error().as_deref());
+                // The interval starts afterwards, or a slow report would be due again after every event.
                 report_timer.handle_report(Instant::now());
                 report_due = report_timer.due_at(self.reconciler.report_interval(), self.reconciler.is_busy());
-                self.report(&engine, checkpoint_queue.error().as_deref());
                 if self.reconciler.is_shutting_down() {
                     self.advance_shutdown();
                     continue;
                 }
             }
+
+            // An event takes milliseconds while many replicas start. Tokio would handle 128 of them in a row, and delay
+            // the node's connections by seconds.
+            yield_now().await;
 
             let wake_at = self.reconciler.poll_timeout().map(|(at, _reason)| at);
             tokio::select! {
@@ -367,6 +372,7 @@ async fn next_handover_counters(receiver: &mut Option<watch::Receiver<HandoverCo
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
+    use std::task::{Context, Waker};
 
     use orca_dataplane::{Limits, NoModules};
     use orca_logs::Logs;
@@ -475,6 +481,21 @@ mod tests {
 
     fn acknowledged_version(report: &Option<Arc<NodeReport>>) -> DesiredStateVersion {
         report.as_ref().unwrap().acknowledged.0
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_between_queued_events() {
+        let directory = tempfile::tempdir().unwrap();
+        let (driver, desired_states, _reports) = driver(directory.path());
+        while desired_states.try_send(DesiredState::default()).is_ok() {}
+        let mut run = Box::pin(driver.run());
+
+        while desired_states.capacity() < desired_states.max_capacity() {
+            let received = desired_states.capacity();
+            assert!(run.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            assert!(desired_states.capacity() <= received + 1, "the driver handled several events without yielding");
+            yield_now().await;
+        }
     }
 
     #[test]
