@@ -9,6 +9,7 @@ use std::time::Duration;
 use orca_cluster::verdict::trace;
 use orca_diagnose::health::{DiskProbe, Evaluation, Scope};
 use orca_diagnose::status;
+use orca_diagnose::status::certificate::HttpsHosts;
 use orca_model::command::Refusal;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
@@ -76,7 +77,8 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
 
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
-    let mut status = service_status(&overview, &service).ok_or_else(|| no_service(&service))?;
+    let mut status =
+        service_status(&overview, &HttpsHosts::new(&overview.state), &service).ok_or_else(|| no_service(&service))?;
     if stale::is_active() {
         stale::mask_service(&mut status);
     }
@@ -343,6 +345,7 @@ impl SentProgress {
         only_changes: bool,
         now: Timestamp,
     ) -> (Vec<ServiceStatus>, Vec<ServiceName>, bool) {
+        let https_hosts = HttpsHosts::new(&overview.state);
         let mut has_changes = !std::mem::replace(&mut self.has_scanned, true);
         let mut statuses = Vec::new();
         let mut removed = Vec::new();
@@ -358,7 +361,7 @@ impl SentProgress {
         }
 
         for name in services {
-            let Some(mut status) = service_status(overview, name) else {
+            let Some(mut status) = service_status(overview, &https_hosts, name) else {
                 if self.services.remove(name).is_some() {
                     has_changes = true;
                     removed.push(name.clone());
@@ -427,8 +430,9 @@ fn is_in_current_rollout(overview: &Overview, service: &ServiceName, event: &Eve
     rollout.is_some_and(|rollout| event.at >= rollout.started)
 }
 
-fn service_status(overview: &Overview, name: &ServiceName) -> Option<ServiceStatus> {
+fn service_status(overview: &Overview, https_hosts: &HttpsHosts<'_>, name: &ServiceName) -> Option<ServiceStatus> {
     let deployed = overview.state.services.get(name)?;
     let waiting = overview.waiting.get(name).map_or(&[][..], Vec::as_slice);
-    Some(status::service(overview.view(monotonic_now()), name, deployed, waiting))
+    let status = status::service(overview.view(monotonic_now()), name, deployed, waiting);
+    Some(ServiceStatus { https_routes: https_hosts.routes(deployed.spec()), ..status })
 }

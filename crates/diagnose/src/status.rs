@@ -41,8 +41,12 @@ pub fn status_of(
     is_selected: impl Fn(&ServiceName) -> bool,
 ) -> Status {
     let selected = view.state.services.iter().filter(|(name, _)| is_selected(name));
+    let https_hosts = certificate::HttpsHosts::new(view.state);
     let services = selected
-        .map(|(name, deployed)| service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice)))
+        .map(|(name, deployed)| ServiceStatus {
+            https_routes: https_hosts.routes(deployed.spec()),
+            ..service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice))
+        })
         .collect();
     let cluster = view.state.cluster.as_ref();
 
@@ -146,6 +150,7 @@ fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
     NodePaths { peers: peers.collect(), ports: report.ports }
 }
 
+/// Leaves `https_routes` empty, because they depend on all other services. [`certificate::HttpsHosts`] provides them.
 pub fn service(
     view: View<'_>,
     name: &ServiceName,
@@ -198,7 +203,7 @@ pub fn service(
         autoscale: autoscale::status(view, name, deployed),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
-        https_routes: certificate::https_routes(view.state, spec),
+        https_routes: Vec::new(),
         ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
         schedules: deployed.schedules.clone(),
         backups: backup::of_service(view.state, name, deployed),

@@ -11,24 +11,37 @@ use orca_model::state::State;
 use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
 
-/// The routes of a service whose host has a certificate from the ACME CA or from a service, or whose
-/// replicas serve TLS themselves.
-pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
-    let services = state.services.values().filter(|deployed| deployed.removal.is_none());
-    let supplied_hosts = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
-    let routes = spec.routes.iter().filter(|route| {
-        let has_certificate = supplied_hosts.contains(&route.host) || has_acme_certificate(state, &route.host);
-        spec.edge.tls_passthrough.is_some() || (spec.edge.tls != Tls::Off && has_certificate)
-    });
-    routes.map(ToString::to_string).collect()
+/// Determines which routes use HTTPS. Creating it reads all services, so one is shared by a list of them.
+#[derive(Debug)]
+pub struct HttpsHosts<'a> {
+    state: &'a State,
+    supplied: BTreeSet<&'a Host>,
+}
+
+impl<'a> HttpsHosts<'a> {
+    pub fn new(state: &'a State) -> HttpsHosts<'a> {
+        let services = state.services.values().filter(|deployed| deployed.removal.is_none());
+        let supplied = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
+        HttpsHosts { state, supplied }
+    }
+
+    /// The routes of a service whose host has a certificate from the ACME CA or from a service, or whose
+    /// replicas serve TLS themselves.
+    pub fn routes(&self, spec: &Service) -> Vec<String> {
+        let routes = spec.routes.iter().filter(|route| {
+            let has_certificate = self.supplied.contains(&route.host) || has_acme_certificate(self.state, &route.host);
+            spec.edge.tls_passthrough.is_some() || (spec.edge.tls != Tls::Off && has_certificate)
+        });
+        routes.map(ToString::to_string).collect()
+    }
 }
 
 pub fn certificates(state: &State) -> Vec<CertificateStatus> {
-    let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let supplied_hosts = certificate::hosts_with_supplied_certificate(services().map(|(_, deployed)| deployed.spec()));
+    let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let supplied_hosts = HttpsHosts::new(state).supplied;
 
     let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
-    for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
+    for (name, deployed) in services.filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
         let subjects = deployed.spec().routes.iter().map(|route| match supplied_hosts.contains(&route.host) {
             true => route.host.clone(),
             false => certificate::subject(state, &name.project, &route.host),

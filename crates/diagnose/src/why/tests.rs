@@ -1123,6 +1123,21 @@ fn waiting_in_status(world: &World) -> Vec<WaitReason> {
 }
 
 #[test]
+fn a_route_uses_https_if_another_service_supplies_the_certificate() {
+    let mut world = World::new("domain = 'shop.test'\nroutes = ['/api/*']");
+    let api_status = |world: &World| {
+        world
+            .with_view(|view| crate::status::status_of(view, &BTreeMap::new(), |service| *service == name("api")))
+            .services
+            .remove(0)
+    };
+    assert!(api_status(&world).https_routes.is_empty());
+
+    world.add("web", ReplicaId(8), "domain = 'shop.test'\ntls = { cert = '${secrets.CERT}', key = '${secrets.KEY}' }");
+    assert_eq!(api_status(&world).https_routes, ["shop.test/api/*"]);
+}
+
+#[test]
 fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
     let world = World::new("");
     let status = |now| {
