@@ -84,7 +84,8 @@ cp "$components"/*.wasm "$project"
 step "deploy, with the progress of the compilation"
 write_project 1
 setup orca deploy -y --detach -f "$project"
-within 120 sh -c 'orca status shop/notes | grep -E "compiling [0-9.]+ MB, [1-9][0-9]?%"'
+# A node compiles one large module at a time, in any order.
+within 120 sh -c '{ orca status shop/notes; orca status shop/pages; } | grep -E "compiling [0-9.]+ MB, [1-9][0-9]?%"'
 setup orca deploy -y -f "$project"
 query 'CREATE TABLE notes (note text)'
 

@@ -65,7 +65,7 @@ pub enum Task {
     /// each backup. Tests the `orca` in ORCA_TEST_BINARY if it is set
     PostgresBackup(postgres_backup::Arguments),
     /// Test JavaScript and Python components with PostgreSQL on two machines. Downloads jco, componentize-py and
-    /// PostgreSQL. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    /// PostgreSQL. Makes a release build unless ORCA_TEST_BINARY is set
     Wasm,
     /// Test point-in-time recovery with PostgreSQL 15 and 18, which are downloaded with micromamba, DNS records and the
     /// floating address. Tests the `orca` in ORCA_TEST_BINARY if it is set
@@ -173,8 +173,8 @@ pub enum Task {
     /// Test the proxy with Caddy, oauth2-proxy, HAProxy and gunicorn; micromamba downloads the first two. Tests the `orca`
     /// in ORCA_TEST_BINARY if it is set
     Proxy,
-    /// Test `orca web` in Chromium, and save screenshots in target/web-screenshots. Tests the `orca` in
-    /// ORCA_TEST_BINARY if it is set
+    /// Test `orca web` in Chromium, and save screenshots in target/web-screenshots. Makes a release build unless
+    /// ORCA_TEST_BINARY is set
     Web,
 }
 
@@ -221,6 +221,16 @@ fn orca_under_test(root: &Path, test_target: &str) -> Result<PathBuf> {
 
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", test_target]))?;
     Ok(std::path::absolute(root.join(target(root)).join("debug/orca"))?)
+}
+
+/// The `orca` in the environment, or else a release build.
+fn optimized_orca(root: &Path) -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os(ORCA_BINARY_VARIABLE) {
+        return Ok(std::path::absolute(path)?);
+    }
+
+    run(&mut cargo(root, &["build", "--release", "--locked", "--package", "orca"]))?;
+    Ok(std::path::absolute(root.join(target(root)).join("release/orca"))?)
 }
 
 fn test_advice(root: &Path, only: &str) -> Result<()> {

@@ -1,15 +1,15 @@
 //! Tests host maintenance on Debian 13 guests under qemu. The scripts are in `tests/vm`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo::{cargo, run};
+use crate::cargo::run;
 use crate::directory::recreate_directory;
 use crate::image;
 use crate::packages::{ensure_machine_programs, ensure_package};
-use crate::test::{ORCA_BINARY_VARIABLE, target};
+use crate::test::target;
 
 /// Programs that the scripts run, and their packages.
 const PROGRAMS: [(&str, &str); 9] = [
@@ -30,7 +30,8 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
         ensure_package(program, package)?;
     }
     image::build(root)?;
-    let orca = optimized_orca(root)?;
+    // An unoptimized build is too slow under emulation.
+    let orca = super::optimized_orca(root)?;
 
     let output = std::path::absolute(root.join(target(root)).join("long-vm"))?;
     let guest_image = output.join("image");
@@ -44,14 +45,4 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
     let mut test = Command::new("unshare");
     test.args(["--net", "--pid", "--kill-child", "--mount-proc", "python3", "-B"]);
     run(test.arg(root.join("tests/vm/main.py")).args([guest_image, work, orca]).arg(only))
-}
-
-/// The `orca` in the environment, or else a release build. An unoptimized one is too slow under emulation.
-fn optimized_orca(root: &Path) -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(ORCA_BINARY_VARIABLE) {
-        return Ok(std::path::absolute(path)?);
-    }
-
-    run(&mut cargo(root, &["build", "--release", "--locked", "--package", "orca"]))?;
-    Ok(std::path::absolute(root.join(target(root)).join("release/orca"))?)
 }

@@ -12,7 +12,8 @@ use crate::packages::ensure_package;
 const POSTGRES_MAJOR: &str = "18";
 
 pub fn test(root: &Path) -> Result<()> {
-    let scripts = Scripts::prepare(root, "long-wasm")?;
+    // An unoptimized build takes minutes to compile an interpreter.
+    let scripts = Scripts::prepare_with(root, "long-wasm", || super::optimized_orca(root))?;
     ensure_package("npm", "npm")?;
     scripts.build_postgres_image(POSTGRES_MAJOR)?;
 
