@@ -188,7 +188,10 @@ impl Driver {
                     self.configure();
                     self.sweep_modules(&mut module_digests);
                 }
-                Some((id, result)) = self.results.recv() => self.reconciler.handle_finished(id, result, monotonic_now()),
+                Some(first) = self.results.recv() => {
+                    let queued = std::iter::from_fn(|| self.results.try_recv().ok());
+                    self.reconciler.handle_results(std::iter::once(first).chain(queued), monotonic_now());
+                }
                 event = self.events.next() => match event {
                     ContainerEvent::Runtime(mut runtime_event) => {
                         self.executor.redact_event(&mut runtime_event, self.reconciler.desired());

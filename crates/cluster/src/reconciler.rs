@@ -233,6 +233,18 @@ impl Reconciler {
 
     /// Handles the result of an action.
     pub fn handle_finished(&mut self, id: ActionId, result: ActionResult, now: Timestamp) {
+        self.handle_results([(id, result)], now);
+    }
+
+    /// Handles the results of several actions with one pass over the active replicas.
+    pub fn handle_results(&mut self, results: impl IntoIterator<Item = (ActionId, ActionResult)>, now: Timestamp) {
+        for (id, result) in results {
+            self.record_result(id, result, now);
+        }
+        self.reconcile(now);
+    }
+
+    fn record_result(&mut self, id: ActionId, result: ActionResult, now: Timestamp) {
         if self.apply_action == Some(id) {
             self.apply_action = None;
             if let ActionResult::Applied { number, generation } = result {
@@ -246,8 +258,6 @@ impl Reconciler {
         } else if let Some(replica) = self.pending_actions.remove(&id) {
             self.handle_replica_result(replica, id, result, now);
         }
-
-        self.reconcile(now);
     }
 
     /// Records the progress of pulls. It is sampled for each report but never triggers one, because it changes

@@ -85,6 +85,33 @@ fn a_path_change_applies_the_tables_again_after_those_in_progress() {
 }
 
 #[test]
+fn results_that_arrive_together_advance_every_replica() {
+    let now = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
+    let mut node = Reconciler::new(None, Timestamp(1_000));
+    let replicas = (1..=50).map(|id| (ReplicaId(id), Arc::new(module_replica(&[])))).collect();
+    node.handle_desired_state(DesiredState { replicas, ..desired(1) }, now);
+
+    let succeed = |Action { id, task }| match task {
+        Task::Fetch { .. } => (id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None }),
+        Task::Create { .. } => (id, ActionResult::Created),
+        Task::Start { .. } => (id, ActionResult::Started { address: None, has_healthcheck: false }),
+        Task::Apply { tables, .. } => (id, tables_applied(tables.number)),
+        other => panic!("{other:?}"),
+    };
+    loop {
+        let results: Vec<_> = std::iter::from_fn(|| node.poll_action()).map(succeed).collect();
+        if results.is_empty() {
+            break;
+        }
+        node.handle_results(results, now);
+    }
+
+    let (reports, (acknowledged, _)) = node.observed();
+    assert_eq!(reports.values().filter(|report| report.phase == Phase::Ready).count(), 50);
+    assert_eq!(acknowledged, desired(1).number);
+}
+
+#[test]
 fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay() {
     let start = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
     let mut node = Reconciler::new(None, Timestamp(1_000));
