@@ -8,6 +8,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{BackgroundCommand, cargo, cargo_at_low_priority, run};
+use crate::packages::ensure_package;
 use crate::{ebpf, lint, test, tidy, wasm};
 
 /// The name of a check and the function that runs it.
@@ -26,6 +27,9 @@ pub fn run_all(root: &Path) -> Result<()> {
     // The first checks and the installation of the test prerequisites use one core at most, so the build starts now.
     // The test step repeats this command, which waits for Cargo's lock and reports any errors.
     let _build = BackgroundCommand::start(&mut test::build_command(root))?;
+
+    // The checks list their files with Git.
+    ensure_package("git", "git")?;
 
     let mut durations = Vec::new();
     for (name, check) in CHECKS {
