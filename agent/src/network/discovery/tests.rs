@@ -191,7 +191,8 @@ impl Container {
         stream.set_read_timeout(Some(TIMEOUT))?;
 
         stream.write_all(request.as_bytes())?;
-        stream.shutdown(std::net::Shutdown::Write)?;
+        // After a reset, this fails with `NotConnected`, and the read reports the reset.
+        let _ = stream.shutdown(std::net::Shutdown::Write);
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
         Ok(response)
