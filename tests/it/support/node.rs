@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, SystemTime};
 
+use orca_model::network::MESH_PORTS;
 use orca_model::time::Timestamp;
 use orca_wire::identity::Identity;
 use serde_json::Value;
@@ -26,7 +27,8 @@ const ROLLOUT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Lines of a server's log shown when a test fails.
 const LOG_LINES_SHOWN: usize = 150;
 const PORT_PROXY: u16 = 8080;
-const PORT_CONTROL: u16 = 6880;
+/// Above the ports of all proxies, and below the ephemeral ones.
+const PORT_CONTROL: u16 = 20_000;
 /// The default of `min_healthy_secs`. Tests set it to 0, because it would delay each of their deploys.
 pub const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
 /// Selects epoll or io_uring for the proxy. Nodes and machines inherit it from the tests.
@@ -132,7 +134,7 @@ impl Node {
     pub fn prepare(setup: NodeSetup) -> Node {
         static NODES: AtomicU16 = AtomicU16::new(0);
         let number = NODES.fetch_add(1, Ordering::Relaxed);
-        // Each test process has its own loopback address, and each of its nodes two ports, so tests cannot collide with
+        // Each test process has its own loopback address, and each node its own ports, so tests cannot collide with
         // each other or with client connections. A process id has at most 22 bits.
         let address = Ipv4Addr::from_bits(0x7f80_0000 | std::process::id()).into();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
@@ -141,8 +143,8 @@ impl Node {
         let project = format!("it-{:x}-{:x}-{number}", std::process::id(), now & 0xffff);
         let directory = tempfile::Builder::new().prefix("node-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
 
-        // Beside the port of its control plane, a node uses the next one.
-        let ports = (PORT_PROXY + number, PORT_CONTROL + 2 * number);
+        // The mesh ports follow that of the control plane. After a handover, a node uses more than the first.
+        let ports = (PORT_PROXY + number, PORT_CONTROL + (1 + MESH_PORTS) * number);
         Node { setup, directory, address, ports, project, process: None, token: None }
     }
 
