@@ -8,7 +8,6 @@
 mod support;
 
 use std::fs;
-use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
@@ -235,8 +234,7 @@ fn main() {
     let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
     let new_node = Node::prepare(NodeSetup::default());
 
-    // The handovers have moved the mesh of n4 to the ports that follow its own.
-    let listen = SocketAddr::new(new_node.control_address().ip(), new_node.control_address().port() + 10);
+    let listen = new_node.control_address();
     let joined = orca.with_binary(Binary::Released, || {
         let mut join = new_node.command();
         join.args(["join", &nodes[1].control_address().to_string(), "--token", &token, "--agent", "--name", "n5"]);
