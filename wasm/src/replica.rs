@@ -364,6 +364,11 @@ impl Replica {
             }
         };
 
+        // The store may be several ticks old. Without a new time slice, the guest would yield immediately, and the
+        // measurement would not show whether it is fast.
+        let mut first_slice_start = Some(Instant::now());
+        Guest::start_time_slice(store);
+
         let guest = async {
             let instance = match instance {
                 Some(instance) => instance,
@@ -375,7 +380,6 @@ impl Replica {
         // The response is forwarded when the guest's time slice ends, at most a tick later. Most guests have finished
         // by then, so the caller wakes once instead of for the head, the body and its end.
         let mut guest = pin!(guest);
-        let mut first_slice_start = Some(Instant::now());
 
         poll_fn(|context| {
             let polled = guest.as_mut().poll(context);

@@ -35,9 +35,8 @@ impl SpareSlot {
 
     /// Takes the spare instance, if any, and restarts its deadline.
     pub(super) fn take(&self) -> Option<SpareInstance> {
-        let mut spare = self.0.lock().take()?;
+        let spare = self.0.lock().take()?;
         spare.deadline.restart();
-        Guest::start_time_slice(&mut spare.store);
         Some(spare)
     }
 
