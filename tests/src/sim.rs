@@ -555,19 +555,7 @@ impl World {
             }
             SimEvent::AgentReports { node, incarnation } => self.send_periodic_report(node, incarnation),
             SimEvent::ActionFinished { node, incarnation, id, result } => {
-                if let ActionResult::Applied { number, .. } = &result
-                    && let Some(node) = self.nodes.get_mut(&node)
-                    && node.incarnation == incarnation
-                    && node.pending_tables.number == *number
-                {
-                    // These tables take effect even if a newer desired state has arrived meanwhile.
-                    node.tables = Arc::clone(&node.pending_tables);
-                }
-
-                self.with_reconciler(node, incarnation, |reconciler, now| {
-                    reconciler.handle_finished(id, result, now);
-                    false
-                });
+                self.deliver_results(node, incarnation, (id, result));
             }
             SimEvent::EngineEvent { node, incarnation, event } => {
                 self.with_reconciler(node, incarnation, |reconciler, now| {

@@ -231,11 +231,6 @@ impl Reconciler {
         self.reconcile(now);
     }
 
-    /// Handles the result of an action.
-    pub fn handle_finished(&mut self, id: ActionId, result: ActionResult, now: Timestamp) {
-        self.handle_results([(id, result)], now);
-    }
-
     /// Handles the results of several actions with one pass over the active replicas.
     pub fn handle_results(&mut self, results: impl IntoIterator<Item = (ActionId, ActionResult)>, now: Timestamp) {
         for (id, result) in results {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_cluster::reachability::pinned_addresses;
 use orca_cluster::reconciler::{
-    Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task, checkpoint_for_next_boot,
+    ActionId, ActionResult, Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task, checkpoint_for_next_boot,
 };
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::network::NetworkReport;
@@ -88,6 +88,34 @@ impl World {
         let after = reconciler.desired().number;
         invariant::monotonic_desired_state::check(self, id, before, after);
         self.run_reconciler(id);
+    }
+
+    /// Passes a result to a node's reconciler. Like the agent, it adds the results that are queued behind it.
+    pub(super) fn deliver_results(&mut self, id: NodeId, incarnation: u64, first: (ActionId, ActionResult)) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.incarnation == incarnation) else { return };
+
+        let queued = self.queue.extract_if(..=(self.now, u64::MAX), |_, event| {
+            matches!(**event, SimEvent::ActionFinished { node, incarnation: other, .. } if (node, other) == (id, incarnation))
+        });
+        let mut results = vec![first];
+        results.extend(queued.filter_map(|(_, event)| match *event {
+            SimEvent::ActionFinished { id, result, .. } => Some((id, result)),
+            _ => None,
+        }));
+
+        let pending = node.pending_tables.number;
+        if results
+            .iter()
+            .any(|(_, result)| matches!(result, ActionResult::Applied { number, .. } if *number == pending))
+        {
+            // These tables take effect even if a newer desired state has arrived meanwhile.
+            node.tables = Arc::clone(&node.pending_tables);
+        }
+
+        self.with_reconciler(id, incarnation, |reconciler, now| {
+            reconciler.handle_results(results, now);
+            false
+        });
     }
 
     fn run_reconciler(&mut self, id: NodeId) {

@@ -75,12 +75,12 @@ fn a_path_change_applies_the_tables_again_after_those_in_progress() {
     node.handle_path_change(now);
     assert!(next_tables(&mut node).is_none());
 
-    node.handle_finished(first, tables_applied(number), now);
+    node.handle_results([(first, tables_applied(number))], now);
     let (second, repeated) = next_tables(&mut node).unwrap();
     assert_eq!((repeated, node.observed().1.0), (number, number));
     assert!(node.is_busy());
 
-    node.handle_finished(second, tables_applied(number), now);
+    node.handle_results([(second, tables_applied(number))], now);
     assert!(next_tables(&mut node).is_none() && !node.is_busy());
 }
 
@@ -133,7 +133,7 @@ fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay(
             Task::Run { due, until, .. } => break (due, until),
             other => panic!("{other:?}"),
         };
-        node.handle_finished(id, result, start);
+        node.handle_results([(id, result)], start);
     };
     assert_eq!(run, (start, start + RUN_START_DELAY_MAX));
 }
@@ -145,10 +145,10 @@ fn deny_pull(node: &mut Reconciler, now: Timestamp) -> bool {
         match action.task {
             Task::Fetch { .. } => {
                 let cause = Cause::ImageDenied { image: "a".to_owned(), login: None };
-                node.handle_finished(action.id, ActionResult::Failed(cause), now);
+                node.handle_results([(action.id, ActionResult::Failed(cause))], now);
                 has_pulled = true;
             }
-            Task::Apply { tables, .. } => node.handle_finished(action.id, tables_applied(tables.number), now),
+            Task::Apply { tables, .. } => node.handle_results([(action.id, tables_applied(tables.number))], now),
             _ => {}
         }
     }
@@ -249,7 +249,7 @@ impl Harness {
                 }
                 other => panic!("{other:?}"),
             };
-            self.node.handle_finished(id, result, now);
+            self.node.handle_results([(id, result)], now);
         }
 
         self.node.assert_invariants();
@@ -436,7 +436,7 @@ fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
     let (id, number) = next_tables(&mut harness.node).expect("tables are applied before the restart");
     assert!(harness.tables.services.len() == 2, "the route stays and reports the missing backend");
 
-    harness.node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
+    harness.node.handle_results([(id, ActionResult::Applied { number, generation: Generation(1) })], now);
     harness.run_actions(now);
     let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     let later = now + Duration::from_secs(5);
@@ -485,7 +485,7 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
             Task::Apply { tables, generation, .. } => {
                 harness.tables = tables;
                 let number = harness.tables.number;
-                harness.node.handle_finished(id, ActionResult::Applied { number, generation }, now);
+                harness.node.handle_results([(id, ActionResult::Applied { number, generation })], now);
             }
             Task::Start { .. } => start = Some(id),
             other => panic!("{other:?}"),
@@ -501,9 +501,8 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
         RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_healthcheck: false },
         now,
     );
-    harness.node.handle_finished(
-        start,
-        ActionResult::Started { address: socket(FIRST_ADDRESS), has_healthcheck: false },
+    harness.node.handle_results(
+        [(start, ActionResult::Started { address: socket(FIRST_ADDRESS), has_healthcheck: false })],
         now,
     );
     harness.run_actions(now);
@@ -521,7 +520,7 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(desired(1), start);
     let (id, first) = next_tables(&mut node).unwrap();
-    node.handle_finished(id, apply_failure(), start);
+    node.handle_results([(id, apply_failure())], start);
     assert!(next_tables(&mut node).is_none(), "the retry must be delayed");
     assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
 
@@ -530,14 +529,13 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
     node.handle_timeout(retry_at);
     let (id, second) = next_tables(&mut node).unwrap();
     assert_eq!(second, first);
-    node.handle_finished(id, apply_failure(), retry_at);
+    node.handle_results([(id, apply_failure())], retry_at);
     node.handle_desired_state(desired(2), retry_at);
     node.handle_timeout(retry_at + APPLY_RETRY_DELAY);
     let (id, third) = next_tables(&mut node).unwrap();
     assert_eq!(third.count, 2);
-    node.handle_finished(
-        id,
-        ActionResult::Applied { number: third, generation: Generation(2) },
+    node.handle_results(
+        [(id, ActionResult::Applied { number: third, generation: Generation(2) })],
         retry_at + APPLY_RETRY_DELAY,
     );
     assert_eq!((node.observed().1.0, node.poll_timeout()), (third, None));
@@ -549,7 +547,7 @@ fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
     let mut node = Reconciler::new(Some(desired(1)), now);
     node.handle_predecessor_counters(HandoverCounters { is_routing: true, ..HandoverCounters::default() }, now);
     let (id, number) = next_tables(&mut node).unwrap();
-    node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
+    node.handle_results([(id, ActionResult::Applied { number, generation: Generation(1) })], now);
     assert_eq!(node.observed().1, Default::default());
 
     node.take_changed();
@@ -580,12 +578,15 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
     assert!(!node.take_changed());
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
-    node.handle_finished(action.id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None }, later);
+    node.handle_results(
+        [(action.id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None })],
+        later,
+    );
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, None);
     let created = node.poll_action().expect("the module is created");
-    node.handle_finished(created.id, ActionResult::Created, later);
+    node.handle_results([(created.id, ActionResult::Created)], later);
     let started = node.poll_action().expect("it is started");
-    node.handle_finished(started.id, ActionResult::Started { address: None, has_healthcheck: false }, later);
+    node.handle_results([(started.id, ActionResult::Started { address: None, has_healthcheck: false })], later);
     assert!(next_tables(&mut node).is_some());
 }
 
@@ -624,7 +625,7 @@ fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler
     checkpoint.replicas.insert(ReplicaId(1), Arc::new(desired));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
     let running = Condition::Running { address: None, since: start, has_healthcheck: true };
     node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
     let probe = next_probe(&mut node).expect("the check is queried immediately");
@@ -661,7 +662,7 @@ fn check_failure(code: i64) -> ProbeFailure {
 fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other() {
     let start = Timestamp(1_000_000);
     let (mut node, probe) = discover_with_check(container(), start);
-    node.handle_finished(probe, ActionResult::Probed(Err(check_failure(1))), start);
+    node.handle_results([(probe, ActionResult::Probed(Err(check_failure(1))))], start);
     assert_eq!(phase(&node), Phase::Starting);
     let error = node.observed().0[&ReplicaId(1)].current_error.clone().map(|error| error.cause);
     let Some(Cause::ProbeFailing { check, probe_failure: observed, .. }) = error else { panic!("{error:?}") };
@@ -670,16 +671,16 @@ fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other
     // The engine reports that the check passes, and later that it fails. Each event triggers an immediate query.
     node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
-    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    node.handle_results([(probe, ActionResult::Probed(Ok(())))], start);
     assert_eq!(phase(&node), Phase::Ready);
     node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
     // The status changes again during the query, so the result may be stale.
     node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
-    node.handle_finished(probe, ActionResult::Probed(Err(check_failure(1))), start);
+    node.handle_results([(probe, ActionResult::Probed(Err(check_failure(1))))], start);
     assert_eq!(phase(&node), Phase::Unready);
     let probe = next_probe(&mut node).expect("the check is queried again");
-    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    node.handle_results([(probe, ActionResult::Probed(Ok(())))], start);
     assert_eq!(phase(&node), Phase::Ready);
     // A failing check removes the replica from the routes but does not stop it.
     assert!(node.poll_action().is_none());
@@ -689,14 +690,14 @@ fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other
 fn an_unresponsive_engine_does_not_change_readiness() {
     let start = Timestamp(1_000_000);
     let (mut node, probe) = discover_with_check(container(), start);
-    node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
+    node.handle_results([(probe, ActionResult::Probed(Ok(())))], start);
     let mut now = start;
 
     for _ in 0..5 {
         (now, _) = node.poll_timeout().expect("another query is scheduled");
         node.handle_timeout(now);
         let probe = next_probe(&mut node).unwrap();
-        node.handle_finished(probe, ActionResult::ProbeNotRun, now);
+        node.handle_results([(probe, ActionResult::ProbeNotRun)], now);
         assert_eq!(phase(&node), Phase::Ready);
     }
 
@@ -714,20 +715,20 @@ fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
     checkpoint.replicas.insert(ReplicaId(1), Arc::new(with_probe));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
     let running = Condition::Running { address: None, since: start, has_healthcheck: true };
     node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
     let Action { id, task } = node.poll_action().unwrap();
     assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
     node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
-    node.handle_finished(id, ActionResult::Probed(Ok(())), start);
+    node.handle_results([(id, ActionResult::Probed(Ok(())))], start);
     assert!(node.poll_action().is_none(), "the image's check is not queried");
 
     let without = DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(container()))]), ..desired(2) };
     node.handle_desired_state(without, start);
     assert!(next_tables(&mut node).is_some());
     let probe = next_probe(&mut node).expect("the image's check is queried now");
-    node.handle_finished(probe, ActionResult::Probed(Err(ProbeFailure::TimedOut)), start);
+    node.handle_results([(probe, ActionResult::Probed(Err(ProbeFailure::TimedOut)))], start);
     assert_eq!(phase(&node), Phase::Ready, "a probe that has never passed does not affect readiness");
 }
 
@@ -777,12 +778,12 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     );
     assert!(node.poll_action().is_none(), "the proxy may still send it requests");
 
-    node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
+    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
     // The other replica is an orphan, and may also be running.
     for id in [1, 7] {
         let Action { id: stop, task } = node.poll_action().unwrap();
         assert!(matches!(task, Task::Stop { replica: ReplicaId(target), .. } if target == id), "{task:?}");
-        node.handle_finished(stop, ActionResult::Stopped, start);
+        node.handle_results([(stop, ActionResult::Stopped)], start);
     }
 
     for id in [1, 7] {
@@ -817,7 +818,7 @@ fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, V
             other => panic!("{other:?}"),
         };
         tasks.extend(Some(name.to_owned()).filter(|name| !name.is_empty()));
-        node.handle_finished(id, result, now);
+        node.handle_results([(id, result)], now);
         node.assert_invariants();
     }
 

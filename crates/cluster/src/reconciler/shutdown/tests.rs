@@ -56,7 +56,7 @@ impl Fixture {
                 Task::Probe { .. } if !self.node.is_shutting_down() => ActionResult::Probed(Ok(())),
                 other => panic!("{other:?}"),
             };
-            self.node.handle_finished(action.id, result, self.now);
+            self.node.handle_results([(action.id, result)], self.now);
         }
     }
 
