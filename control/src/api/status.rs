@@ -432,7 +432,5 @@ fn is_in_current_rollout(overview: &Overview, service: &ServiceName, event: &Eve
 
 fn service_status(overview: &Overview, https_hosts: &HttpsHosts<'_>, name: &ServiceName) -> Option<ServiceStatus> {
     let deployed = overview.state.services.get(name)?;
-    let waiting = overview.waiting.get(name).map_or(&[][..], Vec::as_slice);
-    let status = status::service(overview.view(monotonic_now()), name, deployed, waiting);
-    Some(ServiceStatus { https_routes: https_hosts.routes(deployed.spec()), ..status })
+    Some(status::service_with_routes(overview.view(monotonic_now()), name, deployed, &overview.waiting, https_hosts))
 }

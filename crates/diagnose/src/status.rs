@@ -42,12 +42,8 @@ pub fn status_of(
 ) -> Status {
     let selected = view.state.services.iter().filter(|(name, _)| is_selected(name));
     let https_hosts = certificate::HttpsHosts::new(view.state);
-    let services = selected
-        .map(|(name, deployed)| ServiceStatus {
-            https_routes: https_hosts.routes(deployed.spec()),
-            ..service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice))
-        })
-        .collect();
+    let services =
+        selected.map(|(name, deployed)| service_with_routes(view, name, deployed, waiting, &https_hosts)).collect();
     let cluster = view.state.cluster.as_ref();
 
     Status {
@@ -150,7 +146,19 @@ fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
     NodePaths { peers: peers.collect(), ports: report.ports }
 }
 
-/// Leaves `https_routes` empty, because they depend on all other services. [`certificate::HttpsHosts`] provides them.
+/// The complete status of a service, as clients receive it.
+pub fn service_with_routes(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+    https_hosts: &certificate::HttpsHosts<'_>,
+) -> ServiceStatus {
+    let status = service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice));
+    ServiceStatus { https_routes: https_hosts.routes(deployed.spec()), ..status }
+}
+
+/// Leaves `https_routes` empty, because they depend on all other services. [`service_with_routes`] adds them.
 pub fn service(
     view: View<'_>,
     name: &ServiceName,

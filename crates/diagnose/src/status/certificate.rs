@@ -27,7 +27,7 @@ impl<'a> HttpsHosts<'a> {
 
     /// The routes of a service whose host has a certificate from the ACME CA or from a service, or whose
     /// replicas serve TLS themselves.
-    pub fn routes(&self, spec: &Service) -> Vec<String> {
+    pub(super) fn routes(&self, spec: &Service) -> Vec<String> {
         let routes = spec.routes.iter().filter(|route| {
             let has_certificate = self.supplied.contains(&route.host) || has_acme_certificate(self.state, &route.host);
             spec.edge.tls_passthrough.is_some() || (spec.edge.tls != Tls::Off && has_certificate)
