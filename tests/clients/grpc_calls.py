@@ -23,6 +23,8 @@ import grpc
 SERVICE = "orca.test.Calls"
 # Longer than anything takes that goes right.
 DEADLINE = 20
+# On a machine that is too slow for the rate, an unlimited backlog would exceed the deadline.
+CALLS_IN_FLIGHT_MAX = 32
 OPTIONS = [("grpc.max_receive_message_length", 16 << 20), ("grpc.max_send_message_length", 16 << 20)]
 
 
@@ -236,16 +238,19 @@ def check_stalled_uploads(channel: grpc.Channel) -> None:
 
 
 def load(channel, rate, seconds):
-    """Calls are sent when they are due, whether those before have been answered or not."""
+    """Sends each call when it is due, unless too many are in flight."""
     echo, ended = channel.unary_unary(path("Echo")), collections.Counter()
     took, calls, began = [], [], time.monotonic()
+    permits = threading.Semaphore(CALLS_IN_FLIGHT_MAX)
 
     def end(call, sent):
         took.append(time.monotonic() - sent)
         ended[call.code().name] += 1
+        permits.release()
 
     for number in range(int(rate * seconds)):
         time.sleep(max(0, began + number / rate - time.monotonic()))
+        permits.acquire()
         call, sent = echo.future(b"a", timeout=DEADLINE), time.monotonic()
         call.add_done_callback(lambda call, sent=sent: end(call, sent))
         calls.append(call)

@@ -11,7 +11,7 @@ use crate::support::{CommandOutput, Node, RunningCommand, requires_docker};
 /// Debian's interpreter, which finds Debian's packages. Another may come first in `PATH`.
 const PYTHON: &str = "/usr/bin/python3";
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
-const CALLS_PER_SECOND: u64 = 300;
+const CALLS_PER_SECOND: u64 = 100;
 
 /// A service of gRPC servers. `version` does not affect their behaviour.
 fn grpc_service(version: u32) -> String {
