@@ -20,6 +20,8 @@ pub struct PrimaryProgress {
     disconnected_for: Option<Duration>,
     /// The position for which a commit waits, and for how long it has.
     unconfirmed: Option<(Lsn, Duration)>,
+    /// The standby's position in the previous observation.
+    flushed: Option<Lsn>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,10 +58,14 @@ impl PrimaryProgress {
 
         let waited = if waits { self.measure_wait(observed, elapsed) } else { Duration::ZERO };
         let lag_bytes = observed.sender.map(|sender| observed.position.0.saturating_sub(sender.flushed.0));
+        // A standby whose disk hangs stays connected, and its lag is small at first. Joining would block commits again.
+        let is_responsive = waits || self.has_advanced(observed) || lag_bytes == Some(0);
         let link = match observed.sender {
             _ if waited >= STALLED_AFTER => Link::Stalled,
             None => Link::Absent,
-            Some(sender) if sender.is_streaming && lag_bytes < Some(CAUGHT_UP_LAG_MAX) => Link::CaughtUp,
+            Some(sender) if sender.is_streaming && is_responsive && lag_bytes < Some(CAUGHT_UP_LAG_MAX) => {
+                Link::CaughtUp
+            }
             Some(_) => Link::CatchingUp,
         };
 
@@ -103,6 +109,12 @@ impl PrimaryProgress {
             Barrier::AwaitsFlush(position) if confirmed >= Some(position) => Barrier::Passed,
             other => other,
         }
+    }
+
+    /// Whether the standby has flushed more WAL since the previous call.
+    fn has_advanced(&mut self, observed: &Observation) -> bool {
+        let previous = std::mem::replace(&mut self.flushed, observed.sender.map(|sender| sender.flushed));
+        previous.is_some() && self.flushed > previous
     }
 
     /// For how long a commit has waited, or would have waited if there were one.

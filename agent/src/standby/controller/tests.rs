@@ -92,6 +92,29 @@ impl Fixture {
 }
 
 #[test]
+fn a_standby_that_flushes_nothing_has_not_caught_up_however_small_its_lag() {
+    let mut fixture = Fixture::new(primary(false));
+    let steps = [
+        (110, 100, Link::CatchingUp),
+        (120, 100, Link::CatchingUp),
+        (130, 120, Link::CaughtUp),
+        (130, 120, Link::CatchingUp),
+        (130, 130, Link::CaughtUp),
+        // The database is idle.
+        (130, 130, Link::CaughtUp),
+    ];
+
+    for (position, flushed, link) in steps {
+        fixture.server.position = Lsn(position);
+        fixture.confirm(flushed);
+        fixture.check();
+
+        let expected = ServerState::Primary { accepts_clients: true, link, has_passed_barrier: false };
+        assert_eq!(fixture.report().state, expected, "{flushed} of {position} is flushed");
+    }
+}
+
+#[test]
 fn the_barrier_needs_the_settings_then_a_checkpoint_then_the_flush_of_a_later_position() {
     let mut fixture = Fixture::new(primary(true));
     fixture.server.loaded_epoch = Some("0".to_owned());
