@@ -2,7 +2,7 @@
 
     grpc_calls.py serve ADDRESS               until SIGTERM; then calls in progress end, and no new one is taken
     grpc_calls.py check TARGET                one call of each kind; ends with 1 and says what was wrong
-    grpc_calls.py load TARGET RATE SECONDS    so many calls a second; prints what became of them as JSON
+    grpc_calls.py load TARGET RATE SECONDS    at most RATE calls per second; prints their results as JSON
 
 The client takes `--host NAME` if the target does not say the name, and `--ca FILE` for TLS. Needs Debian's `python3-grpcio`, or `grpcio`
 from PyPI. There are no generated messages: they are bytes.

@@ -63,6 +63,7 @@ pub enum Link {
     Absent,
     CatchingUp,
     /// The standby streams, and its lag is below [`CAUGHT_UP_LAG_MAX`].
+    /// Unless commits already wait for it, it must also make progress or have no lag.
     CaughtUp,
     /// The primary waits for the standby, which has not confirmed a commit or has not streamed for [`STALLED_AFTER`].
     Stalled,
