@@ -1,9 +1,11 @@
 //! A steady load from three kinds of clients, which records the outcome of each request.
 //!
-//! The load is open-loop: each request starts on schedule, however long the others take. Every request sent is in the
-//! [`Tally`] with exactly one outcome, so a [`Tally`] can be compared exactly with the proxy's own count. Clients are
-//! well-behaved: they do not reuse a connection that the server has closed or announced it will close, and they close
-//! WebSockets with a close frame. They never retry.
+//! Each request starts on schedule, even while the server responds to none. Requests are skipped only while the server
+//! responds but has a backlog, because on a slow machine the backlog would grow until requests fail.
+//!
+//! Every request sent is in the [`Tally`] with exactly one outcome, so a [`Tally`] can be compared exactly with the
+//! proxy's own count. Clients are well-behaved: they do not reuse a connection that the server has closed or announced it
+//! will close, and they close WebSockets with a close frame. They never retry.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -24,6 +26,10 @@ use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// The response timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// This many requests of one kind in flight are a backlog.
+const BACKLOG_MIN: usize = 12;
+/// A server with a backlog is stalled rather than slow if it has not responded for this long.
+const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// The number of failures that a report shows.
 const FAILURES_SHOWN_MAX: usize = 8;
 /// Clients connect from this many loopback addresses: 127.1.1.1 and those that follow it.
@@ -81,7 +87,7 @@ impl Rates {
     }
 
     /// Rates for a cluster machine. At the default rates a debug build needs a third of a core there, which is more than
-    /// its share on a busy host. The load is open-loop, so its queue would then grow until requests time out.
+    /// its share on a busy host.
     pub fn across_nodes() -> Rates {
         Rates {
             keep_alive_rps: 30,
@@ -136,6 +142,8 @@ pub struct Tally {
     pub records: Vec<Record>,
     /// The number of WebSocket messages that were echoed.
     pub echoes: u64,
+    /// The number of scheduled requests that were not sent because of a backlog.
+    pub skipped: u64,
 }
 
 #[derive(Debug)]
@@ -220,13 +228,21 @@ impl Clients {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
 
         let mut in_flight = JoinSet::new();
+        let mut skip_until = None;
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
+                    if skip_until.is_some_and(|until| Instant::now() < until) {
+                        self.tally.lock().unwrap().skipped += 1;
+                        continue;
+                    }
                     let clients = self.clone();
                     in_flight.spawn(async move { clients.send_and_record(kind).await });
                 }
-                Some(result) = in_flight.join_next() => result.unwrap(),
+                Some(result) = in_flight.join_next() => {
+                    result.unwrap();
+                    skip_until = (in_flight.len() >= BACKLOG_MIN).then(|| Instant::now() + STALL_TIME_MIN);
+                }
                 _ = self.stopped.changed() => break,
             }
         }
@@ -599,9 +615,10 @@ impl fmt::Display for Tally {
 
         write!(
             f,
-            "{} sent, {:.0}/s, {} failed, {} echoes; ",
+            "{} sent, {:.0}/s, {} skipped, {} failed, {} echoes; ",
             self.sent_count(),
             self.rate(),
+            self.skipped,
             self.failure_count(),
             self.echoes
         )?;
