@@ -136,8 +136,7 @@ fn repair_sockets(processes: impl Iterator<Item = u32>, mut stale: BTreeMap<u64,
         let repaired = duplicate(pid, descriptor, inode).map(Socket::from).and_then(|socket| match transport {
             // The hooks report the requested address, and then select a replica for it.
             Transport::Udp => socket.connect(&socket.peer_addr()?),
-            // Some kernels refuse the reset while a thread waits on the socket.
-            Transport::Tcp => connect_unspec(&socket).or_else(|_| socket.shutdown(Shutdown::Both)),
+            Transport::Tcp => reset(&socket),
         });
         match repaired {
             Ok(()) => resets += usize::from(transport == Transport::Tcp),
@@ -146,8 +145,18 @@ fn repair_sockets(processes: impl Iterator<Item = u32>, mut stale: BTreeMap<u64,
     }
 
     if resets > 0 {
-        info!(count = resets, "reset connections to replicas on an unreachable node");
+        info!(count = resets, "reset connections to replicas that are unreachable or were replaced");
     }
+}
+
+/// Has the same effect as a reset from the peer: one call fails with `ECONNRESET`, and later reads return end of file.
+fn reset(socket: &Socket) -> io::Result<()> {
+    // Some kernels refuse this while a thread waits on the socket.
+    let disconnected = connect_unspec(socket);
+    // Reads would otherwise fail with `ENOTCONN`. libpq does not treat that as a lost connection, so a pool would reuse
+    // it indefinitely. On a disconnected socket, the shutdown takes effect although it returns an error.
+    let shut_down = socket.shutdown(Shutdown::Both);
+    disconnected.or(shut_down)
 }
 
 /// The process, the descriptor and the inode of each socket that a process has open.
@@ -229,6 +238,23 @@ mod tests {
         assert_eq!(lost.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         peer.write_all(b"x").unwrap();
         assert_eq!(kept.read(&mut [0]).unwrap(), 1);
+    }
+
+    /// A client uses an idle connection of its pool by writing, and reads to learn why that failed.
+    #[test]
+    fn a_reset_connection_reads_as_closed_after_a_failed_write() {
+        // No other test uses this loopback address.
+        let (open, _peer) = connected_pair("127.228.0.2");
+        let (mut closed_by_peer, _) = connected_pair("127.228.0.2");
+        assert_eq!(closed_by_peer.read(&mut [0]).unwrap(), 0);
+
+        reset_outgoing(&BTreeSet::new(), &[IpAddr::from([127, 228, 0, 2])].into());
+
+        for mut client in [open, closed_by_peer] {
+            assert_eq!(client.write(b"x").unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+            assert_eq!(client.read(&mut [0]).unwrap(), 0);
+            assert_eq!(client.write(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        }
     }
 
     #[test]
