@@ -29,7 +29,7 @@ use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState,
 use orca_tui::labels::{PREPARING, pull_progress};
 use orca_wire::message::client::RevisionInfo;
 
-use super::load::load_text;
+use super::load::{append_piped_loads, load_text};
 use super::table::{Column, Table, header_row, left, right};
 use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, backup, history, scheduling};
@@ -399,7 +399,7 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         ];
         if let Some(facts) = &node.facts {
             row.push(Text::plain(screen.cell("", facts.cpu, " CPU")));
-            row.push(load(node));
+            row.push(if screen.is_piped { Text::new() } else { load(node) });
             row.push(Text::plain(screen.cell("", format!("{} of {}", facts.memory_available, facts.memory), " free")));
             row.push(Text::plain(screen.cell("disk ", facts.disk_available, " free")));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
@@ -421,7 +421,8 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         left("ENGINE"),
         left("LABELS"),
     ];
-    Table::fitted(screen, 2, &columns, rows.collect(), &[2, 4, 8, 7, 9]).into_lines()
+    let lines = Table::fitted(screen, 2, &columns, rows.collect(), &[2, 4, 8, 7, 9]).into_lines();
+    append_piped_loads(screen, lines, nodes.iter().map(load))
 }
 
 /// The role and workloads of each node.
@@ -440,7 +441,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
             Text::styled(TextStyle::Dim, last_contact),
         ];
         if let Some(facts) = &node.facts {
-            row.push(load_text(node));
+            row.push(if screen.is_piped { Text::new() } else { load_text(node) });
             row.push(Text::styled(TextStyle::Dim, screen.cell("orca ", &facts.version, "")));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
             row.push(labels_text(facts));
@@ -462,7 +463,8 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         left("ENGINE"),
         left("LABELS"),
     ];
-    let mut lines = Table::fitted(screen, 2, &columns, rows.collect(), &[5, 7, 8, 6, 9]).into_lines();
+    let lines = Table::fitted(screen, 2, &columns, rows.collect(), &[5, 7, 8, 6, 9]).into_lines();
+    let mut lines = append_piped_loads(screen, lines, nodes.iter().map(load_text));
     lines.extend(floating_address_line(nodes));
     lines.extend(scheduling::render_gpus(screen, nodes));
     lines
@@ -1323,6 +1325,17 @@ mod tests {
         for lines in [render_members(&screen, &status.nodes), render_usage_table(&screen, &status)] {
             let text: String = lines.iter().map(|line| line.render(false)).collect();
             assert!(text.contains("CPU  87%  memory  43%  pressure 62/0/-%"), "{text}");
+        }
+
+        let first_rows = |width, status: &_| {
+            let screen = Screen { width, ..screen.clone() };
+            let top = render_usage_table(&screen, status);
+            [top[1].render(false), render_members(&screen, &status.nodes)[0].render(false)]
+        };
+        for width in [80, 100, 200] {
+            let expected =
+                first_rows(width, &sample::status()).map(|row| row + "  CPU  87%  memory  43%  pressure 62/0/-%");
+            assert_eq!(first_rows(width, &status), expected, "the load changes no other column of piped output");
         }
 
         status.nodes[0].condition = NodeCondition::Dead;
