@@ -29,7 +29,7 @@ use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState,
 use orca_tui::labels::{PREPARING, pull_progress};
 use orca_wire::message::client::RevisionInfo;
 
-use super::load::{append_piped_loads, load_text};
+use super::load::load_text;
 use super::table::{Column, Table, header_row, left, right};
 use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, backup, history, scheduling};
@@ -399,7 +399,7 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         ];
         if let Some(facts) = &node.facts {
             row.push(Text::plain(screen.cell("", facts.cpu, " CPU")));
-            row.push(if screen.is_piped { Text::new() } else { load(node) });
+            row.push(load(node));
             row.push(Text::plain(screen.cell("", format!("{} of {}", facts.memory_available, facts.memory), " free")));
             row.push(Text::plain(screen.cell("disk ", facts.disk_available, " free")));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
@@ -415,14 +415,13 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         left("ADDRESS"),
         right("REPLICAS"),
         right("CPUS"),
-        left("LOAD"),
+        left("LOAD").appended_when_piped(),
         right("FREE MEMORY"),
         right("FREE DISK"),
         left("ENGINE"),
         left("LABELS"),
     ];
-    let lines = Table::fitted(screen, 2, &columns, rows.collect(), &[2, 4, 8, 7, 9]).into_lines();
-    append_piped_loads(screen, lines, nodes.iter().map(load))
+    Table::fitted(screen, 2, &columns, rows.collect(), &[2, 4, 8, 7, 9]).into_lines()
 }
 
 /// The role and workloads of each node.
@@ -441,7 +440,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
             Text::styled(TextStyle::Dim, last_contact),
         ];
         if let Some(facts) = &node.facts {
-            row.push(if screen.is_piped { Text::new() } else { load_text(node) });
+            row.push(load_text(node));
             row.push(Text::styled(TextStyle::Dim, screen.cell("orca ", &facts.version, "")));
             row.push(if node.witness { Text::new() } else { engine_text(facts) });
             row.push(labels_text(facts));
@@ -458,13 +457,12 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         left("ADDRESS"),
         right("REPLICAS"),
         left("LAST SEEN"),
-        left("LOAD"),
+        left("LOAD").appended_when_piped(),
         left("VERSION"),
         left("ENGINE"),
         left("LABELS"),
     ];
-    let lines = Table::fitted(screen, 2, &columns, rows.collect(), &[5, 7, 8, 6, 9]).into_lines();
-    let mut lines = append_piped_loads(screen, lines, nodes.iter().map(load_text));
+    let mut lines = Table::fitted(screen, 2, &columns, rows.collect(), &[5, 7, 8, 6, 9]).into_lines();
     lines.extend(floating_address_line(nodes));
     lines.extend(scheduling::render_gpus(screen, nodes));
     lines

@@ -1,12 +1,21 @@
 //! Tables with a header. Scripts read piped output line by line, so it has no header, and its cells name their values.
 
 use super::Screen;
-use super::text::{Align, Text, TextStyle, table_with_max_width};
+use super::text::{Align, Text, TextStyle, table};
 
 #[derive(Debug, Clone, Copy)]
 pub struct Column {
     heading: &'static str,
     align: Align,
+    is_appended: bool,
+}
+
+impl Column {
+    /// In piped output, the column follows all others regardless of the width, so that it neither moves nor hides the
+    /// columns that existing scripts read.
+    pub const fn appended_when_piped(self) -> Column {
+        Column { is_appended: true, ..self }
+    }
 }
 
 /// The lines of a table. There is one for each row, so that a caller can add notes below it.
@@ -21,7 +30,8 @@ impl Table {
         Table::fitted(screen, indent, columns, rows, &[])
     }
 
-    /// Drops the `optional` columns, in order, until the table fits the screen.
+    /// Drops the `optional` columns, in order, until the table fits the screen. A terminal then shows those again
+    /// that fit in the remaining space.
     pub fn fitted(
         screen: &Screen,
         indent: usize,
@@ -38,8 +48,19 @@ impl Table {
             rows.insert(0, header);
         }
 
-        let alignments: Vec<Align> = columns.iter().map(|column| column.align).collect();
-        let mut lines = table_with_max_width(screen.width, indent, &alignments, rows, optional);
+        let column = |index: usize| columns.get(index).copied().unwrap_or(left(""));
+        let count = rows.iter().map(Vec::len).max().unwrap_or(0);
+        let (appended, fitted): (Vec<usize>, Vec<usize>) =
+            (0..count).partition(|&index| screen.is_piped && column(index).is_appended);
+        let render = |dropped: &[usize], appended: &[usize]| {
+            let shown = fitted.iter().filter(|index| !dropped.contains(index)).chain(appended);
+            let alignments: Vec<Align> = shown.clone().map(|&index| column(index).align).collect();
+            let cells = |row: &Vec<Text>| shown.clone().map(|&at| row.get(at).cloned().unwrap_or_default()).collect();
+            table(indent, &alignments, rows.iter().map(cells).collect())
+        };
+        let fits = |dropped: &[usize]| render(dropped, &[]).iter().all(|line| line.width() <= screen.width);
+
+        let mut lines = render(&dropped_columns(screen, optional, fits), &appended);
         Table { header: has_header.then(|| lines.remove(0)), rows: lines }
     }
 
@@ -62,12 +83,29 @@ impl Table {
     }
 }
 
+fn dropped_columns(screen: &Screen, optional: &[usize], fits: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+    let count = (0..optional.len()).find(|&count| fits(&optional[..count])).unwrap_or(optional.len());
+    let mut dropped = optional[..count].to_vec();
+    // A restored column would move the columns that scripts read.
+    if screen.is_piped {
+        return dropped;
+    }
+
+    for position in (0..count).rev() {
+        let column = dropped.remove(position);
+        if !fits(&dropped) {
+            dropped.insert(position, column);
+        }
+    }
+    dropped
+}
+
 pub const fn left(heading: &'static str) -> Column {
-    Column { heading, align: Align::Left }
+    Column { heading, align: Align::Left, is_appended: false }
 }
 
 pub const fn right(heading: &'static str) -> Column {
-    Column { heading, align: Align::Right }
+    Column { heading, align: Align::Right, is_appended: false }
 }
 
 /// The cells of a header, also for the tables that have one in piped output.
@@ -98,5 +136,16 @@ mod tests {
     fn a_dropped_column_loses_its_heading() {
         let table = Table::fitted(&Screen { width: 8, ..terminal() }, 0, &COLUMNS, rows(), &[2]);
         assert_eq!(to_plain_text(&table.into_lines()), "NAME\ndb\n");
+    }
+
+    #[test]
+    fn only_a_terminal_restores_a_column_that_fits_without_a_wider_one() {
+        let rows = vec![["db", "a note that is too wide", "1"].map(Text::plain).to_vec()];
+        let render = |screen| {
+            let table = Table::fitted(&Screen { width: 14, ..screen }, 0, &COLUMNS, rows.clone(), &[2, 1]);
+            to_plain_text(&table.into_lines())
+        };
+        assert_eq!(render(terminal()), "NAME  REPLICAS\ndb           1\n");
+        assert_eq!(render(screen()), "db\n");
     }
 }

@@ -157,32 +157,6 @@ fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Te
     line
 }
 
-/// Like `table`, but drops the given columns, in order, until the table fits `width`.
-pub fn table_with_max_width(
-    width: usize,
-    indent: usize,
-    alignments: &[Align],
-    rows: Vec<Vec<Text>>,
-    optional: &[usize],
-) -> Vec<Text> {
-    let mut rows = rows;
-    let mut optional = optional.iter();
-    loop {
-        let lines = table(indent, alignments, rows.clone());
-        if fits_width(&lines, width) {
-            return lines;
-        }
-        let Some(column) = optional.next() else { return lines };
-        for cell in rows.iter_mut().filter_map(|row| row.get_mut(*column)) {
-            *cell = Text::new();
-        }
-    }
-}
-
-fn fits_width(lines: &[Text], width: usize) -> bool {
-    lines.iter().all(|line| line.width() <= width)
-}
-
 /// Sanitizes text so that a terminal does not interpret it as control sequences.
 fn sanitize(text: &str) -> String {
     text.chars().map(sanitize_char).collect()
