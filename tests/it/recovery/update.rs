@@ -36,6 +36,11 @@ struct Release {
 }
 
 impl Publisher {
+    fn new() -> Publisher {
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        Publisher { directory, keys: KeyPair::generate_unencrypted_keypair().unwrap() }
+    }
+
     /// Publishes the binary under test with a suffix appended, which changes its checksum and nothing else.
     fn repackage(&self, suffix: &str) -> Release {
         self.publish(suffix, |binary| {
@@ -112,6 +117,14 @@ fn runs_new_binary(cluster: &Cluster, machine: u8) -> bool {
     cluster.run(machine, &["grep", "-qE", "trial|confirmed", INSTALLATION_RECORD]).code == 0
 }
 
+fn update_command(cluster: &Cluster, publisher: &Publisher, token: &str) -> Command {
+    let mut command = Command::new(orca_binary());
+    command.env("ORCA_CONTEXT", publisher.path("contexts.toml"));
+    command.env("ORCA_ADDRESS", cluster.machine(1).control_address()).env("ORCA_TOKEN", token.trim());
+    command.args(["update", "-y"]);
+    command
+}
+
 /// Starts `orca update` on the host. `snapshot` is the file name for the snapshot that it saves first.
 fn start_update(
     cluster: &Cluster,
@@ -120,10 +133,8 @@ fn start_update(
     release: &Release,
     snapshot: &str,
 ) -> RunningCommand {
-    let mut command = Command::new(orca_binary());
-    command.env("ORCA_CONTEXT", publisher.path("contexts.toml"));
-    command.env("ORCA_ADDRESS", cluster.machine(1).control_address()).env("ORCA_TOKEN", token.trim());
-    command.args(["update", "-y", "--json", "--from", &release.path, "--snapshot"]).arg(publisher.path(snapshot));
+    let mut command = update_command(cluster, publisher, token);
+    command.args(["--json", "--from", &release.path, "--snapshot"]).arg(publisher.path(snapshot));
     RunningCommand::start(command, b"")
 }
 
@@ -147,8 +158,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     cluster.wait_for_voters(1, 3);
     cluster.deploy(1, &container_toml("web", "1", "replicas = 4")).assert_success();
 
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let publisher = Publisher { directory, keys: KeyPair::generate_unencrypted_keypair().unwrap() };
+    let publisher = Publisher::new();
     let good = publisher.repackage("GOOD");
     let bad = publisher.repackage("BAD");
     let crashing = publisher.publish("crashing", |binary| {
@@ -220,4 +230,40 @@ fn an_update_and_its_rollback_fail_no_request() {
     diagnosis.check_healthy(&cluster, "after the rollback", &[1, 2, 3]);
     diagnosis.finish(&[]);
     shell(&cluster, 4, "test -d /var/lib/orca-update; orca uninstall; test ! -e /var/lib/orca-update");
+}
+
+/// Runs a command while machine 1 delays its update requests for longer than their timeout.
+fn run_with_slow_node(cluster: &Cluster, start: impl FnOnce() -> RunningCommand) -> CommandOutput {
+    const STORE: &str = "/var/lib/orca-update";
+
+    shell(cluster, 1, &format!("mkdir -p {STORE}; systemd-run --collect --unit=lock flock {STORE} sleep infinity"));
+    wait_until("the lock", WAIT_TIMEOUT, || cluster.run(1, &["flock", "--nonblock", STORE, "true"]).code != 0);
+
+    let running = start();
+    // One of the requests may renew the lease. Of the others, the second is sent after the first has timed out.
+    wait_until("three blocked requests", WAIT_TIMEOUT * 2, || {
+        shell(cluster, 1, "cat /proc/locks").matches("-> FLOCK").count() >= 3
+    });
+    shell(cluster, 1, "systemctl stop lock");
+    running.wait()
+}
+
+#[test]
+fn an_update_and_a_rollback_wait_for_a_slow_node() {
+    requires_machines!();
+    let cluster = Cluster::create_machines(1, Init::Systemd);
+    shell(&cluster, 1, MAKE_REPLACEABLE);
+    cluster.install(1, &[]);
+    let token = cluster.orca(1, &["--quiet", "token", "create", "laptop", "--role", "admin"]).assert_success().stdout;
+    let publisher = Publisher::new();
+    let release = publisher.publish("untrusted", |binary| fs::write(binary, "#!/bin/sh\n").unwrap());
+
+    // The signature is checked after the lease has been acquired.
+    run_with_slow_node(&cluster, || start_update(&cluster, &publisher, &token, &release, "snapshot"))
+        .assert_stderr_contains(&["not signed by a key that this node trusts"]);
+
+    let mut rollback = update_command(&cluster, &publisher, &token);
+    rollback.arg("--rollback");
+    let output = run_with_slow_node(&cluster, || RunningCommand::start(rollback, b""));
+    assert!(output.stderr.contains("no unfinished update") && !output.stderr.contains("is skipped"), "{output}");
 }

@@ -77,7 +77,7 @@ pub async fn update(
     let work = async {
         let mut statuses = BTreeMap::new();
         for node in nodes.names() {
-            let status = nodes.call(node, UpdateOperation::Acquire).await.map_err(|error| error.into_failure(node))?;
+            let status = nodes.acquire(node).await.map_err(|error| error.into_failure(node))?;
             if let Some(problem) = &status.replication_error {
                 return Err(not_ready_failure(node, problem));
             }
@@ -120,7 +120,7 @@ pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, F
         let mut update = Update::default();
         let mut updated_count = 0;
         for node in nodes.names() {
-            match nodes.call(node, UpdateOperation::Acquire).await {
+            match nodes.acquire(node).await {
                 Ok(status) => updated_count += u64::from(status.phase().is_some_and(InstallPhase::is_reversible)),
                 Err(NodeError::Unreachable(cause)) => {
                     output.warn(&format!("{node} is skipped: {cause}"));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use orca_cluster::update::{LEASE_DURATION, NodeView, Rank};
+use orca_cluster::update::{LEASE_DURATION, NodeView, Rank, unavailability};
 use orca_model::release::installation::NodeUpdate;
 use orca_model::status::Status;
 use orca_wire::message::client::{Request, Response};
@@ -76,6 +76,17 @@ impl<'a> Nodes<'a> {
                 Err(NodeError::Unreachable(_)) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 result => return result,
             }
+        }
+    }
+
+    /// Takes the lease of a node. A busy node responds late, because it first computes the checksum of its binary, so
+    /// the request is repeated unless the node was down at the start of the run.
+    pub async fn acquire(&self, node: &str) -> Result<NodeUpdate, NodeError> {
+        let status = self.initial_status.nodes.iter().find(|status| status.name.as_str() == node);
+        if status.and_then(unavailability).is_some() {
+            self.call(node, UpdateOperation::Acquire).await
+        } else {
+            self.call_with_retry(node, UpdateOperation::Acquire).await
         }
     }
 
