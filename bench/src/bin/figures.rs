@@ -13,8 +13,8 @@ use std::{fs, io};
 use orca_bench::{Client, Memory, Result, Server, hello_module, wait_until, with_unique_digest};
 
 const RUNS: usize = 5;
-/// A server counts as idle after this long without work.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
+/// A server counts as idle after this long without work. It trims its heap within 15 s.
+const SETTLED_AFTER: Duration = Duration::from_secs(20);
 /// The number of sequential requests whose median time is reported.
 const REQUESTS: usize = 4_000;
 /// Responds to `/` with one line; built by `cargo xtask images`.
