@@ -55,6 +55,8 @@ struct Shared {
     listeners: Mutex<Listeners>,
     /// Selects replicas for the requests that modules send.
     services: Services,
+    /// `services` has only a weak reference, and still serves other nodes and containers when the workers have exited.
+    _modules: Arc<dyn Modules>,
     traffic: TrafficSnapshot,
     access_log: Option<WriteStatus>,
     rule_compiler: RuleCompiler,
@@ -169,6 +171,7 @@ impl DataPlane {
                 service_metrics,
                 config.limits.hold_time_max,
             ),
+            _modules: modules,
             access_log,
             traffic: TrafficSnapshot::default(),
             rule_compiler: RuleCompiler::new(&config.limits),

@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use orca_dataplane::{Body, CallResult, Config, DataPlane, ModuleError, Modules, WhenBusy};
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::route::{Backend, BackendLocation, Upstream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::fixtures::*;
 
@@ -211,4 +212,23 @@ async fn a_module_is_called_in_process_and_its_failures_have_pages() {
     // A module that has just stopped is treated like a refused connection: the request is held briefly and counted as
     // unserved.
     assert_eq!((traffic.unserved.requests, traffic.unserved.statuses), (1, [0, 0, 0, 0, 1]));
+}
+
+/// After a reload, other nodes send requests to the previous process until they learn the address of its successor.
+#[tokio::test]
+async fn a_module_serves_other_nodes_after_the_proxy_has_stopped() {
+    let modules: Arc<dyn Modules> = Arc::new(Echo);
+    let references = Arc::downgrade(&modules);
+    let dataplane = module_proxy(modules).await;
+    let count = references.strong_count();
+    dataplane.clone().shutdown(Duration::MAX).await;
+    wait_until("the worker exits", || references.strong_count() < count).await;
+
+    let (mut peer, stream) = tokio::io::duplex(4096);
+    peer.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 4\r\n\r\nbody").await.unwrap();
+    dataplane.services().serve(ReplicaId(5), stream).await.unwrap();
+
+    let mut response = String::new();
+    peer.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("body"), "{response}");
 }
