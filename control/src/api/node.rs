@@ -33,8 +33,8 @@ use crate::session::server_addresses;
 /// Maximum clock skew between a machine and this server. Certificates and schedules depend on the clock.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The timeout for a node to enable or disable kernel forwarding.
-const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a node to enable or disable kernel forwarding. A busy node is slow to load the eBPF programs.
+const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of probes of a server's address, each with a timeout of [`PROBE_TIMEOUT`].
 const PROBE_ATTEMPTS: u32 = 10;

@@ -146,8 +146,11 @@ async fn set_ebpf(
     let DataPlaneArgs { node, data_dir } = args;
     let (node, description) = match node {
         Some(node) => {
-            let description =
-                connect_session(global).await?.call(call::SetDataPlane { node: node.clone(), on }).await?.description;
+            let description = connect_session(global)
+                .await?
+                .call_slow(call::SetDataPlane { node: node.clone(), on })
+                .await?
+                .description;
             (node, description)
         }
         None => {
