@@ -43,7 +43,7 @@ pub async fn requested_restore_node(
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let node = find_node(&state, &target.node)?;
 
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let subject = RestoreSubject::Service(service.clone());
     check_requested_node(overview.view(monotonic_now()), &subject, node, target.force).map_err(node_refusal)?;
     Ok(node)
@@ -51,7 +51,7 @@ pub async fn requested_restore_node(
 
 /// The nodes that can take restored volumes, best first. There is at least one.
 pub async fn suitable_restore_nodes(core: &Core, subject: &RestoreSubject) -> Result<Vec<NodeId>, Refused> {
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     suitable_nodes(overview.view(monotonic_now()), subject).map_err(node_refusal)
 }
 
@@ -63,7 +63,7 @@ pub async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let to = to.map(|to| find_node(&state, to)).transpose()?;
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let view = overview.view(monotonic_now());
     volume_move::plan(view, volume, to).map_err(|error| with_restore_hint(view, volume, error))
 }

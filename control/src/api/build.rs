@@ -41,7 +41,6 @@ use orca_wire::message::client::{Reason, Refused};
 use orca_wire::stream::StreamError;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::timeout;
 use tracing::instrument;
 
 pub use self::checkout::{Checkout, CommitSelector};
@@ -56,8 +55,6 @@ use crate::git::Tree;
 use crate::reader::ReadError;
 use crate::refusal::{conflict, invalid_request, new_refusal, operation_failed};
 
-/// How long a new leader waits for the nodes' first reports.
-const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a node that stopped reading may take to send the reason.
 const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The number of output lines that an error includes. A webhook stores its error in the state.
@@ -408,12 +405,7 @@ impl<'a> Build<'a> {
     }
 
     async fn candidates(&self) -> Result<(Arc<State>, Vec<Candidate>), Refused> {
-        let mut overviews = self.core.overview.clone();
-        let nodes_reported = overviews.wait_for(|overview| overview.view(monotonic_now()).has_initial_reports());
-        // After the timeout, the nodes without a report count as unreachable.
-        let _ = timeout(REPORTS_WAIT_MAX, nodes_reported).await;
-
-        let overview = self.core.overview().await?;
+        let overview = self.core.overview_after_reports().await?;
         let BuildRequest { service, placement, .. } = &self.request;
         let candidates =
             node::candidates((&*overview.state, &*overview.inventory), service, placement, monotonic_now());

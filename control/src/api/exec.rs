@@ -88,7 +88,7 @@ async fn find_running_replica(
     service: &ServiceName,
     replica: Option<ReplicaId>,
 ) -> Result<(ReplicaId, NodeId), Refused> {
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let deployed = overview.state.services.get(service).ok_or_else(|| no_service(service))?;
     if deployed.spec().is_module() {
         let message = format!("{service} is a Wasm module, so it has no container to connect to");

@@ -46,7 +46,7 @@ async fn propose(
         ));
     };
 
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     check(View { state: &state, ..overview.view(monotonic_now()) }, service, request)?;
 
     let epoch = epoch.unwrap_or(record.standby.epoch);

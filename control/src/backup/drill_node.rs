@@ -29,7 +29,7 @@ pub async fn select(
     progress: &ProgressSender,
 ) -> NodeId {
     readers::update(core, access, volumes).await;
-    let Ok(overview) = core.overview().await else { return own };
+    let Ok(overview) = core.overview_after_reports().await else { return own };
     let state = &*overview.state;
     let names = Vec::from_iter(volumes.iter().map(ToString::to_string)).join(", ");
 

@@ -27,6 +27,9 @@ use crate::session::AgentRpcError;
 /// How long a request waits for this node to become the leader, just after a start or during an election.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a new leader waits for the nodes' first reports.
+const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// How long a proposal is awaited after this node has lost leadership.
 const LEADERSHIP_LOSS_GRACE: Duration = Duration::from_millis(500);
 
@@ -86,6 +89,22 @@ impl Core {
 
         // The overview dates from the leader's last planning step; a change that was just acknowledged may be newer.
         Ok(Overview { state: self.raft.state(), ..overview })
+    }
+
+    /// As [`overview`](Core::overview), for requests that select a node or a replica. A new leader first waits for the
+    /// nodes' reports, because a node without one counts as unreachable.
+    pub async fn overview_after_reports(&self) -> Result<Overview, Refused> {
+        let is_complete = |overview: &Overview| overview.view(monotonic_now()).has_initial_reports();
+        let overview = self.overview().await?;
+        if is_complete(&overview) {
+            return Ok(overview);
+        }
+
+        let mut overviews = self.overview.clone();
+        let reports = overviews.wait_for(|overview| overview.term.is_none() || is_complete(overview));
+        // After the timeout, the request continues with the reports that have arrived.
+        let _ = timeout(REPORTS_WAIT_MAX, reports).await;
+        self.overview().await
     }
 
     /// The state, including every change acknowledged before this call. A [stale] read gets the local state.

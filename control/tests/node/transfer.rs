@@ -1,5 +1,8 @@
 //! Tests the requests about operations, and the cleanup of a copy. The operation is a seed whose client sends no content.
 
+use std::time::Instant;
+
+use orca_cluster::inventory::SUSPECT_AFTER;
 use orca_model::backup::VolumeName;
 use orca_model::event::EventKind;
 use orca_model::id::OperationId;
@@ -101,5 +104,21 @@ async fn the_next_leader_deletes_the_copy_of_an_interrupted_seed() {
     let state = node.wait_until("the end of the seed", |state| state.operations.active().next().is_none()).await;
     assert!(is_being_deleted(&state, &seed.copy));
     assert_eq!(state.operations.records[&seed.id].status, OperationStatus::Failed);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_seed_waits_for_the_first_report_to_a_new_leader() {
+    let started = Instant::now();
+    let node = Node::bootstrap().await;
+    let admin = node.admin().await;
+    let seed = Seed { volume: "shop/media".parse().unwrap(), services: Vec::new(), source: None };
+    let mut stream = admin.open(Request::Volume(VolumeRequest::Seed(Box::new(seed)))).await;
+    node.wait_until("the seed", |state| !state.operations.records.is_empty()).await;
+    let _agent = node.agent().await;
+
+    let first: SeedMessage = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
+    // A refusal is correct only if the agent was late enough to count as unreachable.
+    assert!(matches!(first, SeedMessage::Started { .. }) || started.elapsed() >= SUSPECT_AFTER, "{first:?}");
     node.stop().await;
 }

@@ -48,7 +48,7 @@ pub async fn use_copies(core: &Core, caller: &Caller, volume: &VolumeName, ids: 
     let state = core.read().await?;
     host_access::authorize_volume_changes(core, caller, &state, [volume])?;
 
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let view = View { state: &state, ..overview.view(monotonic_now()) };
     let copies = copy_selection::select(view, &volume.project, ids).map_err(selection_refusal)?;
     if copies.iter().all(|copy| copy.volume != *volume) {

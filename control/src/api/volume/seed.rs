@@ -187,7 +187,7 @@ pub(super) async fn choose_node(
     services: &[Service],
     preferred: Option<NodeId>,
 ) -> Result<NodeId, Refused> {
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     seed::node(overview.view(monotonic_now()), &volume.project, services, preferred).map_err(|refused| {
         let reasons: Vec<String> =
             refused.iter().map(|(id, reason)| format!("{}: {reason}", overview.state.node_name(*id))).collect();

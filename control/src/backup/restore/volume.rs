@@ -89,7 +89,7 @@ pub async fn prepare(core: &Core, caller: &Caller, request: VolumeRestore) -> Re
 /// The nodes on which the volume may be restored, best first. There is at least one.
 async fn candidate_nodes(core: &Core, request: &VolumeRestore) -> Result<Vec<NodeId>, Refused> {
     core.read().await?;
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let state = with_missing_volume(&overview.state, &request.into, &request.source.volume);
     let view = View { state: &state, ..overview.view(monotonic_now()) };
     let subject = subject_of(request);
