@@ -37,7 +37,7 @@ use crate::ssh::SshRoute;
 
 /// The timeout for one response, unless `--timeout` overrides it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout of a request that involves slow work, such as reading a backup repository or a Git repository.
+/// The timeout of a request for which the cluster reads a backup repository or a Git repository.
 const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The timeout for finding a node that responds: one handshake's deadline plus a margin.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);

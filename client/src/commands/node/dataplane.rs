@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use orca_model::network::xdp::DeviceHook;
@@ -12,13 +13,16 @@ use orca_model::status::NodePaths;
 use orca_wire::message::call;
 use serde::Serialize;
 
-use crate::commands::{connect_session, exit_success};
+use crate::commands::{connect_session, exit_success, open_session};
 use crate::exit::Failure;
 use crate::host::Host;
 use crate::options::GlobalOptions;
 use crate::output::table::{Table, left};
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen};
+
+/// Longer than the leader waits for the node, so that the leader's error is the one shown.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(75);
 
 #[derive(Debug, Subcommand)]
 pub enum DataPlaneCommand {
@@ -146,11 +150,8 @@ async fn set_ebpf(
     let DataPlaneArgs { node, data_dir } = args;
     let (node, description) = match node {
         Some(node) => {
-            let description = connect_session(global)
-                .await?
-                .call_slow(call::SetDataPlane { node: node.clone(), on })
-                .await?
-                .description;
+            let session = open_session(global, global.timeout.or(Some(SWITCH_TIMEOUT))).await?;
+            let description = session.call(call::SetDataPlane { node: node.clone(), on }).await?.description;
             (node, description)
         }
         None => {
