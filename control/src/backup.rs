@@ -185,7 +185,7 @@ fn blocker_to_error(error: BackupBlocker) -> Refused {
 
 /// Plans the backups of one service, or of all.
 pub async fn plan_batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     backup::batches(overview.view(monotonic_now()), only).map_err(blocker_to_error)
 }
 

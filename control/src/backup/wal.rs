@@ -40,7 +40,7 @@ pub async fn stop_uploads(core: &Core, node: NodeId, access: &Access) -> bool {
 /// Returns when the volume's archive has all commits up to now. A running server commits once more, so that a recovery to
 /// any earlier time finds a commit at which it can stop. Does nothing for a volume that is not archived.
 pub async fn flush(core: &Core, volume: &VolumeName) -> Result<(), String> {
-    let overview = core.overview().await.map_err(|refused| refused.message)?;
+    let overview = core.overview_after_reports().await.map_err(|refused| refused.message)?;
     let databases = archived_databases(overview.view(monotonic_now()));
     let Some(database) = databases.iter().find(|database| database.volume == *volume) else { return Ok(()) };
     let access = repository_access(core, &core.raft.state()).map_err(|refused| refused.message)?;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use orca_cluster::apply::limited::exceeded_limit;
+use orca_cluster::inventory::FIRST_REPORT_TIMEOUT;
 use orca_model::command::{Command, CommandResult, Entry, Refusal};
 use orca_model::id::NodeId;
 use orca_model::limit::Limits;
@@ -26,9 +27,6 @@ use crate::session::AgentRpcError;
 
 /// How long a request waits for this node to become the leader, just after a start or during an election.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a new leader waits for the nodes' first reports.
-const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How long a proposal is awaited after this node has lost leadership.
 const LEADERSHIP_LOSS_GRACE: Duration = Duration::from_millis(500);
@@ -91,7 +89,7 @@ impl Core {
         Ok(Overview { state: self.raft.state(), ..overview })
     }
 
-    /// As [`overview`](Core::overview), for requests that select a node or a replica. A new leader first waits for the
+    /// As [`overview`](Core::overview), for decisions about nodes, replicas or volumes. A new leader first waits for the
     /// nodes' reports, because a node without one counts as unreachable.
     pub async fn overview_after_reports(&self) -> Result<Overview, Refused> {
         let is_complete = |overview: &Overview| overview.view(monotonic_now()).has_initial_reports();
@@ -102,8 +100,10 @@ impl Core {
 
         let mut overviews = self.overview.clone();
         let reports = overviews.wait_for(|overview| overview.term.is_none() || is_complete(overview));
-        // After the timeout, the request continues with the reports that have arrived.
-        let _ = timeout(REPORTS_WAIT_MAX, reports).await;
+        // After the timeout, the request continues with the reports that have arrived, as the planner does.
+        let now = monotonic_now();
+        let remaining = FIRST_REPORT_TIMEOUT.saturating_sub(now.since(overview.view(now).inventory.term_started_at()));
+        let _ = timeout(remaining, reports).await;
         self.overview().await
     }
 

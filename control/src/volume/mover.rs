@@ -343,7 +343,7 @@ impl Mover<'_> {
 
     /// The services or the node may have changed since the plan was made.
     async fn check_target(&self) -> Result<(), Refused> {
-        let overview = self.core.overview().await?;
+        let overview = self.core.overview_after_reports().await?;
         let group = overview.state.volume_group(&self.plan.volumes);
         volume_move::check_target(overview.view(monotonic_now()), &group, self.plan.to_id)
             .map_err(|reason| super::unsuitable_target(&reason))

@@ -15,6 +15,7 @@ mod image;
 mod limits;
 mod log_search;
 mod metrics;
+mod new_leader;
 mod ownership;
 mod preview;
 mod public_dns;

@@ -20,13 +20,15 @@ use orca_model::report::requests::ServiceRequests;
 use orca_model::report::symptoms::Symptoms;
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
+use orca_model::volume::Location;
+use orca_model::volume::scan::{Content, DataPath, VolumeReport};
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, Token};
 use orca_wire::message::agent::{
     AgentRequest, AgentRpc, Attach, DataPlaneSwitched, ExecOutput, FromAgent, Images, LogLine, LogRead, LogStream,
     PastLogs, ToAgent,
 };
-use orca_wire::message::backup::BackupStep;
+use orca_wire::message::backup::{BackupStep, BackupTask};
 use orca_wire::message::client::{CreateToken, Deploy, Exec, Request, Response};
 use orca_wire::message::logs::{LogRecord, NodeLogItem, RecordRole};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
@@ -39,6 +41,9 @@ use tokio::time::timeout;
 /// A timeout that is long enough for a shared two-core machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+/// An image whose volume the agent reports as empty, and measures as not empty.
+pub const IMAGE_WITH_VOLUME: &str = "with-volume:1";
 
 /// The file with the root certificate of an ACME CA. It exists once a test trusts that CA.
 const ACME_ROOT: &str = "acme-root.pem";
@@ -138,17 +143,22 @@ impl Node {
     }
 
     pub async fn agent(&self) -> Agent {
-        Agent::attach(self, false, Vec::new()).await
+        Agent::attach(self, false, Vec::new(), NodeReport::default()).await
+    }
+
+    /// An agent that kept running during a leader change, so its first report has the replicas of this desired state.
+    pub async fn reconnected_agent(&self, desired: &DesiredState) -> Agent {
+        Agent::attach(self, false, Vec::new(), build_report(desired, &NodeReport::default())).await
     }
 
     /// An agent that reports an HTTP listener, so that the node can serve a public address.
     pub async fn agent_with_proxy(&self) -> Agent {
-        Agent::attach(self, false, vec![(Ipv4Addr::UNSPECIFIED, 80).into()]).await
+        Agent::attach(self, false, vec![(Ipv4Addr::UNSPECIFIED, 80).into()], NodeReport::default()).await
     }
 
     /// An agent that serves log searches. It responds with one line, whose text is the request.
     pub async fn searching_agent(&self) -> Agent {
-        Agent::attach(self, true, Vec::new()).await
+        Agent::attach(self, true, Vec::new(), NodeReport::default()).await
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
@@ -218,7 +228,6 @@ pub fn deploy_request(text: &str) -> Deploy {
     }
 }
 
-/// A `service.toml` with two replicas of `web`.
 pub fn exec_request(service: ServiceName, command: &[&str]) -> Request {
     Request::Exec(Exec {
         service,
@@ -231,6 +240,7 @@ pub fn exec_request(service: ServiceName, command: &[&str]) -> Request {
     })
 }
 
+/// A `service.toml` with two replicas of `web`.
 pub fn web_service_file(image: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 80\nreplicas = 2\n")
 }
@@ -248,7 +258,7 @@ impl Drop for Agent {
 }
 
 impl Agent {
-    async fn attach(node: &Node, searches_logs: bool, http_addresses: Vec<SocketAddr>) -> Agent {
+    async fn attach(node: &Node, searches_logs: bool, http_addresses: Vec<SocketAddr>, report: NodeReport) -> Agent {
         let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
@@ -265,7 +275,7 @@ impl Agent {
         let task = tokio::spawn(async move {
             let rpc_handler = connection.clone();
             tokio::select! {
-                () = run_session(stream, desired_sender, http_addresses) => {}
+                () = run_session(stream, desired_sender, http_addresses, report) => {}
                 _ = rpc_handler.serve(handle_rpc) => {}
             }
             drop(endpoint);
@@ -296,9 +306,13 @@ fn is_pinned(workload: &Workload) -> bool {
 }
 
 /// Publishes each desired state that the node sends, and reports it as reached.
-async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredState>, http_addresses: Vec<SocketAddr>) {
+async fn run_session(
+    mut stream: Stream,
+    desired_sender: watch::Sender<DesiredState>,
+    http_addresses: Vec<SocketAddr>,
+    mut last: NodeReport,
+) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
-    let mut last = NodeReport::default();
     let mut current = DesiredState::default();
     loop {
         tokio::select! {
@@ -366,9 +380,20 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
         acknowledged: (desired.tables.number, desired.tables.generation),
         traffic: Default::default(),
         symptoms: leaky_symptoms(desired),
-        volumes: Default::default(),
+        volumes: image_volumes(desired),
         facts: HostFacts { host_name: "one".to_owned(), version: "test".to_owned(), ..HostFacts::default() },
     }
+}
+
+fn image_volumes(desired: &DesiredState) -> VolumeReport {
+    let mut report = VolumeReport::default();
+    for (id, replica) in &desired.replicas {
+        if matches!(&replica.workload, Workload::Container(container) if container.image == IMAGE_WITH_VOLUME) {
+            let path = DataPath { location: Location::Docker(format!("anonymous-{id}")), content: Content::Empty };
+            report.paths.insert(*id, [("/data".to_owned(), path)].into());
+        }
+    }
+    report
 }
 
 /// `shop/leaky` has logged errors for a minute, which makes the diagnosis read its log.
@@ -441,8 +466,12 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             let description = Some(if on { "by the kernel" } else { "switched off" }.to_owned());
             stream.respond(&DataPlaneSwitched::Done { description }).await.unwrap();
         }
-        AgentRpc::Backup(_) => {
-            let failed = BackupStep::Failed { volume: None, reason: "this node keeps no volumes".to_owned() };
+        AgentRpc::Backup(rpc) => {
+            let mut reason = "this node keeps no volumes".to_owned();
+            if let BackupTask::Create { pre_backup_command: Some((_, command)), .. } = &rpc.task {
+                reason = format!("the agent ran {}, but {reason}", command.join(" "));
+            }
+            let failed = BackupStep::Failed { volume: None, reason };
             stream.respond(&failed).await.unwrap();
         }
         AgentRpc::Transfer(rpc) => handle_transfer(*rpc, stream).await,
@@ -471,6 +500,8 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
 async fn handle_transfer(rpc: TransferRpc, mut stream: Stream) {
     if matches!(rpc, TransferRpc::Prepare { .. }) {
         stream.respond(&TransferReply::Prepared { locations: BTreeMap::new(), free_bytes: 1 << 40 }).await.unwrap();
+    } else if matches!(rpc, TransferRpc::Measure(_)) {
+        stream.respond(&TransferReply::Measured { bytes: 1 }).await.unwrap();
     } else if matches!(rpc, TransferRpc::Receive(_)) {
         stream.closed().await;
     } else {

@@ -19,14 +19,14 @@ use crate::refusal::{conflict, operation_failed, refusal_to_error};
 
 pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::Cluster)?;
-    Ok(Response::RebalancePlan(Box::new(compute_plan(complete_overview(core).await?).await?)))
+    Ok(Response::RebalancePlan(Box::new(compute_plan(core.overview_after_reports().await?).await?)))
 }
 
 /// Starts the replica moves that the user confirmed, unless planning again gives different ones.
 pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..CONFLICT_ATTEMPTS_MAX {
-        let overview = complete_overview(core).await?;
+        let overview = core.overview_after_reports().await?;
         if moves::moves(overview.view(monotonic_now())).iter().any(MoveStatus::is_running) {
             return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
         }
@@ -49,17 +49,6 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
 pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::Cluster)?;
     Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(monotonic_now())) })
-}
-
-/// The leader's view of the cluster, if all nodes have reported. Until then, a new leader knows of no ready replica and
-/// would plan no move.
-async fn complete_overview(core: &Core) -> Result<Overview, Refused> {
-    let overview = core.overview().await?;
-    if !overview.view(monotonic_now()).has_initial_reports() {
-        let message = "the leader has just changed, and not all nodes have reported to it yet".to_owned();
-        return Err(conflict(message, "try again in a few seconds"));
-    }
-    Ok(overview)
 }
 
 /// Planning compares every replica with every node repeatedly, so it does not run on the runtime's threads.

@@ -35,7 +35,7 @@ pub(super) async fn find_unrecorded(core: &Core, deletion: &Deletion) -> Result<
     }
     let address = CopyAddress { volume: deletion.volume.clone(), node: *node, location: location.clone() };
 
-    let overview = core.overview().await?;
+    let overview = core.overview_after_reports().await?;
     let unrecorded = copy_selection::unrecorded_copies(overview.view(monotonic_now()));
     Ok(unrecorded.contains(&address).then_some(address))
 }

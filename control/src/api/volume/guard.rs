@@ -79,7 +79,12 @@ fn check(
 
 /// The affected volumes that have data on a node, but no record in the cluster state yet.
 async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
-    let overview = core.overview().await?;
+    // Only a replica can have such a volume.
+    if core.overview().await?.state.placements.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let overview = core.overview_after_reports().await?;
     let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);
     let measured = join_all(volumes.into_iter().map(|volume| keep_if_not_empty(core, volume))).await;
 
