@@ -265,7 +265,8 @@ fn a_changed_password_is_replaced_only_on_request_and_only_its_services_change()
     assert_eq!(changed["differences"], json!(["secret API_KEY changed"]), "{planned}");
     assert_eq!(changed["replaces"], true);
     assert!(planned["services"][node.qualified_name("other")]["unchanged"].is_object(), "{planned}");
-    node.orca(&[&deploy[..], &["--update-secrets", "--replace"]].concat()).assert_success();
+    // Without `--detach`, because a plan with changes is refused during a rollout.
+    node.orca(&["deploy", "-y", "-q", "--update-secrets", "--replace", "-f", file]).assert_success();
     node.orca(&["plan", "--exit-code", "--update-secrets", "-f", file]).assert_success();
 
     fs::remove_file(&dotenv).unwrap();
