@@ -17,7 +17,7 @@ use orca_model::state::{Availability, JoinToken, NodeRole, Role};
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::Token;
-use orca_wire::message::agent::{AgentRpc, DataPlaneSwitched};
+use orca_wire::message::agent::{AgentRpc, DATAPLANE_SWITCH_TIMEOUT, DataPlaneSwitched};
 use orca_wire::message::client::{Join, JoinResponse, Reason, Response};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
@@ -32,9 +32,6 @@ use crate::session::server_addresses;
 
 /// Maximum clock skew between a machine and this server. Certificates and schedules depend on the clock.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5 * 60);
-
-/// The timeout for a node to enable or disable kernel forwarding. A busy node is slow to load the eBPF programs.
-const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of probes of a server's address, each with a timeout of [`PROBE_TIMEOUT`].
 const PROBE_ATTEMPTS: u32 = 10;

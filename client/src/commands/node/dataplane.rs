@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use orca_model::network::xdp::DeviceHook;
 use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind};
 use orca_model::status::NodePaths;
+use orca_wire::message::agent::DATAPLANE_SWITCH_TIMEOUT;
 use orca_wire::message::call;
 use serde::Serialize;
 
@@ -22,7 +23,7 @@ use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen};
 
 /// Longer than the leader waits for the node, so that the leader's error is the one shown.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(75);
+const SWITCH_TIMEOUT: Duration = DATAPLANE_SWITCH_TIMEOUT.saturating_add(Duration::from_secs(15));
 
 #[derive(Debug, Subcommand)]
 pub enum DataPlaneCommand {

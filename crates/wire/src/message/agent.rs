@@ -9,6 +9,7 @@
 mod disclosure;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
@@ -205,6 +206,9 @@ pub enum Images {
         reason: String,
     },
 }
+
+/// The timeout for a node to enable or disable kernel forwarding. A busy node is slow to load the eBPF programs.
+pub const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The response to [`AgentRpc::SetDataPlane`]. It describes how the node now serves its exposed ports, if it has any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
