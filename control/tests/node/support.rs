@@ -248,6 +248,8 @@ pub fn web_service_file(image: &str) -> String {
 /// A fake agent whose replicas all become ready immediately.
 pub struct Agent {
     pub desired_states: watch::Receiver<DesiredState>,
+    /// While this is true, the agent reports every replica as unscanned.
+    pub is_scanning: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
@@ -272,15 +274,16 @@ impl Agent {
         let stream = connection.open(&attach).await.unwrap();
 
         let (desired_sender, desired_states) = watch::channel(DesiredState::default());
+        let (is_scanning, scan_state) = watch::channel(false);
         let task = tokio::spawn(async move {
             let rpc_handler = connection.clone();
             tokio::select! {
-                () = run_session(stream, desired_sender, http_addresses, report) => {}
+                () = run_session(stream, desired_sender, scan_state, http_addresses, report) => {}
                 _ = rpc_handler.serve(handle_rpc) => {}
             }
             drop(endpoint);
         });
-        Agent { desired_states, task }
+        Agent { desired_states, is_scanning, task }
     }
 
     /// Waits for a desired state with `count` replicas whose image digests are all known, so that they no longer
@@ -309,6 +312,7 @@ fn is_pinned(workload: &Workload) -> bool {
 async fn run_session(
     mut stream: Stream,
     desired_sender: watch::Sender<DesiredState>,
+    is_scanning: watch::Receiver<bool>,
     http_addresses: Vec<SocketAddr>,
     mut last: NodeReport,
 ) {
@@ -332,7 +336,12 @@ async fn run_session(
         last.at = now();
         last.traffic.at = now();
         last.facts.http_addresses.clone_from(&http_addresses);
-        if stream.sender.send(&FromAgent::Report(Box::new(last.clone()))).await.is_err() {
+        let mut report = last.clone();
+        if *is_scanning.borrow() {
+            report.volumes =
+                VolumeReport { unscanned: current.replicas.keys().copied().collect(), ..VolumeReport::default() };
+        }
+        if stream.sender.send(&FromAgent::Report(Box::new(report))).await.is_err() {
             return;
         }
     }

@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::backup::VolumeName;
 use orca_model::command::Command;
-use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::NodeReport;
 use orca_model::spec::Service;
 use orca_model::state::{PlacementState, State};
 use orca_model::time::Timestamp;
@@ -114,6 +115,41 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
         }
     }
     volumes
+}
+
+/// Fails if the command may abandon an image volume of a replica that its node has not scanned, as after a restart of the
+/// agent. For an unreachable node, the last report applies, so that an outage does not block scaling.
+pub fn check_scans(view: View<'_>, command: &Command, intent: &Intent) -> Result<(), Hazard> {
+    let state = view.state;
+    if intent.allow_empty_volumes || !state.has_volume_records() {
+        return Ok(());
+    }
+    let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(()) };
+
+    let unscanned = state.placements.iter().find(|(id, placement)| {
+        placement.service.project == *proposal.project
+            && placement.state == PlacementState::Serve
+            && !view.inventory.is_unreachable(placement.node, view.now)
+            && view.inventory.node_report(placement.node).is_none_or(|report| is_unscanned(report, **id))
+            && proposal.may_abandon_any_path(&placement.service)
+    });
+    let Some((_, placement)) = unscanned else { return Ok(()) };
+
+    Err(Hazard {
+        message: format!(
+            "{} may have data in an image volume, and {} has not finished scanning its volumes",
+            placement.service,
+            state.node_name(placement.node)
+        ),
+        hint: "check the node with `orca doctor` and try again; to continue without any such data, pass \
+               --allow-empty-volumes"
+            .to_owned(),
+    })
+}
+
+fn is_unscanned(report: &NodeReport, replica: ReplicaId) -> bool {
+    let has_desired_state = report.acknowledged != Default::default() || report.replicas.contains_key(&replica);
+    !has_desired_state || report.volumes.unscanned.contains(&replica)
 }
 
 fn combine(hazards: &[Hazard]) -> Hazard {

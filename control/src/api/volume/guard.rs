@@ -11,16 +11,19 @@ use orca_model::volume::scan::Content;
 use orca_wire::message::client::{Deploy, Refused};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tokio::sync::MutexGuard;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock::monotonic_now;
 use crate::core::Core;
+use crate::leader::Overview;
 use crate::refusal::conflict;
 use crate::volume::relay;
 
 /// The timeout for measuring a volume. Only volumes that were last reported empty are measured, so it is quick unless
 /// the node is unreachable.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for pending volume scans. Together with a measurement, it is shorter than a client's default timeout.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the user asked of a deploy beyond its command: whether empty volumes are accepted, and which services of the
 /// configuration files were left out.
@@ -84,11 +87,27 @@ async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Res
         return Ok(Vec::new());
     }
 
-    let overview = core.overview_after_reports().await?;
+    let overview = overview_after_scans(core, command, intent).await?;
     let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);
     let measured = join_all(volumes.into_iter().map(|volume| keep_if_not_empty(core, volume))).await;
 
     Ok(measured.into_iter().flatten().collect())
+}
+
+/// Waits until the nodes have scanned the replicas whose image volumes the command may abandon.
+async fn overview_after_scans(core: &Core, command: &Command, intent: &Intent) -> Result<Overview, Refused> {
+    let mut changes = core.overview.clone();
+    let deadline = Instant::now() + SCAN_TIMEOUT;
+    loop {
+        changes.mark_unchanged();
+        let overview = core.overview_after_reports().await?;
+        let Err(hazard) = guard::check_scans(overview.view(monotonic_now()), command, intent) else {
+            return Ok(overview);
+        };
+        if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+            return Err(conflict(hazard.message, &hazard.hint));
+        }
+    }
 }
 
 /// Returns the volume unless it is empty. If the node does not respond, its last report is used.

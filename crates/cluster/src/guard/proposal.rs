@@ -98,6 +98,18 @@ impl<'a> Proposal<'a> {
         is_abandoned && self.state.services[name].spec().keeps_image_path(path)
     }
 
+    /// As [`may_abandon`](Self::may_abandon), when the paths of the service's image volumes are unknown.
+    pub fn may_abandon_any_path(&self, name: &ServiceName) -> bool {
+        /// Represents every path that neither specification declares.
+        const UNDECLARED_PATH: &str = "";
+
+        self.may_abandon(name, UNDECLARED_PATH)
+            || self.services.get(&name.service).is_some_and(|spec| {
+                let mut mounts = spec.volumes.iter().map(|volume| &volume.path).chain(spec.container.tmpfs.keys());
+                mounts.any(|path| self.may_abandon(name, path))
+            })
+    }
+
     /// The source of a mount, for messages.
     pub fn describe(&self, mount: &Volume) -> String {
         match (&mount.source, &mount.subpath) {

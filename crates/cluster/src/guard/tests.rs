@@ -83,6 +83,23 @@ fn rename(state: &mut State, from: &str, to: &str) -> CommandResult {
 }
 
 #[test]
+fn only_a_change_that_can_abandon_an_image_volume_needs_a_scan() {
+    let intent = Intent::default();
+    for (mounts, command, needs_scan) in [
+        (DATA, deploy_command(&service("db", DATA)), false),
+        (DATA, deploy_command(&service("db", DATA).replace(":17", ":17.1")), false),
+        ("", Command::Scale { service: db(), replicas: 0 }, false),
+        ("", Command::Scale { service: db(), replicas: 2 }, true),
+        (DATA, deploy_command(&service("db", &format!("{DATA}, {{ name = 'wal', path = '/wal' }}"))), true),
+        (DATA, prune_command(&service("pg", DATA)), true),
+    ] {
+        let state = state_with_data(mounts);
+        let proposal = Proposal::of(&state, &command, &intent).unwrap();
+        assert_eq!(proposal.may_abandon_any_path(&db()), needs_scan, "{command:?}");
+    }
+}
+
+#[test]
 fn a_change_that_hides_data_needs_allow_empty_volumes() {
     let scale = Command::Scale { service: db(), replicas: 2 };
     let mut messages = Vec::new();
