@@ -148,9 +148,12 @@ pub async fn deploy(core: &Core, caller: &Caller, mut deploy: Deploy) -> ApiResu
         let (mut outcome, has_host_access) = authorize_put(core, caller, &state, &put, dry_run_result)?;
         certificate::check_services(core, &state, &put.project, &put.services)?;
 
-        // The guard refuses a deploy below, and only if it changes something.
+        // The guard warns only about accepted losses. It refuses a deploy below, and only if it changes something.
         let mut found = context.planned_warnings.clone();
-        found.extend(guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await.unwrap_or_default());
+        if intent.allow_empty_volumes {
+            let command = Command::PutServices(put.clone());
+            found.extend(guard::check_dry_run(core, &command, &intent).await.unwrap_or_default());
+        }
         found.extend(inputs.iter().flat_map(|inputs| inputs.warnings.clone()));
         secret_report.add_to(&mut outcome);
         found.append(&mut outcome.warnings);

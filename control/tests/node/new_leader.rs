@@ -1,4 +1,4 @@
-//! Tests requests that reach a new leader before a node has reported its replicas and volumes.
+//! Tests requests that reach a leader without a current report of a node's replicas and volumes.
 
 use std::time::Instant;
 
@@ -93,6 +93,22 @@ async fn scaling_needs_allow_empty_volumes_if_the_scan_does_not_finish() {
     let response = pending.admin.request(scale_request(true)).await;
     assert!(!matches!(response, Response::Refused(_)), "{response:?}");
     pending.node.stop().await;
+}
+
+#[tokio::test]
+async fn a_volume_that_cannot_be_measured_does_not_count_as_empty() {
+    let node = Node::bootstrap().await;
+    let agent = node.agent().await;
+    let admin = node.admin().await;
+    admin.deploy(&format!("[[service]]\nname = \"db\"\nport = 80\nimage = \"{IMAGE_WITH_VOLUME}\"\n")).await;
+    node.wait_settled("shop/db").await;
+    drop(agent);
+
+    let response = admin.request(scale_request(false)).await;
+    assert!(matches!(&response, Response::Refused(refused) if refused.message.contains("/data")), "{response:?}");
+    let response = admin.request(scale_request(true)).await;
+    assert!(!matches!(response, Response::Refused(_)), "{response:?}");
+    node.stop().await;
 }
 
 #[tokio::test]

@@ -20,13 +20,16 @@ use orca_model::command::Command;
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::NodeReport;
 use orca_model::spec::Service;
-use orca_model::state::{PlacementState, State};
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::volume::scan::DataPath;
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
 use self::proposal::Proposal;
 use crate::view::View;
+
+const UNKNOWN_DATA_HINT: &str =
+    "check the node with `orca doctor` and try again; to continue without any such data, pass --allow-empty-volumes";
 
 /// The parts of a request that its command does not contain.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +61,17 @@ pub struct UnrecordedVolume {
 }
 
 impl UnrecordedVolume {
+    /// The refusal for a volume whose node could not confirm that it is still empty.
+    pub fn unmeasured(&self, state: &State, cause: &str) -> Hazard {
+        let message = format!(
+            "{} may have data in {}, which could not be checked on {}: {cause}",
+            self.service,
+            self.path,
+            state.node_name(self.node)
+        );
+        Hazard { message, hint: UNKNOWN_DATA_HINT.to_owned() }
+    }
+
     /// Adds the record to a copy of the state, for [`check`].
     pub fn record_in(self, state: &mut State) {
         let name = VolumeName::of_image_path(&self.service, &self.path);
@@ -95,12 +109,8 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
     };
 
     let mut volumes = Vec::new();
-    for (id, placement) in &state.placements {
+    for (id, placement) in proposal.serving_placements() {
         let service = &placement.service;
-        if service.project != *proposal.project || placement.state != PlacementState::Serve {
-            continue;
-        }
-
         let Some(node_report) = view.inventory.node_report(placement.node) else { continue };
         for (path, reported) in node_report.volumes.image_paths_of(*id) {
             let is_recorded = state.current_volume(&VolumeName::of_image_path(service, path)).is_some();
@@ -118,7 +128,7 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
 }
 
 /// Fails if the command may abandon an image volume of a replica that its node has not scanned, as after a restart of the
-/// agent. For an unreachable node, the last report applies, so that an outage does not block scaling.
+/// agent. For an unreachable node, the last report applies.
 pub fn check_scans(view: View<'_>, command: &Command, intent: &Intent) -> Result<(), Hazard> {
     let state = view.state;
     if intent.allow_empty_volumes || !state.has_volume_records() {
@@ -126,24 +136,24 @@ pub fn check_scans(view: View<'_>, command: &Command, intent: &Intent) -> Result
     }
     let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(()) };
 
-    let unscanned = state.placements.iter().find(|(id, placement)| {
-        placement.service.project == *proposal.project
-            && placement.state == PlacementState::Serve
-            && !view.inventory.is_unreachable(placement.node, view.now)
-            && view.inventory.node_report(placement.node).is_none_or(|report| is_unscanned(report, **id))
+    let unscanned = proposal.serving_placements().find(|(id, placement)| {
+        view.inventory.node_report(placement.node).is_none_or(|report| is_unscanned(report, **id))
             && proposal.may_abandon_any_path(&placement.service)
     });
     let Some((_, placement)) = unscanned else { return Ok(()) };
 
+    let reason = if view.inventory.is_unreachable(placement.node, view.now) {
+        "is unreachable"
+    } else {
+        "has not finished scanning its volumes"
+    };
     Err(Hazard {
         message: format!(
-            "{} may have data in an image volume, and {} has not finished scanning its volumes",
+            "{} may have data in an image volume, and {} {reason}",
             placement.service,
             state.node_name(placement.node)
         ),
-        hint: "check the node with `orca doctor` and try again; to continue without any such data, pass \
-               --allow-empty-volumes"
-            .to_owned(),
+        hint: UNKNOWN_DATA_HINT.to_owned(),
     })
 }
 

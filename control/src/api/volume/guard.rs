@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::guard::{self, Intent, UnrecordedVolume};
+use orca_cluster::guard::{self, Hazard, Intent, UnrecordedVolume};
 use orca_model::command::Command;
 use orca_model::volume::scan::Content;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Deploy, Refused};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tokio::sync::MutexGuard;
@@ -22,7 +23,8 @@ use crate::volume::relay;
 /// The timeout for measuring a volume. Only volumes that were last reported empty are measured, so it is quick unless
 /// the node is unreachable.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for pending volume scans. Together with a measurement, it is shorter than a client's default timeout.
+/// How long pending scans are awaited and failed measurements are repeated. Together with a last measurement, it is
+/// shorter than a client's default timeout.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the user asked of a deploy beyond its command: whether empty volumes are accepted, and which services of the
@@ -87,36 +89,54 @@ async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Res
         return Ok(Vec::new());
     }
 
-    let overview = overview_after_scans(core, command, intent).await?;
-    let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);
-    let measured = join_all(volumes.into_iter().map(|volume| keep_if_not_empty(core, volume))).await;
-
-    Ok(measured.into_iter().flatten().collect())
-}
-
-/// Waits until the nodes have scanned the replicas whose image volumes the command may abandon.
-async fn overview_after_scans(core: &Core, command: &Command, intent: &Intent) -> Result<Overview, Refused> {
     let mut changes = core.overview.clone();
     let deadline = Instant::now() + SCAN_TIMEOUT;
     loop {
         changes.mark_unchanged();
         let overview = core.overview_after_reports().await?;
-        let Err(hazard) = guard::check_scans(overview.view(monotonic_now()), command, intent) else {
-            return Ok(overview);
+        let hazard = match measure_unrecorded(core, &overview, command, intent).await {
+            Ok(volumes) => return Ok(volumes),
+            Err(hazard) => hazard,
         };
-        if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+        if Instant::now() >= deadline || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
             return Err(conflict(hazard.message, &hazard.hint));
         }
     }
 }
 
-/// Returns the volume unless it is empty. If the node does not respond, its last report is used.
-async fn keep_if_not_empty(core: &Core, volume: UnrecordedVolume) -> Option<UnrecordedVolume> {
+/// One attempt of [`unrecorded_data`]. Fails if a node has not scanned a replica or cannot measure a volume.
+async fn measure_unrecorded(
+    core: &Core,
+    overview: &Overview,
+    command: &Command,
+    intent: &Intent,
+) -> Result<Vec<UnrecordedVolume>, Hazard> {
+    guard::check_scans(overview.view(monotonic_now()), command, intent)?;
+    let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);
+    let results = join_all(volumes.iter().map(|volume| has_data(core, volume))).await;
+
+    let mut with_data = Vec::new();
+    for (volume, result) in volumes.into_iter().zip(results) {
+        match result {
+            Ok(true) => with_data.push(volume),
+            Err(cause) if !intent.allow_empty_volumes => return Err(volume.unmeasured(&overview.state, &cause)),
+            Ok(false) | Err(_) => {}
+        }
+    }
+    Ok(with_data)
+}
+
+/// Measures a volume that was last reported empty. An error is the cause of a failed measurement.
+async fn has_data(core: &Core, volume: &UnrecordedVolume) -> Result<bool, String> {
     if volume.reported.content == Content::Data {
-        return Some(volume);
+        return Ok(true);
     }
 
     let request = TransferRpc::Measure(vec![volume.reported.location.clone()]);
-    let reply = timeout(MEASURE_TIMEOUT, relay::request(core, volume.node, request)).await;
-    matches!(reply, Ok(Ok(TransferReply::Measured { bytes: 1.. }))).then_some(volume)
+    match timeout(MEASURE_TIMEOUT, relay::request(core, volume.node, request)).await {
+        Ok(Ok(TransferReply::Measured { bytes })) => Ok(bytes > 0),
+        Ok(Ok(_)) => Err("the response was unexpected".to_owned()),
+        Ok(Err(error)) => Err(error_chain(&error)),
+        Err(_) => Err("the request timed out".to_owned()),
+    }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::spec::{Service, Volume, VolumeSource};
-use orca_model::state::State;
+use orca_model::state::{Placement, PlacementState, State};
 use orca_model::time::Timestamp;
 
 use super::Intent;
@@ -66,6 +66,13 @@ impl<'a> Proposal<'a> {
 
     pub fn specs(&self) -> impl Iterator<Item = (ServiceName, &Service)> {
         self.services.iter().map(|(label, spec)| (ServiceName::new(self.project.clone(), label.clone()), spec))
+    }
+
+    /// The placements of the project's serving replicas.
+    pub fn serving_placements(&self) -> impl Iterator<Item = (&ReplicaId, &Placement)> {
+        self.state.placements.iter().filter(|(_, placement)| {
+            placement.service.project == *self.project && placement.state == PlacementState::Serve
+        })
     }
 
     /// The specification of a service in the files.

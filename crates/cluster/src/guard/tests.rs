@@ -4,14 +4,17 @@ use orca_model::command::CommandResult;
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::{Revision, VolumeId};
+use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::spec::VolumeSource;
 use orca_model::state::backups::declared_name;
+use orca_model::state::{Placement, PlacementState};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
 
 use super::*;
 use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
+use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory};
 use crate::plan::backup::restore::recreated_volume_warning;
 
 const DATA: &str = "{ name = 'data', path = '/data' }";
@@ -96,6 +99,39 @@ fn only_a_change_that_can_abandon_an_image_volume_needs_a_scan() {
         let state = state_with_data(mounts);
         let proposal = Proposal::of(&state, &command, &intent).unwrap();
         assert_eq!(proposal.may_abandon_any_path(&db()), needs_scan, "{command:?}");
+    }
+}
+
+#[test]
+fn an_unreachable_node_must_have_reported_a_scan() {
+    let (node, replica, start) = (NodeId(1), ReplicaId(1), Timestamp(1));
+    let mut state = state_with_data("");
+    let (revision, serve) = (Revision(1), PlacementState::Serve);
+    let placement = Placement { service: db(), revision, node, since: start, state: serve, gpus: Vec::new() };
+    state.placements.insert(replica, placement);
+    let scale = Command::Scale { service: db(), replicas: 2 };
+
+    let mut scanned = NodeReport::default();
+    scanned.replicas.insert(replica, ReplicaReport::minimal(db(), revision, Phase::Ready, start).into());
+    let mut unscanned = scanned.clone();
+    unscanned.volumes.unscanned.insert(replica);
+
+    for (report, is_refused) in [(None, true), (Some(unscanned), true), (Some(scanned), false)] {
+        let mut inventory = Inventory::new(start);
+        if let Some(report) = report {
+            inventory.record(node, report, start);
+        }
+        let view = View {
+            state: &state,
+            inventory: &inventory,
+            sent_versions: &BTreeMap::new(),
+            recent_traffic: &BTreeMap::new(),
+            now: start + FIRST_REPORT_TIMEOUT,
+        };
+
+        let refusal = check_scans(view, &scale, &Intent::default()).err();
+        assert_eq!(refusal.map(|hazard| hazard.message.contains("is unreachable")), is_refused.then_some(true));
+        assert_eq!(check_scans(view, &scale, &allowing_empty_volumes()), Ok(()));
     }
 }
 
