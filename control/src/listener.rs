@@ -10,7 +10,7 @@ use std::{fmt, io};
 
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_wire::endpoint::{Caller as Dialer, Rejection};
+use orca_wire::endpoint::{Caller as Dialer, Rejection, STARTING_MESSAGE};
 use orca_wire::identity::{Identity, Peer, ServerCertificate};
 use orca_wire::{Endpoint, Listener, Plane};
 use parking_lot::RwLock;
@@ -207,8 +207,6 @@ impl ApiListener {
     }
 }
 
-const STARTING_MESSAGE: &str = "this control node is starting; try again";
-
 /// Returns the index of the last applied Raft entry.
 type AppliedIndex = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
@@ -268,10 +266,10 @@ impl AdmissionPolicy {
     }
 }
 
-/// Without its state a node cannot verify tokens, so a remote client that presents one gets no details.
+/// Without its state a node cannot verify tokens, so a remote client that presents one gets no details of a failure.
 fn unavailable_reason(dialer: &Dialer<'_>, reason: &str) -> String {
     let is_trusted = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
-    if is_trusted {
+    if is_trusted || reason == STARTING_MESSAGE {
         reason.to_owned()
     } else {
         "the control plane is unavailable on that server; see that server's log".to_owned()
@@ -311,4 +309,18 @@ fn not_a_member() -> Result<(), Rejection> {
         "this node is no longer a member of the cluster; stop Orca there, delete its data directory, and join it again"
             .to_owned(),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remote_token_client_is_told_of_a_start_but_not_of_the_cause_of_a_failure() {
+        let address = "192.0.2.1:4000".parse().unwrap();
+        let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };
+
+        assert_eq!(unavailable_reason(&dialer, STARTING_MESSAGE), STARTING_MESSAGE);
+        assert!(!unavailable_reason(&dialer, "cannot read unseal.key").contains("unseal.key"));
+    }
 }

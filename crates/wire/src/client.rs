@@ -16,7 +16,7 @@ use tracing::debug;
 use crate::Plane;
 use crate::cause::error_chain;
 use crate::connection::Connection;
-use crate::endpoint::{DialError, Endpoint, ExpectedPeer};
+use crate::endpoint::{DialError, Endpoint, ExpectedPeer, STARTING_MESSAGE};
 use crate::stream::{Stream, StreamError};
 
 /// Delay before the next address is tried in parallel (RFC 8305 recommends 250 ms).
@@ -150,6 +150,10 @@ impl Client {
                 Err(error) => error,
             };
             let is_permanent = match &error {
+                // Only commands wait, because nodes that start together would wait for each other.
+                ClientError::Dial(DialError::Unavailable { reason, .. }) if reason == STARTING_MESSAGE => {
+                    self.plane != Plane::Client
+                }
                 ClientError::Dial(error) => classify_failure(error) == DialFailure::Permanent,
                 ClientError::NoAddress | ClientError::Deadline(_) | ClientError::Request(_) => true,
             };

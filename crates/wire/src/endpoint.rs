@@ -187,6 +187,9 @@ pub struct Caller<'a> {
     pub address: SocketAddr,
 }
 
+/// The reason in [`Rejection::Unavailable`] while a server starts. Clients of other versions compare this text.
+pub const STARTING_MESSAGE: &str = "this control node is starting; try again";
+
 /// Why the owner of an endpoint rejects a caller. The text is sent to the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rejection {

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use orca_model::id::{ClusterId, NodeId};
 use orca_model::time::Timestamp;
 use orca_wire::client::ClientError;
-use orca_wire::endpoint::{Caller, DialError, UntrustedPeer};
+use orca_wire::endpoint::{Caller, DialError, STARTING_MESSAGE, UntrustedPeer};
 use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, SealingKey, Token};
 use orca_wire::stream::{Item, StreamError};
 use orca_wire::{Access, Client, Connection, Endpoint, ExpectedPeer, Listener, Peer, Plane, Rejection, Stream};
@@ -514,6 +514,23 @@ async fn an_unavailable_server_sends_its_reason_and_is_distinguished_from_a_deni
     for access in [token, Access::Certificate(user(&authority))] {
         let error = dial(access, address, Plane::Client, ExpectedPeer::Control).await.unwrap_err();
         assert!(matches!(&error, DialError::Unavailable { reason, .. } if reason == "the disk is full"), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_waits_for_a_starting_server_but_not_for_a_failed_one() {
+    let authority = authority();
+    for (reason, connects) in [(STARTING_MESSAGE, true), ("the disk is full", false)] {
+        let attempts = AtomicUsize::new(0);
+        let admit = move |_: &Caller<'_>| match attempts.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(Rejection::Unavailable(reason.to_owned())),
+            _ => Ok(()),
+        };
+        let (server, _listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), admit).unwrap();
+        let endpoint = Endpoint::client(Access::Certificate(user(&authority))).unwrap();
+        let client = Client::new(endpoint, Plane::Client, vec![server.local_address().unwrap()]);
+
+        assert_eq!(client.connection(TIMEOUT).await.is_ok(), connects, "{reason}");
     }
 }
 
