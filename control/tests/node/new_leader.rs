@@ -25,8 +25,7 @@ impl PendingRequest {
     /// Deploys `shop/db`, restarts the node, and sends the request.
     async fn send(node: Node, service_keys: &str, request: Request) -> PendingRequest {
         let agent = node.agent().await;
-        node.admin().await.deploy(&format!("[[service]]\nname = \"db\"\nport = 80\n{service_keys}\n")).await;
-        node.wait_settled("shop/db").await;
+        deploy_database(&node, service_keys).await;
         let desired = agent.desired_states.borrow().clone();
         drop(agent);
         let root = node.stop().await;
@@ -50,6 +49,11 @@ impl PendingRequest {
         }
         assert!(response.contains(expected) || is_agent_late, "{response}");
     }
+}
+
+async fn deploy_database(node: &Node, service_keys: &str) {
+    node.admin().await.deploy(&format!("[[service]]\nname = \"db\"\nport = 80\n{service_keys}\n")).await;
+    node.wait_settled("shop/db").await;
 }
 
 fn scale_request(allow_empty_volumes: bool) -> Request {
@@ -100,8 +104,7 @@ async fn a_volume_that_cannot_be_measured_does_not_count_as_empty() {
     let node = Node::bootstrap().await;
     let agent = node.agent().await;
     let admin = node.admin().await;
-    admin.deploy(&format!("[[service]]\nname = \"db\"\nport = 80\nimage = \"{IMAGE_WITH_VOLUME}\"\n")).await;
-    node.wait_settled("shop/db").await;
+    deploy_database(&node, &format!("image = \"{IMAGE_WITH_VOLUME}\"")).await;
     drop(agent);
 
     let response = admin.request(scale_request(false)).await;
