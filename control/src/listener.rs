@@ -143,13 +143,21 @@ impl ApiListener {
         }
     }
 
-    /// Starts admitting the callers that are registered in the cluster state.
-    pub(crate) fn start_admitting(&self, raft: &Raft, refusals: Arc<Refusals>) {
+    /// Starts admitting other servers, from which this one may need the cluster state.
+    pub(crate) fn admit_servers(&self, raft: &Raft, refusals: Arc<Refusals>) {
         self.shared.admission.set(ControlPlane::Up {
             states: raft.watch(),
             applied: raft.applied_index_getter(),
             refusals,
+            is_starting: true,
         });
+    }
+
+    /// Also admits the agents and users that are registered in the cluster state.
+    pub(crate) fn admit_agents_and_users(&self) {
+        if let ControlPlane::Up { is_starting, .. } = &mut *self.shared.admission.0.write() {
+            *is_starting = false;
+        }
     }
 
     /// Waits for the previous control plane to release the listener.
@@ -216,12 +224,12 @@ struct AdmissionPolicy(RwLock<ControlPlane>);
 /// The state of the control plane behind the ports.
 enum ControlPlane {
     Down { reason: String },
-    Up { states: watch::Receiver<Arc<State>>, applied: AppliedIndex, refusals: Arc<Refusals> },
+    Up { states: watch::Receiver<Arc<State>>, applied: AppliedIndex, refusals: Arc<Refusals>, is_starting: bool },
 }
 
 impl fmt::Debug for AdmissionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Door")
+        f.write_str("AdmissionPolicy")
     }
 }
 
@@ -233,33 +241,33 @@ impl AdmissionPolicy {
     fn admit(&self, dialer: &Dialer<'_>) -> Result<(), Rejection> {
         let (applied, state, refusals) = match &*self.0.read() {
             ControlPlane::Down { reason } => return Err(Rejection::Unavailable(unavailable_reason(dialer, reason))),
-            ControlPlane::Up { states, applied, refusals } => {
+            // A new store holds only an early part of the history, without the later nodes and tokens.
+            ControlPlane::Up { is_starting: true, .. } if dialer.plane != Plane::Peer => {
+                return Err(Rejection::Unavailable(STARTING_MESSAGE.to_owned()));
+            }
+            ControlPlane::Up { states, applied, refusals, .. } => {
                 // Read the index first, so that the state is at least as new as the index.
                 let applied = applied();
                 (applied, states.borrow().clone(), refusals.clone())
             }
         };
 
-        let starting = || Err(Rejection::Unavailable(STARTING_MESSAGE.to_owned()));
-        let has_cluster = state.cluster.is_some();
         match (dialer.plane, dialer.peer) {
             // A server that was offline does not know the nodes that joined meanwhile, and they may be the only ones
             // with the entries that admit them. A node's ID is the index of its admission entry.
             (Plane::Peer, Peer::Node { node, .. })
-                if has_cluster && !state.nodes.contains_key(node) && Some(node.0) <= applied =>
+                if state.cluster.is_some() && !state.nodes.contains_key(node) && Some(node.0) <= applied =>
             {
                 not_a_member()
             }
             (Plane::Peer, Peer::Node { .. }) => Ok(()),
             (Plane::Agent, Peer::Node { node, .. }) if state.nodes.contains_key(node) => Ok(()),
             // Only a server that has applied the node's admission can know that it was removed. The node stops its replicas.
-            (Plane::Agent, Peer::Node { node, .. }) if has_cluster && Some(node.0) <= applied => {
+            (Plane::Agent, Peer::Node { node, .. }) if Some(node.0) <= applied => {
                 Err(Rejection::Denied(format!("{NODE_REMOVED_MESSAGE} (it is no longer a member)")))
             }
-            (Plane::Agent, Peer::Node { .. }) if has_cluster => not_a_member(),
-            (Plane::Agent, Peer::Node { .. }) => starting(),
-            (Plane::Client, peer) if has_cluster => admit_user(&state, &refusals, peer, dialer, now()),
-            (Plane::Client, _) => starting(),
+            (Plane::Agent, Peer::Node { .. }) => not_a_member(),
+            (Plane::Client, peer) => admit_user(&state, &refusals, peer, dialer, now()),
             // The endpoint has refused these already.
             (Plane::Peer | Plane::Agent, Peer::User { .. } | Peer::Anonymous) | (Plane::Mesh, _) => not_a_member(),
         }
@@ -313,7 +321,36 @@ fn not_a_member() -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedRoot, SealedValue};
+    use orca_model::state::Cluster;
+
     use super::*;
+
+    /// The state after the first log entry, which has no tokens.
+    fn initial_state() -> State {
+        let value = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
+        let root = SealedRoot { version: 1, key: value.clone() };
+        let ca_key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
+        let name = "test".parse().unwrap();
+        let cluster =
+            Cluster { id: String::new(), name, created_at: now(), ca_certificate: String::new(), ca_key, root };
+        State { cluster: Some(cluster), ..State::default() }
+    }
+
+    #[test]
+    fn a_server_that_is_still_receiving_the_state_does_not_authenticate_clients() {
+        let address = "192.0.2.1:4000".parse().unwrap();
+        let admit = |is_starting| {
+            let states = watch::channel(Arc::new(initial_state())).1;
+            let refusals = Arc::new(Refusals::new().0);
+            let control_plane = ControlPlane::Up { states, applied: Box::new(|| Some(1)), refusals, is_starting };
+            let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };
+            AdmissionPolicy(RwLock::new(control_plane)).admit(&dialer)
+        };
+
+        assert!(matches!(admit(true), Err(Rejection::Unavailable(reason)) if reason == STARTING_MESSAGE));
+        assert!(matches!(admit(false), Err(Rejection::Denied(_))));
+    }
 
     #[test]
     fn a_remote_token_client_is_told_of_a_start_but_not_of_the_cause_of_a_failure() {

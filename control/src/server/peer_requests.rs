@@ -2,6 +2,7 @@
 
 use orca_model::id::NodeId;
 use orca_wire::cause::error_chain;
+use orca_wire::endpoint::STARTING_MESSAGE;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
@@ -45,7 +46,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
             let result = match (request, api) {
                 (PeerRequest::Raft { length }, _) => serve_raft_call(&raft, from, length, stream).await,
                 // The peer will reconnect.
-                (_, None) => return connection.close("this server is starting; try again"),
+                (_, None) => return connection.close(STARTING_MESSAGE),
                 (PeerRequest::Forward(forward), Some(api)) => {
                     Box::pin(forward::serve_forwarded(&api.core, *forward, stream)).await
                 }

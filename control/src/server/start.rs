@@ -8,7 +8,7 @@ use orca_cluster::metrics::{MetricRecorder, MetricStore};
 use orca_model::id::NodeId;
 use orca_model::state::Cluster;
 use orca_wire::cause::error_chain;
-use orca_wire::endpoint::LocalError;
+use orca_wire::endpoint::{LocalError, STARTING_MESSAGE};
 use orca_wire::message::agent::CLONE_MARKER;
 use orca_wire::{Listener, Peer, Plane};
 use tokio_util::sync::CancellationToken;
@@ -94,11 +94,12 @@ impl Control {
 
         let (refusals, refused) = Refusals::new();
         let refusals = Arc::new(refusals);
-        api_listener.start_admitting(&raft, refusals.clone());
+        api_listener.admit_servers(&raft, refusals.clone());
 
         let opened = async {
             let joining_node = layout.join_marker_file().exists().then_some(NodeId(raft_id));
             let record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
+            api_listener.admit_agents_and_users();
             finish_join(&layout)?;
             unseal_resources(config, &layout, &raft, &record, identity, api_listener.endpoint())
         };
@@ -239,9 +240,7 @@ async fn wait_for_cluster(
                         }
                     });
                 }
-                Plane::Agent | Plane::Client | Plane::Mesh => {
-                    connection.close("this control node is starting; try again");
-                }
+                Plane::Agent | Plane::Client | Plane::Mesh => connection.close(STARTING_MESSAGE),
             },
         }
     }
