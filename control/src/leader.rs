@@ -66,12 +66,12 @@ impl Overview {
         }
     }
 
-    fn from_leader(term: Term, state_machine: &Leader) -> Overview {
+    fn from_leader(node: NodeId, term: Term, state_machine: &Leader) -> Overview {
         Overview {
             term: Some(term),
             at: monotonic_now(),
             state: state_machine.state().clone(),
-            inventory: Arc::new(state_machine.inventory().clone()),
+            inventory: Arc::new(state_machine.inventory().clone().with_leader(node)),
             waiting: Arc::new(state_machine.waiting().clone()),
             sent_versions: Arc::new(state_machine.sent_versions().clone()),
             recent_traffic: state_machine.recent_traffic().clone(),
@@ -183,7 +183,8 @@ impl LeaderDriver {
                     }
                 }
             }
-            self.overview_sender.send_replace(Arc::new(Overview::from_leader(term, &state_machine)));
+            let overview = Overview::from_leader(self.raft.id().node(), term, &state_machine);
+            self.overview_sender.send_replace(Arc::new(overview));
 
             read_clock(&mut state_machine);
             let timeout = state_machine

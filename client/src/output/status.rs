@@ -474,7 +474,8 @@ pub fn condition_text(screen: &Screen, node: &NodeStatus) -> Text {
             (TextStyle::Yellow, "restarting".to_owned())
         }
         NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::NotReported if node.cut_off => {
-            (TextStyle::Yellow, "running, no link to the leader".to_owned())
+            let problem = if node.is_leader { "not reporting" } else { "no link to the leader" };
+            (TextStyle::Yellow, format!("running, {problem}"))
         }
         NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
         NodeCondition::Suspect => (TextStyle::Yellow, describe_unreachable(screen, node)),

@@ -59,6 +59,8 @@ pub struct Inventory {
     restarts: BTreeMap<NodeId, Restart>,
     /// The cluster version that each node has reported in its current session.
     supported_versions: BTreeMap<NodeId, VersionSupport>,
+    /// The leader's own node, if known.
+    leader: Option<NodeId>,
     /// The voting servers, if known.
     voters: Option<BTreeSet<NodeId>>,
     /// For each draining replica, the time since which no reachable proxy has sent it new traffic.
@@ -104,6 +106,7 @@ impl Inventory {
             contacts: BTreeMap::new(),
             restarts: BTreeMap::new(),
             supported_versions: BTreeMap::new(),
+            leader: None,
             voters: None,
             unrouted: BTreeMap::new(),
             evaluations: Arc::default(),
@@ -153,6 +156,14 @@ impl Inventory {
     /// `None` until the node has reported in its current session.
     pub fn version_support(&self, node: NodeId) -> Option<VersionSupport> {
         self.supported_versions.get(&node).copied()
+    }
+
+    pub fn with_leader(self, leader: NodeId) -> Inventory {
+        Inventory { leader: Some(leader), ..self }
+    }
+
+    pub fn is_leader(&self, node: NodeId) -> bool {
+        self.leader == Some(node)
     }
 
     /// Records the voting servers. Returns whether they changed.

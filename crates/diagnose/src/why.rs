@@ -1104,17 +1104,28 @@ pub(crate) fn is_cut_off_from_leader(view: View<'_>, node: NodeId) -> bool {
     view.inventory.time_since_contact(node, view.now) >= PROBES_CURRENT_AFTER && view.is_reached_by_peer(node)
 }
 
+/// The cause and the fix of missing reports from the leader's own node, which do not cross the network.
+pub(crate) fn explain_unreported_leader(name: &str) -> (String, String) {
+    (
+        format!("{name} is the leader, but its agent does not report"),
+        format!("check the CPU, memory and disk load of {name}, and run `sudo orca doctor` there"),
+    )
+}
+
 fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let name = view.state.node_name(node);
-    let cause = format!("{name} is unreachable, so the state of {id} is unknown");
-    let mut diagnosis = match is_cut_off_from_leader(view, node) {
-        true => Diagnosis::new(
-            Code::NodeUnreachable,
-            format!("{name} is running but has no connection to the leader, so the state of {id} is unknown"),
+    let (cause, fix) = if view.inventory.is_leader(node) {
+        explain_unreported_leader(&name)
+    } else if is_cut_off_from_leader(view, node) {
+        (
+            format!("{name} is running but has no connection to the leader"),
             format!("allow UDP between {name} and the servers' API port"),
-        ),
-        false => Diagnosis::new(Code::NodeUnreachable, cause, "check that machine; `orca nodes` shows its last report"),
+        )
+    } else {
+        (format!("{name} is unreachable"), "check that machine; `orca nodes` shows its last report".to_owned())
     };
+
+    let mut diagnosis = Diagnosis::new(Code::NodeUnreachable, format!("{cause}, so the state of {id} is unknown"), fix);
     diagnosis.replica = Some(id);
     diagnosis
 }

@@ -9,7 +9,7 @@ use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::Node;
 
 use super::check::{Check, Inputs, severity, warning};
-use crate::why::is_cut_off_from_leader;
+use crate::why::{explain_unreported_leader, is_cut_off_from_leader};
 
 /// The time that a new node has for its first contact.
 const JOIN_GRACE: Duration = Duration::from_secs(30);
@@ -44,7 +44,11 @@ fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> Hea
         evidence.push(format!("services with volumes on {name} cannot move to another node"));
     }
 
-    let finding = if is_cut_off_from_leader(view, id) {
+    let is_cut_off = is_cut_off_from_leader(view, id);
+    let finding = if view.inventory.is_leader(id) {
+        let (cause, fix) = explain_unreported_leader(name);
+        warning(if is_cut_off { NODE_CUT_OFF } else { NODE_UNREACHABLE }, name, format!("node {cause}"), fix)
+    } else if is_cut_off {
         let leader = inputs.replication.map(|report| format!(" {}", view.state.node_name(report.leader)));
         let leader = leader.unwrap_or_default();
         evidence.push(format!("other nodes reach {name} over the mesh"));

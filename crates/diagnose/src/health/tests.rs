@@ -185,7 +185,7 @@ impl TestCluster {
     }
 
     fn evaluate_with_status(&self, scope: Scope<'_>) -> (Health, ServiceStatus) {
-        let mut inventory = Inventory::new(ago(600));
+        let mut inventory = Inventory::new(ago(600)).with_leader(self.replication.leader);
         inventory.record_clock(NOW, NOW);
         for (node, report) in &self.reports {
             inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
@@ -371,6 +371,25 @@ fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
     assert!(cluster.why().cause.starts_with("n2 is running but has no connection to the leader"));
     cluster.block_link(N1, 30);
     cluster.assert_findings(&["node-unreachable:n2"]);
+}
+
+#[test]
+fn missing_reports_of_the_leader_are_not_attributed_to_the_network() {
+    let mut cluster = TestCluster::new();
+    cluster.replication.leader = N2;
+    cluster.unreported_secs = 30;
+
+    for (is_reached_by_peer, expected) in [(true, "node-cut-off:n2"), (false, "node-unreachable:n2")] {
+        if !is_reached_by_peer {
+            cluster.block_link(N1, 30);
+        }
+        cluster.assert_findings(&[expected]);
+        let (finding, diagnosis) = (cluster.health().findings.remove(0), cluster.why());
+        for (cause, fix) in [(finding.cause, finding.fix.unwrap()), (diagnosis.cause, diagnosis.fix.unwrap())] {
+            assert!(cause.contains("n2 is the leader, but its agent does not report"), "{cause}");
+            assert!(fix.starts_with("check the CPU, memory and disk load of n2"), "{fix}");
+        }
+    }
 }
 
 #[test]
