@@ -321,27 +321,13 @@ fn not_a_member() -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedRoot, SealedValue};
-    use orca_model::state::Cluster;
-
     use super::*;
-
-    /// The state after the first log entry, which has no tokens.
-    fn initial_state() -> State {
-        let value = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
-        let root = SealedRoot { version: 1, key: value.clone() };
-        let ca_key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
-        let name = "test".parse().unwrap();
-        let cluster =
-            Cluster { id: String::new(), name, created_at: now(), ca_certificate: String::new(), ca_key, root };
-        State { cluster: Some(cluster), ..State::default() }
-    }
 
     #[test]
     fn a_server_that_is_still_receiving_the_state_does_not_authenticate_clients() {
         let address = "192.0.2.1:4000".parse().unwrap();
         let admit = |is_starting| {
-            let states = watch::channel(Arc::new(initial_state())).1;
+            let states = watch::channel(Arc::new(State::default())).1;
             let refusals = Arc::new(Refusals::new().0);
             let control_plane = ControlPlane::Up { states, applied: Box::new(|| Some(1)), refusals, is_starting };
             let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };

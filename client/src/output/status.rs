@@ -1053,6 +1053,16 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_without_reports_is_not_shown_as_disconnected_from_itself() {
+        for condition in [NodeCondition::Suspect, NodeCondition::Dead, NodeCondition::NotReported] {
+            for (is_leader, expected) in [(true, "running, not reporting"), (false, "running, no link to the leader")] {
+                let node = NodeStatus { condition, is_leader, cut_off: true, ..sample::node() };
+                assert_eq!(to_plain_text(&[condition_text(&screen(), &node)]).trim_end(), expected);
+            }
+        }
+    }
+
+    #[test]
     fn on_a_terminal_every_table_has_a_header() {
         let mut status = sample::status();
         status.services[1].replicas[0].phase = Phase::Pulling;
