@@ -42,7 +42,7 @@ use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
 use orca_ebpf::maglev::Index;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
-use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, RELAYED_MAX, Service};
+use orca_ebpf::{Counts, Endpoint, Port, RELAYED_MAX, Service};
 pub use orca_ebpf::{Protocol, Reason};
 pub use orca_model::network::xdp::XdpMode;
 
@@ -316,8 +316,7 @@ impl EbpfBalancer {
 
         let next_hops = self.next_hops(&network, &external, exposed);
         let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, next_hops);
-        // Free the indices of removed backends before the backend map runs out of indices.
-        if self.contents.backends.len() + self.contents.retired.len() > BACKENDS_MAX as usize / 2 {
+        if self.contents.is_low_on_indices() {
             self.tables.release(&mut self.contents)?;
         }
         let new = plan::plan(&self.contents, exposed, &host, None)?;

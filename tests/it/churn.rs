@@ -79,7 +79,7 @@ fn run_reconnecting_client(address: SocketAddr, should_stop: &AtomicBool) -> Cli
     let mut results = ClientResults::default();
     while !should_stop.load(Ordering::Relaxed) {
         let start_time = Instant::now();
-        if let Err(error) = Client::try_connect(address).and_then(|mut client| replica_hostname(&mut client)) {
+        if let Err(error) = Client::try_connect(address).and_then(|client| client.get_and_close("/version")) {
             results.resets.push(format!("a new connection: {error}"));
         }
         results.record_request(start_time);

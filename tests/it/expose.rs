@@ -33,6 +33,19 @@ impl Client {
 
     pub fn get(&mut self, path: &str) -> io::Result<String> {
         write!(self.0.get_mut(), "GET {path} HTTP/1.1\r\nHost: web\r\n\r\n")?;
+        self.read_response()
+    }
+
+    /// Lets the server close first. Otherwise the client's port stays in TIME-WAIT for a minute, and a client that
+    /// connects in a loop runs out of ports.
+    pub fn get_and_close(mut self, path: &str) -> io::Result<String> {
+        write!(self.0.get_mut(), "GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
+        let body = self.read_response()?;
+        io::copy(&mut self.0, &mut io::sink())?;
+        Ok(body)
+    }
+
+    fn read_response(&mut self) -> io::Result<String> {
         let mut line = String::new();
         let mut length = 0;
         while line != "\r\n" {

@@ -41,6 +41,11 @@ impl MapContents {
     pub fn is_own_address(&self, address: Address) -> bool {
         self.scopes.get(&Prefix { bits: 128, data: address }) == Some(&SCOPE_OWN_ADDRESS)
     }
+
+    /// Whether the retired backend indices must be freed before the next change.
+    pub fn is_low_on_indices(&self) -> bool {
+        self.backends.len() + self.retired.len() > BACKENDS_MAX as usize / 2
+    }
 }
 
 /// An exposed port with its ring, the Maglev table whose slots map flow hashes to backends.

@@ -237,7 +237,7 @@ impl Tables {
         // The kernel restarts the iteration if an entry is deleted concurrently, so it must be bounded.
         for entry in self.tracked.iter().take(2 * TRACKED_MAX as usize) {
             let (Raw(flow), backend) = entry?;
-            tracked.insert((flow.port, hash::flow(&flow) as usize % SLOTS, backend as Index));
+            tracked.insert((flow.port, slot_number(&flow), backend as Index));
         }
         Ok(tracked)
     }
@@ -369,8 +369,8 @@ impl Tables {
         self.remove_unreferenced(old, new)
     }
 
-    /// Makes the retired rings and backend indices available again. It waits for running programs and may read all tracked
-    /// connections.
+    /// Makes the retired rings and, where possible, backend indices available again. It waits for running programs and may
+    /// read all tracked connections.
     pub fn release(&mut self, contents: &mut MapContents) -> Result<(), MapError> {
         if self.retired_rings.is_empty() && contents.retired.is_empty() {
             return Ok(());
@@ -379,14 +379,34 @@ impl Tables {
         self.retired_rings.clear();
 
         if !contents.retired.is_empty() {
-            // The next backend with one of these indices must not inherit connections.
-            let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
-            for (flow, _) in flows.into_iter().filter(|(_, backend)| contents.retired.contains(&(*backend as Index))) {
-                ignore_missing(self.tracked.remove(&flow))?;
-            }
-            contents.retired.clear();
+            contents.retired = self.remove_retired_flows(contents)?;
         }
         Ok(())
+    }
+
+    /// Deletes the tracked connections of retired backends, which the next backend with the same index must not inherit.
+    /// Returns the backends that still have entries.
+    ///
+    /// In a moving slot, a SYN from the same client port can replace an entry at any time, and the kernel has no conditional
+    /// deletion. Deleting the replacement would reset its connection, so these entries stay unless their indices are needed.
+    fn remove_retired_flows(&mut self, contents: &MapContents) -> Result<BTreeSet<Index>, MapError> {
+        let mut remaining = BTreeSet::new();
+        let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
+        for (flow, backend) in flows.into_iter().filter(|(_, backend)| contents.retired.contains(&(*backend as Index)))
+        {
+            let port = contents.services.get(&flow.0.port);
+            if port.is_some_and(|port| port.slots[slot_number(&flow.0)].is_moving()) && !contents.is_low_on_indices() {
+                remaining.insert(backend as Index);
+                continue;
+            }
+
+            match self.tracked.get(&flow, 0) {
+                Ok(current) if current == backend => ignore_missing(self.tracked.remove(&flow))?,
+                Ok(_) | Err(MapError::KeyNotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(remaining)
     }
 
     /// Writes each ring to an unused location, then points the service at it.
@@ -456,6 +476,10 @@ impl Tables {
         let processors = self.counts.get(&service.index, 0)?;
         Ok(processors.iter().fold(Counts::default(), |sum, Raw(counts)| sum.plus(counts)))
     }
+}
+
+fn slot_number(flow: &Flow) -> usize {
+    hash::flow(flow) as usize % SLOTS
 }
 
 /// The current time on the programs' clock.

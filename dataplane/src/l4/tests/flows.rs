@@ -5,7 +5,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use aya::programs::TestRunOptions;
-use orca_ebpf::Service;
+use orca_ebpf::maglev::Index;
+use orca_ebpf::{BACKENDS_MAX, Service};
 
 use super::packet::Packet;
 use super::short_path::age_flows;
@@ -14,6 +15,7 @@ use super::{
     tcp, udp,
 };
 use crate::l4::host_flows::HostFlows;
+use crate::l4::plan::TrackedConnections;
 
 const CLIENT: &str = "198.51.100.7:1234";
 const FRONTEND: &str = "192.0.2.1:443";
@@ -236,4 +238,42 @@ fn the_socket_lookup_stops_when_unused_and_resumes_after_a_syn_passes_to_the_hos
     assert!(!does_socket_lookup(&harness));
     assert_eq!(harness.forward("enter", &tcp("10.9.0.9:1234", FRONTEND, SYN)), None);
     assert!(does_socket_lookup(&harness));
+}
+
+/// A port with moving slots, in which connections to a removed container are tracked.
+fn harness_with_retired_backend() -> Option<Harness> {
+    let mut harness = harness_with(LOOPBACK, &[port(Protocol::Tcp, vec![container(2, 1)], None)])?;
+    harness.apply(&[port(Protocol::Tcp, vec![container(2, 0), container(3, 1)], None)]);
+    assert_eq!(count(&destinations(&mut harness, Protocol::Tcp, "198.51.100.7"), [10, 9, 0, 3]), 400);
+    harness.apply(&[port(Protocol::Tcp, vec![container(2, 0), container(4, 1)], None)]);
+    Some(harness)
+}
+
+#[test]
+fn a_tracked_entry_is_not_deleted_while_a_new_connection_can_replace_it() {
+    let Some(mut harness) = harness_with_retired_backend() else { return };
+    let tracked = harness.tables.tracked().unwrap();
+
+    harness.tables.release(&mut harness.contents).unwrap();
+    assert_eq!(harness.tables.tracked().unwrap().len(), tracked.len());
+    assert_eq!(harness.contents.retired.len(), 1);
+    assert_eq!(harness.tables.read().unwrap().retired, harness.contents.retired);
+
+    let tracked = TrackedConnections { slots: tracked, ..TrackedConnections::default() };
+    harness.apply_with(&[port(Protocol::Tcp, vec![container(4, 1)], None)], Some(&tracked));
+    harness.tables.release(&mut harness.contents).unwrap();
+    assert!(harness.tables.tracked().unwrap().is_empty());
+    assert!(harness.contents.retired.is_empty());
+}
+
+#[test]
+fn retired_backends_of_moving_slots_are_released_before_the_indices_run_out() {
+    let Some(mut harness) = harness_with_retired_backend() else { return };
+    let indices = Index::try_from(BACKENDS_MAX).unwrap();
+    harness.contents.retired.extend(indices / 2..indices);
+
+    harness.tables.release(&mut harness.contents).unwrap();
+
+    assert!(harness.tables.tracked().unwrap().is_empty());
+    assert!(harness.contents.retired.is_empty());
 }
