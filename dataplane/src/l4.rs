@@ -24,6 +24,7 @@ pub(crate) mod network;
 mod paths;
 pub(crate) mod pins;
 mod plan;
+mod removal;
 pub(crate) mod tables;
 #[cfg(test)]
 pub(crate) mod tests;

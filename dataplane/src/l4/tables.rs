@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io, mem, thread};
+use std::{fmt, mem, thread};
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValues};
-use aya::sys::SyscallError;
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::spread::Shares;
 use orca_ebpf::steady::{self, Generation, LocalPort};
@@ -23,6 +22,7 @@ use orca_ebpf::{
 use rustix::thread::{MembarrierCommand, membarrier};
 
 use super::plan::{BalancedPort, MapContents, Prefix, Ring};
+use super::removal::remove_if;
 
 /// An upper bound on any program's processing time for a packet. Used on kernels that cannot wait for running programs.
 const PACKET_TIME_MAX: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub struct Tables {
     frontends: HashMap<MapData, Raw<Endpoint>, Raw<DefaultFrontend>>,
     scopes: LpmTrie<MapData, Raw<Address>, u32>,
     allowed: LpmTrie<MapData, Raw<Allowed>, u32>,
-    tracked: HashMap<MapData, Raw<Flow>, u32>,
+    pub(super) tracked: HashMap<MapData, Raw<Flow>, u32>,
     pub(super) relayed: HashMap<MapData, Raw<FlowTuple>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
     unresponsive: Array<MapData, u32>,
@@ -272,9 +272,16 @@ impl Tables {
         {
             let Some(relay) = entries.remove(&tuple) else { continue };
             entries.remove(&relay.tuple.reversed());
-            for tuple in [tuple, relay.tuple.reversed()] {
-                ignore_missing(self.relayed.remove(&Raw(tuple)))?;
-            }
+            self.evict_connection(tuple, &relay)?;
+        }
+        Ok(())
+    }
+
+    /// Removes both directions of a connection, unless it was used or replaced after `scanned` was read.
+    pub(super) fn evict_connection(&mut self, tuple: FlowTuple, scanned: &Relay) -> Result<(), MapError> {
+        if remove_if(&mut self.relayed, &Raw(tuple), |Raw(current)| current == scanned)? {
+            let opposite = Raw(scanned.tuple.reversed());
+            remove_if(&mut self.relayed, &opposite, |Raw(current)| current.tuple.reversed() == tuple)?;
         }
         Ok(())
     }
@@ -387,8 +394,8 @@ impl Tables {
     /// Deletes the tracked connections of retired backends, which the next backend with the same index must not inherit.
     /// Returns the backends that still have entries.
     ///
-    /// In a moving slot, a SYN from the same client port can replace an entry at any time, and the kernel has no conditional
-    /// deletion. Deleting the replacement would reset its connection, so these entries stay unless their indices are needed.
+    /// In a moving slot, a SYN from the same client port can replace an entry at any time, and [`remove_if`] may briefly remove
+    /// the replacement. These entries therefore stay unless their indices are needed.
     fn remove_retired_flows(&mut self, contents: &MapContents) -> Result<BTreeSet<Index>, MapError> {
         let mut remaining = BTreeSet::new();
         let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
@@ -400,11 +407,7 @@ impl Tables {
                 continue;
             }
 
-            match self.tracked.get(&flow, 0) {
-                Ok(current) if current == backend => ignore_missing(self.tracked.remove(&flow))?,
-                Ok(_) | Err(MapError::KeyNotFound) => {}
-                Err(error) => return Err(error),
-            }
+            remove_if(&mut self.tracked, &flow, |current| *current == backend)?;
         }
         Ok(remaining)
     }
@@ -510,16 +513,6 @@ fn changed<'a, K: Ord, V: PartialEq>(
 
 fn key<T: Plain>(prefix: &Prefix<T>) -> Key<Raw<T>> {
     Key::new(prefix.bits, Raw(prefix.data))
-}
-
-/// A missing entry is not an error, because the kernel evicts connections automatically.
-fn ignore_missing(removed: Result<(), MapError>) -> Result<(), MapError> {
-    match removed {
-        Err(MapError::SyscallError(SyscallError { io_error, .. })) if io_error.kind() == io::ErrorKind::NotFound => {
-            Ok(())
-        }
-        other => other,
-    }
 }
 
 /// Waits until every program that may have read the old state is done with its packet.

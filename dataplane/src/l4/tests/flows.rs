@@ -4,9 +4,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use aya::maps::{HashMap, IterableMap as _, Map, MapData};
 use aya::programs::TestRunOptions;
 use orca_ebpf::maglev::Index;
-use orca_ebpf::{BACKENDS_MAX, Service};
+use orca_ebpf::{BACKENDS_MAX, Flow, Service};
 
 use super::packet::Packet;
 use super::short_path::age_flows;
@@ -16,6 +17,8 @@ use super::{
 };
 use crate::l4::host_flows::HostFlows;
 use crate::l4::plan::TrackedConnections;
+use crate::l4::removal::remove_if;
+use crate::l4::tables::Raw;
 
 const CLIENT: &str = "198.51.100.7:1234";
 const FRONTEND: &str = "192.0.2.1:443";
@@ -276,4 +279,23 @@ fn retired_backends_of_moving_slots_are_released_before_the_indices_run_out() {
 
     assert!(harness.tables.tracked().unwrap().is_empty());
     assert!(harness.contents.retired.is_empty());
+}
+
+#[test]
+fn an_entry_that_is_replaced_during_its_removal_is_restored() {
+    let Some(mut harness) = harness_with_retired_backend() else { return };
+    let tracked = &mut harness.tables.tracked;
+    let (flow, retired) = tracked.iter().next().unwrap().unwrap();
+    let map = MapData::from_id(tracked.map().info().unwrap().id()).unwrap();
+    let mut writer = Some(HashMap::<_, Raw<Flow>, u32>::try_from(Map::LruHashMap(map)).unwrap());
+
+    let is_removed = remove_if(tracked, &flow, |backend| {
+        if let Some(mut writer) = writer.take() {
+            writer.insert(flow, retired + 1, 0).unwrap();
+        }
+        *backend == retired
+    });
+
+    assert_eq!(tracked.get(&flow, 0).ok(), Some(retired + 1));
+    assert!(!is_removed.unwrap());
 }

@@ -150,6 +150,23 @@ fn eviction_removes_both_directions_of_the_longest_idle_connection() {
 }
 
 #[test]
+fn eviction_keeps_a_connection_that_was_used_after_the_scan() {
+    let Some(mut harness) = harness() else { return };
+    let [client, node, peer] = ["198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443"];
+    let [relay_source, _] = harness.forward("enter", &tcp(client, node, SYN)).unwrap();
+    harness.forward("enter", &tcp(peer, &relay_source.to_string(), SYN | ACK)).unwrap();
+    harness.forward("enter", &tcp(client, node, ACK)).unwrap();
+    let (Raw(tuple), Raw(current)) = harness.tables.relayed.iter().next().unwrap().unwrap();
+
+    let scanned = Relay { seen: current.seen.wrapping_sub(relay::IDLE), ..current };
+    harness.tables.evict_connection(tuple, &scanned).unwrap();
+    assert_eq!(harness.tables.relayed.keys().count(), 2);
+
+    harness.tables.evict_connection(tuple, &current).unwrap();
+    assert_eq!(harness.tables.relayed.keys().count(), 0);
+}
+
+#[test]
 fn a_node_that_refuses_a_connection_gets_no_new_tcp_clients() {
     let Some(mut harness) = harness() else { return };
     let client = "198.51.100.7:1234";
