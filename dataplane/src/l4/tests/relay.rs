@@ -56,6 +56,15 @@ fn ends(packet: &[u8]) -> (String, String) {
     (from.to_owned(), to.to_owned())
 }
 
+/// Completes a relayed handshake, and returns a packet for each direction of the connection.
+fn establish_connection(harness: &mut Harness, client: &str) -> [Packet; 2] {
+    let [node, peer] = ["192.0.2.1:443", "192.0.2.8:443"];
+    let [relay_source, _] = harness.forward("enter", &tcp(client, node, SYN)).unwrap();
+    harness.forward("enter", &tcp(peer, &relay_source.to_string(), SYN | ACK)).unwrap();
+    harness.forward("enter", &tcp(client, node, ACK)).unwrap();
+    [tcp(client, node, ACK), tcp(peer, &relay_source.to_string(), ACK)]
+}
+
 #[test]
 fn both_directions_of_a_connection_take_the_same_path() {
     for program in ["guard", "guard_and_enter"] {
@@ -126,14 +135,8 @@ fn icmp_packet_too_big_reaches_both_ends() {
 #[test]
 fn eviction_removes_both_directions_of_the_longest_idle_connection() {
     let Some(mut harness) = harness() else { return };
-    let node = "192.0.2.1:443";
-    let peer = "192.0.2.8:443";
-    let connections = ["198.51.100.7:1234", "198.51.100.7:1235"].map(|client| {
-        let [relay_source, _] = harness.forward("enter", &tcp(client, node, SYN)).unwrap();
-        harness.forward("enter", &tcp(peer, &relay_source.to_string(), SYN | ACK)).unwrap();
-        harness.forward("enter", &tcp(client, node, ACK)).unwrap();
-        [tcp(client, node, ACK), tcp(peer, &relay_source.to_string(), ACK)]
-    });
+    let connections =
+        ["198.51.100.7:1234", "198.51.100.7:1235"].map(|client| establish_connection(&mut harness, client));
     let are_relayed = |harness: &mut Harness, connection: usize| {
         connections[connection].each_ref().map(|packet| harness.forward("enter", packet).is_some())
     };
@@ -152,10 +155,7 @@ fn eviction_removes_both_directions_of_the_longest_idle_connection() {
 #[test]
 fn eviction_keeps_a_connection_that_was_used_after_the_scan() {
     let Some(mut harness) = harness() else { return };
-    let [client, node, peer] = ["198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443"];
-    let [relay_source, _] = harness.forward("enter", &tcp(client, node, SYN)).unwrap();
-    harness.forward("enter", &tcp(peer, &relay_source.to_string(), SYN | ACK)).unwrap();
-    harness.forward("enter", &tcp(client, node, ACK)).unwrap();
+    establish_connection(&mut harness, "198.51.100.7:1234");
     let (Raw(tuple), Raw(current)) = harness.tables.relayed.iter().next().unwrap().unwrap();
 
     let scanned = Relay { seen: current.seen.wrapping_sub(relay::IDLE), ..current };
