@@ -146,6 +146,8 @@ pub struct Tally {
     pub skipped: u64,
 }
 
+/// Dropping it aborts the clients. Under `cargo test` they would otherwise outlive their test, and connect to a later
+/// test's machine with the same address.
 #[derive(Debug)]
 pub struct Load {
     stop: watch::Sender<bool>,
@@ -169,11 +171,19 @@ type Connection = BufReader<TcpStream>;
 impl Load {
     pub fn start(target: Target, rates: Rates) -> Load {
         let (stop, stopped) = watch::channel(false);
+        let mut owner = stopped.clone();
         let tally = Arc::<Mutex<Tally>>::default();
         let clients =
             Clients { target, rates, tally: Arc::clone(&tally), idle: Arc::default(), number: Arc::default(), stopped };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let thread = thread::spawn(move || runtime.block_on(clients.run()));
+        let run_until_dropped = async move {
+            tokio::select! {
+                () = clients.run() => {}
+                // This completes only when the sender is dropped.
+                _ = owner.wait_for(|_| false) => {}
+            }
+        };
+        let thread = thread::spawn(move || runtime.block_on(run_until_dropped));
         Load { stop, tally, thread }
     }
 
@@ -643,4 +653,17 @@ impl fmt::Display for Tally {
 
         Ok(())
     }
+}
+
+#[test]
+fn a_dropped_load_stops_its_clients() {
+    let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let target = Target { address: listener.local_addr().unwrap(), host: "web.test".to_owned(), path: "/".to_owned() };
+    let load = Load::start(target, Rates::across_nodes());
+    let _connection = listener.accept().unwrap();
+
+    // Each client holds a reference to the tally.
+    let tally = Arc::downgrade(&load.tally);
+    drop(load);
+    wait_until("the clients to stop", WAIT_TIMEOUT, || tally.strong_count() == 0);
 }
