@@ -77,6 +77,8 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends libfuzzer-14-dev python3-venv
           curl -fsSL https://micro.mamba.pm/api/micromamba/linux-64/latest | tar -xj -C /usr/local bin/micromamba
+          # As in release.yml.
+          if [ "$TASK" = "long arm64" ]; then export CARGO_PROFILE_DIST_LTO=thin; fi
           cargo xtask $TASK </dev/null
           SCRIPT
 

@@ -31,8 +31,9 @@ jobs:
     strategy:
       matrix:
         include:
-          - { architecture: x86_64, runner: ubuntu-24.04 }
-          - { architecture: aarch64, runner: ubuntu-24.04-arm }
+          - { architecture: x86_64, runner: ubuntu-24.04, lto: fat }
+          # For ARM64, fat link-time optimization needs more than the runner's 16 GB of memory.
+          - { architecture: aarch64, runner: ubuntu-24.04-arm, lto: thin }
     runs-on: ${{ matrix.runner }}
     # A binary that is linked on the runner itself would require a glibc newer than 2.34.
     container: rust:1-bookworm
@@ -43,6 +44,8 @@ jobs:
           persist-credentials: false
 
       - name: Build
+        env:
+          CARGO_PROFILE_DIST_LTO: ${{ matrix.lto }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup toolchain install
