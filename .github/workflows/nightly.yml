@@ -62,6 +62,9 @@ jobs:
       - name: Free disk space for the build and the test images
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
 
+      - if: matrix.task == 'long arm64'
+        uses: ./.github/actions/add-swap
+
       # ci.yml explains the container and its volumes.
       - name: Run the task on Debian 12
         env:
@@ -77,8 +80,6 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends libfuzzer-14-dev python3-venv
           curl -fsSL https://micro.mamba.pm/api/micromamba/linux-64/latest | tar -xj -C /usr/local bin/micromamba
-          # As in release.yml.
-          if [ "$TASK" = "long arm64" ]; then export CARGO_PROFILE_DIST_LTO=thin; fi
           cargo xtask $TASK </dev/null
           SCRIPT
 

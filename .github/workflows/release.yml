@@ -31,21 +31,24 @@ jobs:
     strategy:
       matrix:
         include:
-          - { architecture: x86_64, runner: ubuntu-24.04, lto: fat }
-          # For ARM64, fat link-time optimization needs more than the runner's 16 GB of memory.
-          - { architecture: aarch64, runner: ubuntu-24.04-arm, lto: thin }
+          - { architecture: x86_64, runner: ubuntu-24.04 }
+          - { architecture: aarch64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
     # A binary that is linked on the runner itself would require a glibc newer than 2.34.
-    container: rust:1-bookworm
-    timeout-minutes: 120
+    container:
+      image: rust:1-bookworm
+      # For swapon.
+      options: --privileged
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
 
+      - if: matrix.architecture == 'aarch64'
+        uses: ./.github/actions/add-swap
+
       - name: Build
-        env:
-          CARGO_PROFILE_DIST_LTO: ${{ matrix.lto }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup toolchain install
