@@ -11,8 +11,10 @@ use orca_model::version::ClusterVersion;
 use serde_json::{Map, Value, json};
 
 use super::compare::walk;
-use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release, fixtures};
-use crate::support::{HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, Release, fixtures};
+use crate::support::{
+    HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, probe_module_toml, requires_docker, wait_for, wait_until,
+};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -230,23 +232,38 @@ macro_rules! release_tests {
 
 release_tests!(format_2, FORMAT_2);
 release_tests!(format_3, FORMAT_3);
+release_tests!(format_4, FORMAT_4);
 
 #[test]
 fn a_compose_project_of_format_3_is_unchanged_after_the_version_is_raised() {
-    let node = start_server(FORMAT_3, Engine::Absent);
-    remove_agent(&node);
-    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
-        node.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
-    });
-
-    let plan = node.json(&["plan", "--file", "compose/compose.yaml"]);
-    FORMAT_3.check_value("compose-plan.json", &json!({ "changes": plan["changes"], "services": plan["services"] }));
-    let volumes = node.json(&["volume", "ls"]);
-    FORMAT_3.check_value("volumes.json", &volumes);
+    check_compose_project(FORMAT_3);
 }
 
 #[test]
-fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_raised() {
+fn a_compose_project_of_format_4_is_unchanged_at_the_newest_version() {
+    check_compose_project(FORMAT_4);
+}
+
+/// Removes the agent, which blocks a raise, and waits until the cluster has the newest version.
+fn raise_version(server: &Node) {
+    remove_agent(server);
+    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
+        server.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
+    });
+}
+
+fn check_compose_project(release: Release) {
+    let node = start_server(release, Engine::Absent);
+    raise_version(&node);
+
+    let plan = node.json(&["plan", "--file", "compose/compose.yaml"]);
+    release.check_value("compose-plan.json", &json!({ "changes": plan["changes"], "services": plan["services"] }));
+    let volumes = node.json(&["volume", "ls"]);
+    release.check_value("volumes.json", &volumes);
+}
+
+#[test]
+fn a_new_key_is_refused_and_a_dotted_container_name_is_omitted_until_the_version_is_raised() {
     let node = start_server(FORMAT_3, Engine::Absent);
     let file = node.directory().join("dotted/compose.yaml");
     fs::create_dir(node.directory().join("dotted")).unwrap();
@@ -256,15 +273,19 @@ fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_rai
     fs::write(&file, compose).unwrap();
 
     let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).assert_success();
+    let new_key = probe_module_toml("verified", "deploy.min_healthy_secs = 1");
+    let deploy_new_key = || node.deploy_with(&new_key, &["--json", "--detach"]);
 
+    let refused = deploy_new_key();
+    assert_ne!(refused.code, 0, "{refused}");
+    assert!(["needs cluster version 3", "n3"].iter().all(|part| refused.stderr.contains(part)), "{refused}");
     let before = plan();
     assert!(before.stderr.contains("the alias `dev.realtime` of realtime is omitted"), "{before}");
 
-    remove_agent(&node);
-    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
-        node.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
-    });
+    raise_version(&node);
 
+    node.orca(&["events"]).assert_success().assert_stdout_contains(&["cluster version raised from 2 to"]);
+    deploy_new_key().assert_success();
     let after = plan();
     assert!(!after.stderr.contains("is omitted"), "{after}");
 }
@@ -335,8 +356,15 @@ fn check_snapshot_restore(release: Release) {
     fs::remove_dir_all(node.data_dir()).unwrap();
 
     let control = node.control_address().to_string();
-    let server = ["--data-dir", "data", "--name", "n1", "--listen", &control];
-    node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).assert_success();
+    let mut restore =
+        vec!["snapshot", "restore", "final.orca", "--data-dir", "data", "--name", "n1", "--listen", &control];
+    // From format 4, the archive has a recovery file, which replaces the unseal key.
+    if node.directory().join("recovery.toml").exists() {
+        fs::remove_file(node.unseal_key()).unwrap();
+        restore.extend(["--recovery-file", "recovery.toml"]);
+    }
+
+    node.orca(&restore).assert_success();
     if release == FORMAT_2 {
         // Its snapshots contain no modules.
         fs::rename(modules, node.data_dir().join("modules")).unwrap();

@@ -36,6 +36,19 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(name: &str, released: &str) -
     }
 }
 
+/// Like [`round_trip`], but requires the same text, so an added or reordered key is also a difference.
+pub fn exact_round_trip<T: Serialize + DeserializeOwned>(name: &str, released: &str) -> Vec<String> {
+    let Ok(decoded) = serde_json::from_str::<T>(released) else { return round_trip::<T>(name, released) };
+    let current = serde_json::to_string(&decoded).unwrap();
+    if current == released {
+        return Vec::new();
+    }
+
+    let common = released.chars().zip(current.chars()).take_while(|(released, current)| released == current).count();
+    let rest = |text: &str| text.chars().skip(common).take(80).collect::<String>();
+    vec![format!("{name} had `{}` and has `{}`", rest(released), rest(&current))]
+}
+
 /// Encodes the value as JSON text and parses it again.
 pub fn to_json_value(value: &impl Serialize) -> Value {
     serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap()
@@ -80,4 +93,18 @@ fn a_renamed_field_with_a_default_is_a_loss_and_a_new_field_is_not() {
 
     assert_eq!(round_trip::<Vec<Node>>("nodes", r#"[{"dead":true}]"#), ["nodes[].dead is missing"]);
     assert_eq!(round_trip::<Vec<Node>>("nodes", r#"[{"unreachable":true}]"#), [""; 0]);
+}
+
+#[test]
+fn an_exact_round_trip_reports_added_and_reordered_keys() {
+    #[derive(Serialize, serde::Deserialize)]
+    struct Node {
+        id: u32,
+        #[serde(default)]
+        term: u32,
+    }
+
+    assert_eq!(exact_round_trip::<Node>("node", r#"{"id":1,"term":2}"#), [""; 0]);
+    assert_eq!(exact_round_trip::<Node>("node", r#"{"id":1}"#), [r#"node had `}` and has `,"term":0}`"#]);
+    assert_eq!(exact_round_trip::<Node>("node", r#"{"term":2,"id":1}"#).len(), 1);
 }

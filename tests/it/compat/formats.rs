@@ -6,15 +6,20 @@ use orca_cluster::verdict::Verdict;
 use orca_config::toml;
 use orca_config::toml::{FileReadError, SourceFile};
 use orca_model::command::{CommandResult, Entry};
-use orca_model::report::{log_export, traffic};
-use orca_model::{desired, event, state};
-use orca_wire::message::{agent, backup, build, client, image, mesh, peer, seed, update, volume};
+use orca_model::report::{log_export, requests, traffic};
+use orca_model::spec::change::Change;
+use orca_model::status::operation::OperationSummary;
+use orca_model::volume::label::CopyLabel;
+use orca_model::{desired, event, replication, state};
+use orca_wire::message::{
+    agent, backup, build, client, copy, image, logs, mesh, peer, recovery, restore, seed, update, volume,
+};
 use orca_wire::version::Hello;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::compare::{assert_no_losses, round_trip, to_json_value};
+use super::compare::{assert_no_losses, exact_round_trip, round_trip, to_json_value};
 use super::release::{RECORDED_RELEASES, Release, fixtures};
 use super::sampler::{Fill, Sampler};
 
@@ -26,10 +31,16 @@ struct Format {
     name: &'static str,
     samples: fn(&mut Sampler) -> Vec<String>,
     round_trip: fn(&str, &str) -> Vec<String>,
+    exact_round_trip: fn(&str, &str) -> Vec<String>,
 }
 
 fn format<T: Serialize + DeserializeOwned>(name: &'static str) -> Format {
-    Format { name, samples: Sampler::samples::<T>, round_trip: round_trip::<T> }
+    Format {
+        name,
+        samples: Sampler::samples::<T>,
+        round_trip: round_trip::<T>,
+        exact_round_trip: exact_round_trip::<T>,
+    }
 }
 
 fn formats() -> Vec<Format> {
@@ -80,6 +91,24 @@ fn formats() -> Vec<Format> {
         format::<update::UpdateResponse>("update-response"),
         format::<volume::MoveStep>("volume-move-step"),
         format::<volume::TransferReply>("volume-transfer-reply"),
+        format::<agent::RestartAck>("restart-acknowledgement"),
+        format::<build::BuildsCleaned>("builds-cleaned"),
+        format::<build::Job>("build-job"),
+        format::<copy::CopyMessage>("copy-message"),
+        format::<image::NodeCleanup>("node-cleanup"),
+        format::<logs::LogRecord>("log-record"),
+        format::<logs::NodeLogItem>("node-log-item"),
+        format::<peer::MetricsMessage>("peer-metrics"),
+        format::<state::work::ProcessId>("peer-process-id"),
+        format::<replication::ReplicationReport>("replication-report"),
+        format::<recovery::RecoveryFile>("recovery-file"),
+        format::<restore::DownloadMessage>("download-message"),
+        format::<volume::FoundVolumes>("found-volumes"),
+        format::<volume::SendPass>("volume-send-pass"),
+        format::<OperationSummary>("operation-summary"),
+        format::<CopyLabel>("volume-copy-label"),
+        format::<Change>("service-change"),
+        format::<requests::ServiceRequests>("service-requests"),
     ]
 }
 
@@ -113,6 +142,7 @@ fn check_samples(release: Release) {
     let losses = samples.lines().flat_map(|line| {
         let (name, sample) = line.split_once(' ').unwrap();
         match formats.iter().find(|format| format.name == name) {
+            Some(format) if release.is_exact() => (format.exact_round_trip)(name, sample),
             Some(format) => (format.round_trip)(name, sample),
             None => vec![format!("the format {name} is missing")],
         }
@@ -128,17 +158,20 @@ fn every_released_toml_key_keeps_its_meaning() {
 fn check_toml_keys(release: Release) {
     let file = |name: &str| SourceFile { name: name.to_owned(), text: release.read(&format!("every-key/{name}")) };
     let read_included_file = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
-    let names = ["service.toml", "build.toml"].into_iter().filter(|name| release.path("every-key").join(name).exists());
+    let exists = |name: &&str| release.path("every-key").join(name).exists();
+    let names = ["service.toml", "build.toml", "alternative.toml"].into_iter().filter(exists);
     let files: Vec<_> = names.map(|name| (file(name), "unnamed".parse().unwrap())).collect();
 
     let projects =
         toml::projects(&files, &|file, name| read_included_file(file, name).map_err(|_| FileReadError::Absent));
     let settings = toml::settings(&file("cluster.toml"));
+    let alternative_settings = Some("alternative-cluster.toml").filter(exists).map(|name| toml::settings(&file(name)));
     release.check_value(
         "every-key.json",
         &json!({
             "projects": to_json_value(&projects.unwrap()),
             "settings": to_json_value(&settings.unwrap()),
+            "alternative_settings": to_json_value(&alternative_settings.transpose().unwrap()),
         }),
     );
 }

@@ -12,6 +12,8 @@ use crate::support::RunningCommand;
 
 /// The environment variable that names a release whose fixture files are to be written instead of checked.
 const RECORD_VARIABLE: &str = "ORCA_COMPAT_RECORD";
+/// The environment variable that names a release whose JSON this build must encode without additions.
+const EXACT_VARIABLE: &str = "ORCA_COMPAT_EXACT";
 
 /// The name of a directory in `fixtures/compat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,8 +25,10 @@ pub const FORMAT_1: Release = Release("format-1");
 pub const FORMAT_2: Release = Release("format-2");
 /// Commit 3cd9543e.
 pub const FORMAT_3: Release = Release("format-3");
+/// Commit 1377cfd7.
+pub const FORMAT_4: Release = Release("format-4");
 /// The releases whose interfaces are recorded. Format 1 has only stored data.
-pub const RECORDED_RELEASES: [Release; 2] = [FORMAT_2, FORMAT_3];
+pub const RECORDED_RELEASES: [Release; 3] = [FORMAT_2, FORMAT_3, FORMAT_4];
 
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")
@@ -37,6 +41,10 @@ impl Release {
 
     pub fn is_recording(self) -> bool {
         std::env::var(RECORD_VARIABLE).is_ok_and(|release| release == self.0)
+    }
+
+    pub fn is_exact(self) -> bool {
+        std::env::var(EXACT_VARIABLE).is_ok_and(|release| release == self.0)
     }
 
     fn bytes(self, file: &str) -> Vec<u8> {
@@ -90,5 +98,8 @@ impl Release {
         }
         let released = serde_json::from_str(&self.read(file)).unwrap();
         assert_no_losses(&format!("{}/{file}", self.0), losses("", &released, current));
+        if self.is_exact() {
+            assert_no_losses(&format!("{}/{file}", self.0), losses("released", current, &released));
+        }
     }
 }
