@@ -1,5 +1,8 @@
 //! Upgrades a cluster of the last release node by node, with the released binary. `cargo xtask long upgrade` runs it.
 //!
+//! The steps depend on the release's cluster version. If this build has a newer one, the version is raised and the release
+//! is then refused. Otherwise every node can still be downgraded at the end.
+//!
 //! This is a program of its own and not a module of `it`: it changes which binary the test support starts.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
@@ -9,19 +12,21 @@ mod support;
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use orca_cluster::plan::version::RAISE_AFTER;
 use orca_config::toml::{SourceFile, project};
+use orca_model::version::ClusterVersion;
 use serde_json::Value;
 use support::{
     CommandOutput, Load, Node, NodeSetup, Rates, RunningCommand, WAIT_TIMEOUT, orca_binary, probe_module_toml,
     wait_for, wait_until,
 };
 
-/// A key of cluster version 3.
+/// A key of a module service. Replace it when a later cluster version adds one.
 const NEW_KEY: &str = "deploy.min_healthy_secs = 1";
-const TOO_OLD_MESSAGE: &str = "the cluster is at version 3, but the orca on this machine supports only version 2";
+/// The cluster version that [`NEW_KEY`] needs. Its refusal is tested only with an older release.
+const NEW_KEY_VERSION: ClusterVersion = ClusterVersion::V3;
 
 #[derive(Debug, Clone, Copy)]
 enum Binary {
@@ -34,6 +39,8 @@ struct BinaryLink {
     link: PathBuf,
     released: PathBuf,
     current: PathBuf,
+    /// The newest cluster version that the release supports.
+    released_version: ClusterVersion,
 }
 
 impl BinaryLink {
@@ -59,7 +66,7 @@ impl BinaryLink {
         eprintln!("n{} restarts with {binary:?}", index + 1);
         nodes[index].terminate();
         self.with_binary(binary, || nodes[index].spawn());
-        BinaryLink::wait_until_back(nodes, index, binary);
+        self.wait_until_back(nodes, index, binary);
     }
 
     /// Upgrades a node with a handover, which keeps its ports open.
@@ -67,19 +74,19 @@ impl BinaryLink {
         eprintln!("n{} hands over to the current binary", index + 1);
         let mut predecessor = self.with_binary(Binary::Current, || nodes[index].spawn_successor());
         wait_for("the exit of the predecessor", WAIT_TIMEOUT, || predecessor.try_wait().unwrap());
-        BinaryLink::wait_until_back(nodes, index, Binary::Current);
+        self.wait_until_back(nodes, index, Binary::Current);
     }
 
-    fn wait_until_back(nodes: &[Node], index: usize, binary: Binary) {
+    fn wait_until_back(&self, nodes: &[Node], index: usize, binary: Binary) {
         let supported = match binary {
-            Binary::Released => 2,
-            Binary::Current => 3,
+            Binary::Released => self.released_version,
+            Binary::Current => ClusterVersion::NEWEST,
         };
         wait_until("the restarted node to report and serve", WAIT_TIMEOUT, || {
             let status = status(&nodes[index]);
             let all = status["nodes"].as_array().unwrap();
             all.iter().all(|node| node["condition"] == "alive")
-                && all[index]["facts"]["cluster_version_max"] == supported
+                && all[index]["facts"]["cluster_version_max"] == supported.0
                 && nodes[index].get("web", "/version").is_ok_and(|response| response.status == 200)
         });
     }
@@ -98,8 +105,13 @@ fn leader(nodes: &[Node]) -> usize {
     index
 }
 
-fn cluster_version(node: &Node) -> Value {
-    status(node)["nodes"][0]["cluster_version"].clone()
+fn cluster_version(node: &Node) -> ClusterVersion {
+    serde_json::from_value(status(node)["nodes"][0]["cluster_version"].take()).unwrap()
+}
+
+/// A new cluster starts with the newest version that its binary supports.
+fn supported_version(binary: &Path) -> ClusterVersion {
+    cluster_version(&Node::start_with(NodeSetup { binary: Some(binary.to_owned()), ..NodeSetup::default() }))
 }
 
 fn deploy_new_key(node: &Node, replicas: u32) -> CommandOutput {
@@ -121,9 +133,23 @@ fn assert_refused(output: &CommandOutput, part: &str) {
 fn main() {
     let released = std::env::var_os("ORCA_TEST_RELEASED_BINARY").expect("run this with `cargo xtask long upgrade`");
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let orca = BinaryLink { link: directory.path().join("orca"), released: released.into(), current: orca_binary() };
+    let released = PathBuf::from(released);
+    let link = directory.path().join("orca");
+    let current = orca_binary();
     // SAFETY: this is the beginning of `main`, and there is no other thread that could read the environment.
-    unsafe { std::env::set_var("ORCA_TEST_BINARY", &orca.link) };
+    unsafe { std::env::set_var("ORCA_TEST_BINARY", &link) };
+
+    let released_version = supported_version(&released);
+    let orca = BinaryLink { link, released, current, released_version };
+    let newest = ClusterVersion::NEWEST;
+    let raises_version = released_version < newest;
+    let lacks_new_key = released_version < NEW_KEY_VERSION;
+    if !raises_version {
+        eprintln!("skipping the raise of the cluster version: the release and this build both have version {newest}");
+    }
+    if !lacks_new_key {
+        eprintln!("skipping the refusals of a new key: the release supports `{NEW_KEY}`");
+    }
 
     // Three servers and an agent of the release.
     let mut nodes = orca.with_binary(Binary::Released, || {
@@ -138,34 +164,24 @@ fn main() {
         status(&nodes[0])["nodes"].as_array().unwrap().iter().filter(|node| node["votes"] == true).count() == 3
     });
 
-    eprintln!("the new CLI does not send a new key to an old server");
-    assert_refused(&deploy_new_key(&nodes[0], 4), "an older orca runs on n");
-
-    eprintln!("a new follower does not forward it to an old leader");
+    eprintln!("a new follower forwards a change to an old leader");
     orca.replace(&mut nodes, 2, Binary::Current);
-    assert_refused(&deploy_new_key(&nodes[2], 4), "an older orca runs on n");
-
-    let path = format!("/api/v1/projects/{}", nodes[2].project());
-    let put = nodes[2].api("PUT", &path, &project_with_new_key(nodes[2].project()));
-    assert!(put.status == 409 && put.body.contains("an older orca runs on n"), "{put:?}");
     assert_eq!(nodes[2].api("PUT", "/api/v1/settings", r#"{"allow_host":[]}"#).status, 200);
+    if lacks_new_key {
+        check_new_key_does_not_reach_old_leader(&nodes[0], &nodes[2]);
+    }
 
-    eprintln!("an old agent blocks the raise and is named");
     orca.replace(&mut nodes, 1, Binary::Current);
     orca.replace(&mut nodes, 0, Binary::Current);
-    let until = status(&nodes[0])["at"].as_u64().unwrap() + 2 * RAISE_AFTER.as_millis() as u64;
-    wait_until("the time after which it would be raised", WAIT_TIMEOUT, || {
-        status(&nodes[0])["at"].as_u64() > Some(until)
-    });
-    assert_eq!(cluster_version(&nodes[0]), 2);
-
-    for node in &nodes[..3] {
-        assert_refused(&deploy_new_key(node, 4), "the cluster is at version 2: an older orca runs on n4");
+    if raises_version {
+        check_old_agent_blocks_raise(&nodes[0], released_version);
     }
-    nodes[0]
-        .orca(&["nodes"])
-        .assert_success()
-        .assert_stdout_contains(&["raised to 3 when the new version of Orca runs on n4"]);
+    if lacks_new_key {
+        let message = format!("the cluster is at version {released_version}: an older orca runs on n4");
+        for node in &nodes[..3] {
+            assert_refused(&deploy_new_key(node, 4), &message);
+        }
+    }
 
     eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
     nodes[0].deploy(&probe_module_toml("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).assert_success();
@@ -186,7 +202,7 @@ fn main() {
     let first_leader = leader(&nodes);
     let mut secrets = Vec::new();
     for index in [3, (first_leader + 1) % 3, first_leader, (first_leader + 2) % 3] {
-        assert_eq!(cluster_version(&nodes[0]), 2);
+        assert_eq!(cluster_version(&nodes[0]), released_version);
         let name = format!("BEFORE_N{}", index + 1);
         nodes[0].set_secret(&name, "value");
         secrets.push(name);
@@ -195,7 +211,7 @@ fn main() {
         assert!(!was_leader || leader(&nodes) != index, "a leader passes on its leadership");
         loads.iter().for_each(|load| load.wait_for_responses(10));
     }
-    wait_until("cluster version 3", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == 3);
+    wait_until("the newest cluster version", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == newest);
 
     for load in loads {
         let tally = load.stop();
@@ -216,7 +232,7 @@ fn main() {
     let revisions = nodes[0].history("web")["revisions"].take();
     let released_revisions = history["revisions"].as_array().unwrap();
     assert_eq!(revisions.as_array().unwrap().len(), released_revisions.len(), "{revisions}");
-    // This release has further fields.
+    // This build may have further fields.
     for (index, released) in released_revisions.iter().enumerate() {
         for (field, value) in released.as_object().unwrap() {
             assert_eq!(&revisions[index][field], value, "{field} in {revisions}");
@@ -227,10 +243,48 @@ fn main() {
     eprintln!("the old CLI still works");
     orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].status("web")["ready"], 4);
-        nodes[0].orca(&["events"]).assert_success().assert_stdout_contains(&["cluster version raised from 2 to 3"]);
+        let events = nodes[0].orca(&["events"]).assert_success();
+        let raise = format!("cluster version raised from {released_version} to {newest}");
+        assert_eq!(events.stdout.contains(&raise), raises_version, "{events}");
     });
 
+    if raises_version {
+        check_release_is_refused(&orca, &mut nodes);
+    } else {
+        check_downgrade(&orca, &mut nodes);
+    }
+    eprintln!("upgrade: ok");
+}
+
+fn check_new_key_does_not_reach_old_leader(old_leader: &Node, new_follower: &Node) {
+    eprintln!("the new CLI does not send a new key to an old server");
+    assert_refused(&deploy_new_key(old_leader, 4), "an older orca runs on n");
+
+    eprintln!("a new follower does not forward it to an old leader");
+    assert_refused(&deploy_new_key(new_follower, 4), "an older orca runs on n");
+    let path = format!("/api/v1/projects/{}", new_follower.project());
+    let put = new_follower.api("PUT", &path, &project_with_new_key(new_follower.project()));
+    assert!(put.status == 409 && put.body.contains("an older orca runs on n"), "{put:?}");
+}
+
+fn check_old_agent_blocks_raise(server: &Node, released_version: ClusterVersion) {
+    eprintln!("an old agent blocks the raise and is named");
+    let until = status(server)["at"].as_u64().unwrap() + 2 * RAISE_AFTER.as_millis() as u64;
+    wait_until("the time after which it would be raised", WAIT_TIMEOUT, || status(server)["at"].as_u64() > Some(until));
+    assert_eq!(cluster_version(server), released_version);
+
+    let notice = format!("raised to {} when the new version of Orca runs on n4", ClusterVersion::NEWEST);
+    server.orca(&["nodes"]).assert_success().assert_stdout_contains(&[&notice]);
+}
+
+fn check_release_is_refused(orca: &BinaryLink, nodes: &mut [Node]) {
     eprintln!("an old binary is refused: at join, at attach and by its own store");
+    let too_old = format!(
+        "the cluster is at version {}, but the orca on this machine supports only version {}",
+        ClusterVersion::NEWEST,
+        orca.released_version
+    );
+
     let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
     let new_node = Node::prepare(NodeSetup::default());
 
@@ -242,15 +296,28 @@ fn main() {
         join.arg("--data-dir").arg(new_node.data_dir());
         RunningCommand::start(join, b"").wait()
     });
-    assert_refused(&joined, TOO_OLD_MESSAGE);
+    assert_refused(&joined, &too_old);
 
-    for (index, message) in [(3, TOO_OLD_MESSAGE), (2, "was written by a newer orca")] {
+    for (index, message) in [(3, too_old.as_str()), (2, "was written by a newer orca")] {
         nodes[index].terminate();
         orca.with_binary(Binary::Released, || nodes[index].spawn());
         wait_until(&format!("`{message}` in the log"), WAIT_TIMEOUT, || nodes[index].log().contains(message));
-        orca.replace(&mut nodes, index, Binary::Current);
+        orca.replace(nodes, index, Binary::Current);
     }
-    eprintln!("upgrade: ok");
+}
+
+fn check_downgrade(orca: &BinaryLink, nodes: &mut [Node]) {
+    eprintln!("every node can be downgraded after all of them have run this build");
+    let revisions = orca.with_binary(Binary::Released, || nodes[0].history("web")["revisions"].take());
+    for index in 0..nodes.len() {
+        orca.replace(nodes, index, Binary::Released);
+    }
+
+    orca.with_binary(Binary::Released, || {
+        assert_eq!(nodes[0].history("web")["revisions"], revisions);
+        nodes[0].deploy(&probe_module_toml("web", "replicas = 4\n[service.env]\nVERSION = \"third\"")).assert_success();
+        assert_eq!(nodes[3].get_body("web", "/version"), "third");
+    });
 }
 
 fn light_rates() -> Rates {

@@ -76,10 +76,11 @@ fn a_project_with_volumes_and_backups_loses_no_request_and_no_row() {
     orca("update -y --snapshot ../before.snapshot --ssh host1 host2 host3")
         .assert_stdout_contains(&["runs on 3 nodes"]);
     writers.check("the update");
-    wait_until("the new cluster version", WAIT_TIMEOUT, || {
+    // The version is raised only if the release has an older one.
+    wait_until("the newest cluster version", WAIT_TIMEOUT, || {
         orca("nodes --json").json()["cluster_version"] == ClusterVersion::NEWEST.0
     });
-    writers.check("the raise of the cluster version");
+    writers.check("the newest cluster version");
 
     orca("deploy");
     run(&released, "status");
