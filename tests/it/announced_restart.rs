@@ -31,6 +31,7 @@ fn node_dead_events(node: &Node) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     let first = Node::start();
     let second = first.join("n2", &[]);

@@ -64,6 +64,7 @@ fn start_until_first_byte(node: &Node, arguments: &[&str]) -> RunningCommand {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_binary_stream_is_exact_and_uses_bounded_memory() {
     requires_docker!();
     let length: u64 = std::env::var(LENGTH_VARIABLE).map_or(8 << 20, |length| length.parse().unwrap());
@@ -89,6 +90,7 @@ fn a_binary_stream_is_exact_and_uses_bounded_memory() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_reader_that_starts_after_the_command_has_exited_gets_every_byte() {
     requires_docker!();
     let node = start_node_with_services();
@@ -100,6 +102,7 @@ fn a_reader_that_starts_after_the_command_has_exited_gets_every_byte() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_command_cannot_write_to_the_volume_of_a_replica() {
     requires_docker!();
     let node = start_node_with_services();
@@ -112,6 +115,7 @@ fn a_command_cannot_write_to_the_volume_of_a_replica() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
     requires_docker!();
     let node = start_node_with_services();
@@ -134,6 +138,7 @@ fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn output_that_a_restart_of_its_node_interrupts_is_reported_as_incomplete() {
     requires_docker!();
     let mut node = start_node_with_services();
@@ -168,6 +173,7 @@ fn run_with_input(node: &Node, words: &[&str], input: Vec<u8>) -> std::process::
 }
 
 #[test]
+#[ignore = "full tier"]
 fn piped_input_is_left_for_the_calling_script_unless_it_is_requested() {
     requires_docker!();
     let node = start_node_with_services();
@@ -189,6 +195,7 @@ fn piped_input_is_left_for_the_calling_script_unless_it_is_requested() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
     requires_docker!();
     let node = start_node_with_services();
@@ -203,6 +210,7 @@ fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_command_gets_a_terminal_and_its_keys() {
     requires_docker!();
     let node = start_node_with_services();

@@ -123,6 +123,7 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
 }
 
 #[test]
+#[ignore = "full tier"]
 fn retention_reports_what_it_deletes_and_a_corrupt_newest_snapshot_is_not_replaced_by_an_older_one() {
     requires_docker!();
     let fixture = BackupFixture::start("keep = { last = 2 }\n");
@@ -147,6 +148,7 @@ fn retention_reports_what_it_deletes_and_a_corrupt_newest_snapshot_is_not_replac
 }
 
 #[test]
+#[ignore = "full tier"]
 fn backup_status_and_failures_are_reported() {
     requires_docker!();
     let fixture = BackupFixture::start("");
@@ -194,6 +196,7 @@ fn read_counters(directory: &Path) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
     requires_docker!();
     let fixture = BackupFixture::start("");
@@ -228,6 +231,7 @@ fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_killed_server_leaves_no_container_paused() {
     requires_docker!();
     let mut node = Node::start();
@@ -254,6 +258,7 @@ fn is_paused(id: &str) -> bool {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
     requires_docker!();
     let mut node = Node::start();

@@ -97,6 +97,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn clients_of_an_exposed_port_survive_updates_kills_and_handovers() {
     requires_machines!();
     let connections = number_from_env("ORCA_TEST_CONNECTIONS", 64);

@@ -158,6 +158,7 @@ fn orca_with_token(node: &Node, token: &str, arguments: &[&str]) -> CommandOutpu
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_client_that_stops_waiting_reports_that_the_deploy_continues() {
     requires_docker!();
     let node = Node::start();
@@ -530,6 +531,7 @@ fn exec_test_app(node: &Node, web: &str, command: &[&str], input: &str) -> Comma
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_exec_command_is_stopped_when_its_client_disconnects() {
     requires_docker!();
     let node = Node::start();

@@ -5,6 +5,7 @@ use orca_test_bed::Init;
 use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container_toml, requires_machines, wait_until};
 
 #[test]
+#[ignore = "full tier"]
 fn systemd_starts_an_installed_server_and_restarts_it_after_a_kill() {
     requires_machines!();
     let machines = Cluster::create_machines(1, Init::Systemd);

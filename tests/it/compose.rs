@@ -106,6 +106,7 @@ fn write_sibling(file: &Path, name: &str, text: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn services_share_a_volume_and_are_reached_by_both_spellings() {
     requires_docker!();
     let node = Node::start();

@@ -63,6 +63,7 @@ fn files_are_copied_to_and_from_an_image_without_tools() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn copies_belong_to_the_application_and_links_stay_in_its_container() {
     requires_docker!();
     let node = Node::start();

@@ -23,7 +23,6 @@ const REPLICA_RESTART_TIME_MAX: Duration = Duration::from_secs(5);
 const SERVER_RESTART_TIME_MAX: Duration = Duration::from_secs(8);
 /// Adoption is complete after the server's first reconciliation.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(20);
-const KILL_COUNT: usize = 12;
 
 #[track_caller]
 fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
@@ -34,6 +33,7 @@ fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_container_that_is_killed_externally_is_restarted_promptly() {
     requires_docker!();
     let mut node = Node::start();
@@ -165,6 +165,7 @@ fn containers_outlive_a_server_that_is_killed_and_are_adopted() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn containers_outlive_a_server_that_is_stopped_and_are_adopted() {
     requires_docker!();
     restart_under_load(|node| {
@@ -205,6 +206,7 @@ fn a_server_hands_over_to_its_successor_without_losing_a_request() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_replica_is_not_stopped_during_a_request_from_the_predecessor() {
     requires_docker!();
     let mut node = Node::start();
@@ -233,6 +235,7 @@ fn start_update_until_draining(node: &Node, load: &Load) -> RunningCommand {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_rollout_that_spans_a_handover_counts_every_request() {
     requires_docker!();
     let mut node = Node::start();
@@ -260,6 +263,7 @@ fn a_rollout_that_spans_a_handover_counts_every_request() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
     requires_docker!();
     let mut node = Node::start();
@@ -310,6 +314,7 @@ fn a_stopping_server_lets_requests_finish() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn all_services_recover_after_a_reboot() {
     requires_docker!();
     let mut node = Node::start();
@@ -412,12 +417,22 @@ fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
 
 #[test]
 fn acknowledged_writes_survive_kills_at_any_moment() {
+    check_writes_survive_kills(4);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn acknowledged_writes_survive_many_kills() {
+    check_writes_survive_kills(12);
+}
+
+fn check_writes_survive_kills(kill_count: usize) {
     let mut node = Node::start();
     node.deploy(&probe_module_toml("counter", "")).assert_success();
     let attempts = Mutex::new(Vec::<WriteAttempt>::new());
     let acknowledged = || attempts.lock().unwrap().iter().filter(|attempt| attempt.acknowledged).count();
     let start_time = Instant::now();
-    for round in 0..KILL_COUNT {
+    for round in 0..kill_count {
         let killed = AtomicBool::new(false);
         let before = acknowledged();
         thread::scope(|scope| {
@@ -448,7 +463,7 @@ fn acknowledged_writes_survive_kills_at_any_moment() {
     let attempts = attempts.into_inner().unwrap();
     let unacknowledged = attempts.iter().filter(|attempt| !attempt.acknowledged).count();
     eprintln!(
-        "{KILL_COUNT} kills in {:.1?}: {} writes, {unacknowledged} of them unanswered",
+        "{kill_count} kills in {:.1?}: {} writes, {unacknowledged} of them unanswered",
         start_time.elapsed(),
         attempts.len()
     );

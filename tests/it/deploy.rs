@@ -116,6 +116,7 @@ fn with_version_request(mut tally: Tally) -> Tally {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_update_of_one_container_costs_no_request() {
     requires_docker!();
     let first = container_toml("web", "1", "");
@@ -158,6 +159,7 @@ fn web_and_stock(number: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_image_and_the_number_of_replicas_change_together() {
     requires_docker!();
     let second = container_toml("web", "2", "replicas = 3");
@@ -165,6 +167,7 @@ fn an_image_and_the_number_of_replicas_change_together() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
     requires_docker!();
     let node = Node::start();
@@ -186,6 +189,7 @@ fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     requires_docker!();
     const WEB_SOCKET_COUNT: u32 = 6;
@@ -260,6 +264,7 @@ fn service_with_strategy(version: &str, strategy: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_socket() {
     requires_docker!();
     let node = Node::start();
@@ -337,6 +342,7 @@ fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected:
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_revision_that_never_gets_ready_leaves_the_old_one_alone() {
     requires_docker!();
     // The timeout includes the start of the container, which takes several seconds on a busy engine.
@@ -356,6 +362,7 @@ fn a_revision_that_exits_immediately_leaves_the_old_one_alone() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
     requires_docker!();
     let node = Node::start();
@@ -381,6 +388,7 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn one_of_two_concurrent_deploys_of_a_service_wins() {
     requires_docker!();
     let node = Node::start();
@@ -401,6 +409,7 @@ fn one_of_two_concurrent_deploys_of_a_service_wins() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn two_identical_concurrent_deploys_create_one_revision() {
     requires_docker!();
     let node = Node::start();
@@ -414,6 +423,7 @@ fn two_identical_concurrent_deploys_create_one_revision() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_deploy_supersedes_another_only_with_replace() {
     requires_docker!();
     let node = Node::start();
@@ -519,6 +529,7 @@ fn blue_green_switches_all_traffic_atomically() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn two_replicas_never_hold_one_volume() {
     requires_docker!();
     let volume = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
@@ -656,6 +667,7 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_image_that_was_rebuilt_under_the_same_name_is_a_change() {
     requires_docker!();
     let node = Node::start();

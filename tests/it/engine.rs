@@ -70,6 +70,7 @@ fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
     requires_docker!();
     let mut engine = Engine::start(true);
@@ -102,6 +103,7 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_containers_of_another_engine_are_not_adopted() {
     requires_docker!();
     let mut node = Node::start();
@@ -118,6 +120,7 @@ fn the_containers_of_another_engine_are_not_adopted() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn containers_that_stop_with_their_engine_are_restarted() {
     requires_docker!();
     let mut engine = Engine::start(false);
@@ -133,6 +136,7 @@ fn containers_that_stop_with_their_engine_are_restarted() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn containers_that_swap_addresses_never_receive_each_others_requests() {
     requires_docker!();
     let engine = Engine::start(true);

@@ -92,6 +92,7 @@ fn a_project_token_manages_only_the_previews_of_its_project() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_preview_has_another_image_and_new_volumes_and_expires() {
     requires_docker!();
     let node = Node::start();

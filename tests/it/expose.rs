@@ -105,6 +105,7 @@ fn web_service(version: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_running_node_follows_the_xdp_setting_and_reports_its_hook() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
@@ -142,6 +143,7 @@ fn listening_pids(machine: &Cluster) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
@@ -220,6 +222,7 @@ fn port_traffic(machine: &Cluster) -> Value {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn connections_over_the_limit_of_a_port_are_reported() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
@@ -258,6 +261,7 @@ fn exceed_connection_limit(address: SocketAddr) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_canary_gets_its_share_of_an_exposed_port_at_every_node() {
     requires_machines!();
     let cluster = Cluster::start(1, 1);

@@ -226,6 +226,7 @@ fn percentile_secs(sorted: &[Duration], percent: usize) -> f64 {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_replica() {
     requires_machines!();
     let configured_rounds: Option<usize> = std::env::var("ORCA_TEST_ROUNDS").ok().map(|rounds| rounds.parse().unwrap());

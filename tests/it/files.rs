@@ -50,6 +50,7 @@ fn modules_are_served_although_logs_and_caches_cannot_be_written() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn logs_of_replaced_and_failed_replicas_remain_readable() {
     requires_docker!();
     let node = Node::start();
@@ -88,6 +89,7 @@ fn position_in_output(logs: &CommandOutput, words: &str) -> usize {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_hung_disk_is_reported_by_health_and_why() {
     let node = Node::start();
     node.deploy(&probe_module_toml("web", "env = { VERSION = \"1\" }")).assert_success();

@@ -46,6 +46,7 @@ fn get(machines: &Cluster, number: u8, service: &str, path: &str) -> Option<Stri
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mounts() {
     requires_machines!();
     let machines = Cluster::create_machines(1, Init::Systemd);
@@ -129,6 +130,7 @@ fn deploy_backup_settings(machines: &Cluster, repository: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_user_installs_a_cluster_behind_ufw() {
     requires_machines!();
     let machines = Cluster::create_machines(3, Init::Systemd);

@@ -56,6 +56,7 @@ fn a_migration_that_fails_leaves_the_old_revision_serving() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_migration_runs_once_although_the_server_is_killed() {
     requires_docker!();
     let mut node = Node::start();
@@ -110,6 +111,7 @@ fn a_job_reports_its_exit_code_and_each_retry_is_numbered() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_one_off_command_has_the_environment_of_its_service_and_receives_no_requests() {
     requires_docker!();
     let node = Node::start();

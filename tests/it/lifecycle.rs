@@ -32,6 +32,7 @@ use crate::support::requires_machines;
 const SHORT_SEQUENCE: &str = "code:php,broken:api,rename-store:db";
 
 #[test]
+#[ignore = "full tier"]
 fn ordinary_changes_leave_the_application_working() {
     requires_machines!();
     let seed = env::var("ORCA_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());

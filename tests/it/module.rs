@@ -157,6 +157,7 @@ fn is_compiler_of(server: u32, id: &u32) -> bool {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_compiler_that_hangs_or_is_killed_fails_only_its_own_deploy() {
     let node = Node::start();
     let path = node.directory().join("large.wasm");

@@ -76,6 +76,7 @@ fn deploy_db_and_web(machine: &Cluster, version: &str) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_service_and_a_host_process_use_the_same_port() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
@@ -137,6 +138,7 @@ fn version(machine: &Cluster, container: &str, address: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn aliases_and_services_without_a_port_are_reached_from_another_node() {
     requires_machines!();
     let machines = Cluster::start(1, 1);
@@ -161,6 +163,7 @@ fn peer(name: &str, node: &str, other: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
     requires_machines!();
     let machine = Cluster::create_machines(1, Init::Systemd);

@@ -162,6 +162,7 @@ fn collectors(node: &Node) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_collector_that_was_down_is_notified_of_the_exact_number_of_lost_lines() {
     requires_docker!();
     // In total, more than the buffer holds.
@@ -211,6 +212,7 @@ fn a_collector_that_was_down_is_notified_of_the_exact_number_of_lost_lines() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
     requires_docker!();
     let collector = Collector::start();
@@ -376,6 +378,7 @@ fn mail_server() -> (String, mpsc::Receiver<String>) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn prometheus_reads_the_metrics_and_the_alerts() {
     let collector = Collector::start();
     let node = Node::start();

@@ -88,6 +88,7 @@ fn push(registry: &Registry) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_pull_that_exceeds_the_ready_timeout_reports_progress_and_is_awaited() {
     requires_docker!();
     let registry = Registry::start(None);
@@ -163,6 +164,7 @@ fn service_toml(project: &str, name: &str, image: &str, keys: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_pushed_image_belongs_to_its_project_and_is_not_replaced_by_a_public_one() {
     requires_docker!();
     let registry = Registry::start(None);
@@ -194,6 +196,7 @@ fn a_pushed_image_belongs_to_its_project_and_is_not_replaced_by_a_public_one() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_private_image_runs_from_the_cache_only_in_the_project_that_pulled_it() {
     requires_docker!();
     let registry = Registry::start(Some(PASSWORD_HASH));

@@ -47,6 +47,7 @@ fn is_flowing(stream: &mut TcpStream) -> bool {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_after_a_crash() {
     requires_machines!();
     let machines = Cluster::create_machines(1, Init::Systemd);
@@ -125,6 +126,7 @@ fn is_port_closed(machines: &Cluster) -> bool {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     requires_machines!();
     let machines = Cluster::create_machines(2, Init::Systemd);

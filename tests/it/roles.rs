@@ -95,6 +95,7 @@ fn resources(fixture: &Fixture) -> Vec<Resource> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn each_role_gets_only_its_share_of_each_resource_through_every_channel() {
     requires_docker!();
     let fixture = Fixture::start();

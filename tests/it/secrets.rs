@@ -247,6 +247,7 @@ fn orca_with_canary_input(node: &Node, arguments: &[&str]) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn multi_line_and_binary_values_reach_a_file_exactly() {
     requires_docker!();
     let node = Node::start();
@@ -374,6 +375,7 @@ fn outdated_secrets_are_listed_and_restart_replaces_only_their_services() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
     requires_docker!();
     let mut node = Node::start();

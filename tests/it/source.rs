@@ -40,6 +40,7 @@ struct Shop {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     requires_machines!();
     let shop = Shop::add_servers();

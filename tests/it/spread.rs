@@ -18,6 +18,7 @@ fn replicas_per_node(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connections() {
     requires_machines!();
     let cluster = Cluster::start(1, 1);

@@ -15,6 +15,9 @@
 //! }                                              // all processes, containers, networks and volumes are removed
 //! ```
 //!
+//! A slow test that is not the main path of a feature belongs to the full tier: it is ignored with the reason `full tier`,
+//! and `cargo xtask test --full` runs it.
+//!
 //! Every node has its own address in 127.0.0.0/8, so the usual ports are free. It also has its own project name, because
 //! Docker's names do not include the cluster. A service file without `project = …` gets that name. A test that needs
 //! another project must use that name as a prefix, or its containers are not removed.

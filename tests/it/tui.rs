@@ -142,6 +142,7 @@ fn list_webhooks(node: &Node) -> Value {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     requires_docker!();
     let node = Node::start();

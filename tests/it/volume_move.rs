@@ -123,6 +123,7 @@ fn remaining_containers(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_clone_of_a_node_is_refused_and_reported() {
     requires_machines!();
     let cluster = Cluster::start(1, 1);

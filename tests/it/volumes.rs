@@ -139,6 +139,7 @@ fn engine_time() -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_service_waits_for_a_missing_volume_until_it_is_removed() {
     requires_docker!();
     let node = Node::start();

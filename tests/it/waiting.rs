@@ -50,6 +50,7 @@ fn a_deploy_waits_for_its_canary_result_despite_commands_of_other_users() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_deploy_outlasts_the_leader_that_accepted_it() {
     let first = Node::start();
     let second = first.join("n2", &[]);

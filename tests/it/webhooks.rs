@@ -373,6 +373,7 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_push_is_suspended_after_two_crashes_and_orderly_restarts_do_not_count() {
     let mut node = Node::start();
     allow_hosts(&node, &["127.0.0.1"]);
@@ -440,6 +441,7 @@ fn a_pushed_container_whose_image_exists_is_served() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_image_that_is_published_after_its_push_is_deployed() {
     requires_docker!();
     let registry = Registry::start(None);
@@ -497,6 +499,7 @@ fn publish_version(image: &str, version: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() {
     requires_docker!();
     let registry = Registry::start(None);
@@ -606,6 +609,7 @@ fn every_server_accepts_webhook_deliveries() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     requires_docker!();
     let node = Node::start();

@@ -61,6 +61,7 @@ impl Environment {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_cause_of_every_fault_is_named() {
     requires_docker!();
     let started = Instant::now();

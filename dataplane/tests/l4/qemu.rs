@@ -36,6 +36,7 @@ const PACKETS_PER_SECOND: u32 = 5;
 const BURST: u64 = 200;
 
 #[test]
+#[ignore = "full tier"]
 fn linux_6_1_balances_and_limits_under_clsact() {
     if wireguard::run_child() {
         return;

@@ -51,6 +51,7 @@ fn touch_until_exit(file: &File, command: &mut RunningCommand) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn with_reflinks_a_changing_file_is_captured_without_space_for_a_copy() {
     // Mounting a file system needs root, as the machines do.
     requires_machines!();
@@ -84,6 +85,7 @@ fn with_reflinks_a_changing_file_is_captured_without_space_for_a_copy() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_failed_command_still_stores_the_files_and_a_restore_warns_before_its_prompt() {
     requires_docker!();
     let fixture = BackupFixture::start("pause_secs = 0\n");

@@ -35,6 +35,7 @@ fn printed_restore(text: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn one_volume_or_path_is_restored_with_and_without_its_service() {
     requires_docker!();
     let fixture = BackupFixture::start("");

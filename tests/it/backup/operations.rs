@@ -6,6 +6,7 @@ use super::{BackupFixture, VOLUME};
 use crate::support::{WAIT_TIMEOUT, container_toml, docker, requires_docker, wait_until};
 
 #[test]
+#[ignore = "full tier"]
 fn a_restore_finishes_while_another_projects_backup_hangs_and_that_backup_can_be_cancelled() {
     requires_docker!();
     let fixture = BackupFixture::start("");

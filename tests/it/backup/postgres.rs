@@ -46,6 +46,7 @@ fn consistencies(steps: &[Value]) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_database_under_writes_is_backed_up_consistently_without_a_second_copy() {
     requires_docker!();
     let large_megabytes = number_from_env("ORCA_TEST_MEGABYTES");
@@ -90,6 +91,7 @@ fn a_database_under_writes_is_backed_up_consistently_without_a_second_copy() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn wal_tablespaces_and_files_in_other_volumes_are_from_one_instant_after_a_restic_restore() {
     requires_docker!();
     let fixture = BackupFixture::start("pause_secs = 60\nimages = false\n");
@@ -138,6 +140,7 @@ fn start_standalone(volumes: &Path) -> StandaloneServer {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_killed_backup_leaves_nothing_in_the_server_and_a_fallback_is_explained() {
     requires_docker!();
     let mut fixture = BackupFixture::start("pause_secs = 60\nimages = false\n");

@@ -22,6 +22,7 @@ fn get(machines: &Cluster, service: &str, path: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_runbook_restores_three_lost_servers() {
     requires_machines!();
     let machines = Cluster::create_machines(3, Init::Systemd);

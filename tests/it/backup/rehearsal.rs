@@ -18,6 +18,7 @@ const SETTINGS: &str = "[backup]\nrepository = \"/srv/shared/backups\"\n";
 const RECOVER: &str = "backup recover -y --recovery-file recovery.toml";
 
 #[test]
+#[ignore = "full tier"]
 fn one_command_restores_an_isolated_copy_and_can_be_repeated() {
     requires_machines!();
     let machines = Cluster::create_machines(2, Init::Systemd).without_min_healthy();

@@ -73,6 +73,7 @@ fn write_all_files(rows: &[PathBuf], text: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     requires_docker!();
     let fixture = BackupFixture::start("keep = { last = 1 }\n");
@@ -100,6 +101,7 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
     requires_docker!();
     let fixture = BackupFixture::start("");
@@ -128,6 +130,7 @@ fn deploy_with_check(node: &Node, check: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_host_directory_and_an_image_volume_are_restored_together() {
     requires_docker!();
     let temporary = tempfile::tempdir().unwrap();

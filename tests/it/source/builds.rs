@@ -73,6 +73,7 @@ impl BuildLog {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn builds_follow_their_options_and_limits_and_a_push_deploys_its_commit() {
     requires_machines!();
     let machines = Cluster::create_machines(1, Init::Systemd).without_min_healthy();

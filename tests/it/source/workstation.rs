@@ -74,7 +74,7 @@ impl Workstation {
     /// Starts an SSH server on each machine, and gives machine N the alias `hostN`.
     pub fn connect(machines: &Cluster) -> Workstation {
         let package = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sshd");
-        assert!(package.exists(), "{} is missing; `cargo xtask test` creates it", package.display());
+        assert!(package.exists(), "{} is missing; `cargo xtask test --full` creates it", package.display());
         let mut create = Command::new("sh");
         create.args(["-ec", CREATE_KEYS, "sh"]).arg(package).current_dir(machines.shared_directory());
         RunningCommand::start(create, b"").wait().assert_success();

@@ -27,6 +27,7 @@ fn wait_for_file(node: &Node, path: &str, content: &str) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_push_deploys_a_compose_project_with_its_secrets_and_directories() {
     requires_docker!();
     let node = Node::start();

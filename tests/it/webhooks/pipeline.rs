@@ -136,6 +136,7 @@ fn run_scenarios(node: &Node, origin: &str, deploy: impl Fn(&str, &str) -> Repor
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_cli_the_http_api_and_a_push_have_the_same_results_and_warnings() {
     requires_docker!();
     let node = Node::start();
@@ -150,6 +151,7 @@ fn the_cli_the_http_api_and_a_push_have_the_same_results_and_warnings() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_later_push_supersedes_a_stuck_deploy_and_a_rollback_undoes_the_last_one() {
     requires_docker!();
     let node = Node::start();

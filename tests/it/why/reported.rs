@@ -256,6 +256,7 @@ impl Report {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_causes_of_reported_faults_are_named() {
     requires_docker!();
     let start = Instant::now();

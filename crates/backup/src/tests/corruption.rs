@@ -190,6 +190,7 @@ fn bad_metadata_in_a_directory_affects_no_other_backup_and_is_repaired() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn bad_metadata_in_a_bucket_affects_no_other_backup_and_is_repaired() {
     survive_bad_metadata(Fixture::in_bucket());
 }

@@ -1,4 +1,4 @@
-//! An emulated machine that runs one test of this binary. Its kernel is the one that `cargo xtask test` unpacks into
+//! An emulated machine that runs one test of this binary. Its kernel is the one that `cargo xtask test --full` unpacks into
 //! `target/qemu`, and its only file system is an initramfs.
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -68,8 +68,9 @@ impl Guest {
     /// Boots a machine whose only network device is connected to a tap device of `host`.
     pub fn boot(host: &Host, tap: &str, test: &str) -> Guest {
         let package = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("qemu");
-        let mut releases = fs::read_dir(package.join("lib/modules"))
-            .unwrap_or_else(|error| panic!("no kernel in {}: {error}; run `cargo xtask test`", package.display()));
+        let mut releases = fs::read_dir(package.join("lib/modules")).unwrap_or_else(|error| {
+            panic!("no kernel in {}: {error}; run `cargo xtask test --full`", package.display())
+        });
         let release = releases.next().unwrap().unwrap();
         let files = tempfile::tempdir().unwrap();
         let initramfs = build_initramfs(files.path(), &release.path().join("kernel"), test);
@@ -160,7 +161,7 @@ fn build_initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
         busybox mount -t devtmpfs devtmpfs /dev
         busybox mount -t cgroup2 cgroup2 /sys/fs/cgroup
         for module in /modules/*; do busybox insmod $module; done
-        /bin/tests --exact {test} --nocapture
+        /bin/tests --exact {test} --include-ignored --nocapture
         echo \"{STEP_MARKER}exit $?\"
         busybox poweroff -f\n"
     );
@@ -181,5 +182,5 @@ fn copy_into(root: &Path, from: &Path, to: &str) {
 
 fn find_program(program: &str) -> PathBuf {
     let mut paths = ["/usr/bin", "/usr/sbin", "/bin", "/sbin"].into_iter().map(|path| Path::new(path).join(program));
-    paths.find(|path| path.is_file()).unwrap_or_else(|| panic!("`{program}` is missing; run `cargo xtask test`"))
+    paths.find(|path| path.is_file()).unwrap_or_else(|| panic!("`{program}` is missing; run `cargo xtask test --full`"))
 }

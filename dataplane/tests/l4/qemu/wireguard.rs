@@ -46,7 +46,7 @@ pub fn connection_survives_kill(test: &str) {
     assert!(second.host.output(&format!("ip link show dev {DEVICE}")).contains("link/none"));
 
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]).stdin(Stdio::piped()).stderr(Stdio::piped());
+    command.args(["--exact", test, "--include-ignored", "--nocapture"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     command.env(
         CHILD_VARIABLE,
         format!("{} {} {}", first.pins.display(), client.address, client.host.namespace().display()),
