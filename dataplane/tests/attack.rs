@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[allow(dead_code, reason = "most of it is for the other tests")]
-#[path = "proxy/fixtures.rs"]
+#[path = "it/proxy/fixtures.rs"]
 mod fixtures;
 
 use fixtures::*;

@@ -6,7 +6,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[allow(dead_code, reason = "most of it is for the other tests")]
-#[path = "proxy/fixtures.rs"]
+#[path = "it/proxy/fixtures.rs"]
 mod fixtures;
 
 use fixtures::*;

@@ -24,7 +24,7 @@ mod loading;
 mod packet;
 mod relay;
 mod short_path;
-#[path = "../../tests/l4/skip.rs"]
+#[path = "../../tests/it/skip.rs"]
 pub(crate) mod skip;
 
 use self::packet::{Packet, describe, packet_too_big};

@@ -1,0 +1,460 @@
+//! Certificates from a real ACME CA, `pebble`. The test agent runs no proxy, so [`FakeProxy`] serves the challenges
+//! from the same tables.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use orca_cluster::plan::certificate::reachability::CHECK_HOST;
+use orca_control::Config;
+use orca_model::certificate::{HostCertificate, KeyName, Problem};
+use orca_model::desired::DesiredState;
+use orca_model::event::EventKind;
+use orca_model::spec::Settings;
+use orca_model::spec::acme::{Acme, ExternalAccount};
+use orca_model::spec::edge::Tls;
+use orca_model::state::State;
+use orca_model::status::certificate::Origin;
+use orca_tests::pebble::{Pebble, Setup};
+use orca_wire::message::client::{Request, Response, SetSecret};
+use rcgen::{CertificateParams, CustomExtension, KeyPair};
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+use crate::node::support::{Agent, Client, Node, config, deploy_request};
+
+const HOST: &str = "shop.example.test";
+
+/// Responds to the CA on both ports, as the proxy does.
+struct FakeProxy {
+    /// The port for HTTP-01.
+    http: u16,
+    /// The port for TLS-ALPN-01.
+    tls: u16,
+    _serving: JoinSet<()>,
+}
+
+impl FakeProxy {
+    async fn start(desired_states: watch::Receiver<DesiredState>) -> FakeProxy {
+        FakeProxy::with_listeners(bind_listener().await, bind_listener().await, desired_states)
+    }
+
+    fn with_listeners(http: TcpListener, tls: TcpListener, desired_states: watch::Receiver<DesiredState>) -> FakeProxy {
+        let http_port = port(&http);
+        let tls_port = port(&tls);
+        let mut serving = JoinSet::new();
+        serving.spawn(serve_http_challenges(http, desired_states.clone()));
+        serving.spawn(serve_tls_challenges(tls, desired_states));
+        FakeProxy { http: http_port, tls: tls_port, _serving: serving }
+    }
+
+    fn setup(&self) -> Setup {
+        Setup { address: Ipv4Addr::LOCALHOST, http: self.http, tls: self.tls, rejected_nonce_percent: 0 }
+    }
+}
+
+async fn bind_listener() -> TcpListener {
+    TcpListener::bind("127.0.0.1:0").await.unwrap()
+}
+
+fn port(listener: &TcpListener) -> u16 {
+    listener.local_addr().unwrap().port()
+}
+
+async fn serve_http_challenges(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
+    loop {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") && socket.read_buf(&mut head).await.is_ok_and(|count| count > 0) {}
+        let head = String::from_utf8(head).unwrap();
+        let token = head.split_whitespace().nth(1).unwrap().strip_prefix("/.well-known/acme-challenge/").unwrap();
+        let challenges = desired_states.borrow().tables.certificates.challenges.clone();
+        let challenge = challenges.into_values().find(|challenge| challenge.token == token);
+        let (status, body) =
+            challenge.map_or(("404 Not Found", String::new()), |challenge| ("200 OK", challenge.authorization));
+        let response =
+            format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+        socket.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+async fn serve_tls_challenges(listener: TcpListener, desired_states: watch::Receiver<DesiredState>) {
+    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(ChallengeResolver(desired_states)));
+    config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    loop {
+        let (socket, _) = listener.accept().await.unwrap();
+        // Other requests get no response.
+        drop(acceptor.accept(socket).await);
+    }
+}
+
+/// Presents the TLS-ALPN-01 challenge certificate (RFC 8737).
+#[derive(Debug)]
+struct ChallengeResolver(watch::Receiver<DesiredState>);
+
+impl ResolvesServerCert for ChallengeResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let host = hello.server_name()?.to_owned();
+        let challenge = self.0.borrow().tables.certificates.challenges.get(&host)?.clone();
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, challenge.authorization.as_bytes());
+        let mut params = CertificateParams::new([host]).unwrap();
+        params.custom_extensions = vec![CustomExtension::new_acme_identifier(digest.as_ref())];
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&key).unwrap().der().clone();
+        let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+        let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key.into()).unwrap();
+        Some(Arc::new(CertifiedKey::new(vec![certificate], key)))
+    }
+}
+
+/// Deploys a service with this domain, and configures the CA.
+async fn deploy(node: &Node, directory: String) {
+    deploy_with(node, directory, None).await;
+}
+
+async fn deploy_with(node: &Node, directory: String, acme: Option<Acme>) {
+    let admin = node.admin().await;
+    let settings = Settings {
+        acme: acme.map(Box::new),
+        acme_email: Some("ops@example.test".to_owned()),
+        acme_directory: Some(directory),
+        ..Settings::default()
+    };
+    let set = admin.request(Request::SetSettings(settings)).await;
+    assert!(matches!(set, Response::Done { .. }), "{set:?}");
+
+    let service = format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n");
+    let deployed = admin.deploy(&service).await;
+    assert!(matches!(deployed, Response::Deployed { .. }), "{deployed:?}");
+}
+
+fn host_certificate(state: &State) -> HostCertificate {
+    state.certificates.hosts.get(HOST).cloned().unwrap_or_default()
+}
+
+async fn wait_issued(node: &Node) -> Arc<State> {
+    node.wait_until("a certificate", |state| host_certificate(state).issued.is_some()).await
+}
+
+async fn wait_failures(node: &Node, count: usize) -> HostCertificate {
+    let state = node.wait_until("an order that failed", |state| host_certificate(state).failures.len() >= count).await;
+    host_certificate(&state)
+}
+
+async fn start() -> (Node, Agent, FakeProxy) {
+    let node = Node::bootstrap().await;
+    let agent = node.agent().await;
+    let proxy = FakeProxy::start(agent.desired_states.clone()).await;
+    (node, agent, proxy)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_with_a_domain_gets_a_certificate() {
+    let (node, mut agent, proxy) = start().await;
+    let pebble = Pebble::start(Setup { rejected_nonce_percent: 20, ..proxy.setup() });
+    node.trust(&pebble.root());
+    let started_at = std::time::Instant::now();
+    deploy(&node, pebble.directory()).await;
+    let state = wait_issued(&node).await;
+    eprintln!("issued after {:?}", started_at.elapsed());
+    let record = host_certificate(&state);
+    let issued = record.issued.unwrap();
+    assert!(issued.issuer.starts_with("Pebble Intermediate CA"), "{}", issued.issuer);
+    assert!(issued.not_before < issued.renew_at && issued.renew_at < issued.not_after);
+    assert!(record.order.is_none() && record.failures.is_empty());
+
+    let desired =
+        agent.wait_until("the certificate", |desired| desired.tables.certificates.chains.contains_key(HOST)).await;
+    assert!(desired.tables.certificates.challenges.is_empty());
+    assert!(desired.keys.contains_key(&KeyName::Host(HOST.to_owned())));
+    assert!(!desired.keys.contains_key(&KeyName::Account), "no proxy orders certificates");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
+    let (node, _agent, proxy) = start().await;
+    let closed = port(&bind_listener().await);
+    let pebble = Pebble::start(Setup { http: closed, ..proxy.setup() });
+    node.trust(&pebble.root());
+    deploy(&node, pebble.directory()).await;
+    let state = wait_issued(&node).await;
+    assert_eq!(host_certificate(&state).failures.len(), 0, "issuance clears the failures");
+
+    let failed = state.events.iter().find(|event| event.kind == EventKind::CertificateFailed).unwrap();
+    let expected = format!("no certificate for {HOST}: the certificate authority cannot connect to this name: ");
+    assert!(failed.text.starts_with(&expected), "{}", failed.text);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_check() {
+    let (node, mut agent, proxy) = start().await;
+    let elsewhere = FakeProxy::start(watch::channel(DesiredState::default()).1).await;
+    let pebble = Pebble::start(Setup { http: elsewhere.http, ..proxy.setup() });
+    node.trust(&pebble.root());
+    deploy(&node, pebble.directory()).await;
+    let record = wait_failures(&node, 1).await;
+    let failure = &record.failures[0];
+    assert_eq!(failure.problem, Problem::WrongResponse, "{}", failure.detail);
+
+    agent
+        .wait_until("the reachability check", |desired| desired.tables.certificates.challenges.contains_key(CHECK_HOST))
+        .await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
+    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let address = socket.local_addr().unwrap();
+    let http = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let root = Arc::new(tempfile::tempdir().unwrap());
+    let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
+    let node = Node::with_config(root, node_config).await.unwrap();
+    let agent = node.agent().await;
+    let tls = bind_listener().await;
+    let setup =
+        Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), rejected_nonce_percent: 0 };
+    let pebble = Pebble::start(setup);
+    node.trust(&pebble.root());
+
+    // At first, another server responds at the host's address.
+    let other = tokio::spawn(serve_http_challenges(http(), watch::channel(DesiredState::default()).1));
+    deploy(&node, pebble.directory()).await;
+    let record = wait_failures(&node, 1).await;
+    assert_eq!(record.failures[0].problem, Problem::WrongResponse);
+
+    let scheduled = record.order_at(&pebble.directory(), crate::node::support::now()).unwrap();
+    other.abort();
+    assert!(other.await.unwrap_err().is_cancelled());
+
+    let _proxy = FakeProxy::with_listeners(http(), tls, agent.desired_states.clone());
+    wait_issued(&node).await;
+    assert!(crate::node::support::now() < scheduled);
+    node.stop().await;
+}
+
+async fn retry(node: &Node) {
+    let response = node.admin().await.request(Request::RetryCertificates { host: Some(HOST.to_owned()) }).await;
+    assert!(matches!(response, Response::Done { .. }), "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
+    let (node, _agent, proxy) = start().await;
+    let mut pebble = Pebble::start(proxy.setup());
+    node.trust(&pebble.root());
+    pebble.stop();
+    deploy(&node, pebble.directory()).await;
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
+    assert_eq!(failure.problem, Problem::Unreachable);
+    assert!(failure.detail.contains("Connection refused"), "{}", failure.detail);
+
+    pebble.resume();
+    retry(&node).await;
+    let state = wait_issued(&node).await;
+    let first = host_certificate(&state).issued.unwrap();
+
+    pebble.stop();
+    pebble.resume();
+    retry(&node).await;
+    let is_reissued = |state: &State| host_certificate(state).issued.is_some_and(|issued| issued.chain != first.chain);
+    let state = node.wait_until("a new certificate from the CA that lost the account", is_reissued).await;
+    assert_eq!(host_certificate(&state).failures.len(), 0);
+
+    let Response::Certificates { certificates, authority, .. } =
+        node.admin().await.request(Request::Certificates).await
+    else {
+        panic!("no certificates");
+    };
+    assert_eq!(certificates[0].host, HOST);
+    assert!(certificates[0].issuer.is_some() && certificates[0].order_at.is_some());
+    assert!(authority.unwrap().starts_with("-----BEGIN CERTIFICATE-----"));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
+    let node = Node::bootstrap().await;
+    let agent = node.agent().await;
+
+    let http = bind_listener().await;
+    let tls = bind_listener().await;
+    let setup = Setup { address: Ipv4Addr::LOCALHOST, http: port(&http), tls: port(&tls), rejected_nonce_percent: 0 };
+    let pebble = Pebble::start(setup);
+    node.trust(&pebble.root());
+    deploy(&node, pebble.directory()).await;
+
+    // The CA starts validating and gets no response yet.
+    let validation_connection = http.accept().await.unwrap();
+    drop(agent);
+    let root = node.stop().await;
+
+    let node = Node::open(root).await.unwrap();
+    let agent = node.agent().await;
+    let failures = wait_failures(&node, 1).await.failures;
+    assert_eq!(failures.iter().map(|failure| failure.problem).collect::<Vec<_>>(), [Problem::Interrupted]);
+
+    let _proxy = FakeProxy::with_listeners(http, tls, agent.desired_states.clone());
+    drop(validation_connection);
+    wait_issued(&node).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
+    const RATE_LIMITED: &str =
+        "{\"type\":\"urn:ietf:params:acme:error:rateLimited\",\"detail\":\"too many certificates\"}";
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into());
+    let listener = bind_listener().await;
+    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+
+    let directory = format!("https://127.0.0.1:{}/dir", port(&listener));
+    let _ca_server = tokio::spawn(async move {
+        loop {
+            let (socket, _) = listener.accept().await.unwrap();
+            let mut stream = acceptor.accept(socket).await.unwrap();
+            let mut head = [0; 4096];
+            let _ = stream.read(&mut head).await.unwrap();
+            let response = format!(
+                "HTTP/1.1 429 Too Many Requests\r\nretry-after: 7200\r\ncontent-type: application/problem+json\r\n\
+                 content-length: {}\r\nconnection: close\r\n\r\n{RATE_LIMITED}",
+                RATE_LIMITED.len()
+            );
+            stream.write_all(response.as_bytes()).await.unwrap();
+            stream.shutdown().await.unwrap();
+        }
+    });
+
+    let (node, _agent, _proxy) = start().await;
+    let root = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(root.path(), certificate.pem()).unwrap();
+    node.trust(root.path());
+    deploy(&node, directory).await;
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
+    assert_eq!(failure.problem, Problem::RateLimited, "{}", failure.detail);
+    assert!(failure.detail.ends_with("429 Too Many Requests: too many certificates"), "{}", failure.detail);
+
+    let wait = failure.retry_at.unwrap().since(failure.at).as_secs();
+    assert!((7_190..=7_200).contains(&wait), "{wait}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_is_bound_to_an_external_one() {
+    const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY";
+    let (node, _agent, proxy) = start().await;
+    let mut pebble = Pebble::start(proxy.setup());
+    pebble.require_external_account("customer-1", KEY);
+    node.trust(&pebble.root());
+    let eab = ExternalAccount { key_id: "customer-1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
+    deploy_with(&node, pebble.directory(), Some(Acme { eab: Some(eab), dns: Vec::new() })).await;
+    let failure = wait_failures(&node, 1).await.failures[0].clone();
+    assert_eq!(failure.detail, "secret EAB is not set; run `orca secrets set EAB --settings`");
+
+    let settings = node.wait_until("the settings", |state| state.settings.acme.is_some()).await.settings.clone();
+    let planned = node.admin().await.request(Request::PlanSettings(settings)).await;
+    let Response::Planned { outcome, .. } = planned else { panic!("no plan") };
+    assert!(outcome.warnings.iter().any(|text| text.contains("secret EAB")), "{:?}", outcome.warnings);
+
+    let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().to_settings_scope();
+    let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
+    let set = node.admin().await.request(Request::SetSecrets { secrets }).await;
+    assert!(matches!(set, Response::Done { .. }), "{set:?}");
+
+    // Setting the secret ends the backoff.
+    wait_issued(&node).await;
+    node.stop().await;
+}
+
+/// A chain and its key, both PEM.
+fn self_signed_pair(host: &str) -> [String; 2] {
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::new([host.to_owned()]).unwrap().self_signed(&key).unwrap();
+    [certificate.pem(), key.serialize_pem()]
+}
+
+#[tokio::test]
+async fn an_unusable_custom_certificate_is_refused_before_it_is_served() {
+    let node = Node::bootstrap().await;
+    let admin = node.admin().await;
+
+    let [chain, key] = self_signed_pair(HOST);
+    let [other_chain, other_key] = self_signed_pair("other.example.test");
+    assert_eq!(
+        set_secrets(&admin, &[("CERT", &other_chain), ("KEY", &other_key)]).await,
+        "",
+        "no service uses the secrets yet"
+    );
+
+    let refused = deploy_custom_certificate(&admin).await;
+    let expected = "the certificate provided by shop/web cannot be used: the certificate is not valid for \
+                    shop.example.test; it covers other.example.test";
+    assert_eq!(refused, expected);
+
+    set_secrets(&admin, &[("CERT", &chain)]).await;
+    assert!(deploy_custom_certificate(&admin).await.contains("the key does not belong to the certificate"));
+
+    set_secrets(&admin, &[("KEY", &key)]).await;
+    assert_eq!(deploy_custom_certificate(&admin).await, "");
+
+    let [next_chain, next_key] = self_signed_pair(HOST);
+    assert!(set_secrets(&admin, &[("KEY", &next_key)]).await.contains("the key does not belong to the certificate"));
+    assert_eq!(set_secrets(&admin, &[("KEY", &next_key), ("CERT", &next_chain)]).await, "");
+
+    let Response::Certificates { certificates, .. } = admin.request(Request::Certificates).await else {
+        panic!("none")
+    };
+    assert_eq!(certificates[0].origin, Origin::Custom);
+    assert!(certificates[0].issuer.is_some());
+    node.stop().await;
+}
+
+/// Sets secrets of project `shop`. Returns the refusal's message, or an empty string on success.
+async fn set_secrets(admin: &Client, values: &[(&str, &str)]) -> String {
+    let secrets = values
+        .iter()
+        .map(|(name, value)| SetSecret { name: format!("shop/{name}").parse().unwrap(), value: (*value).to_owned() })
+        .collect();
+    match admin.request(Request::SetSecrets { secrets }).await {
+        Response::Done { .. } => String::new(),
+        Response::Refused(refused) => refused.message,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Deploys a service whose certificate is in the secrets `CERT` and `KEY`. Returns the refusal's message, or an empty
+/// string on success.
+async fn deploy_custom_certificate(admin: &Client) -> String {
+    let mut deploy =
+        deploy_request(&format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n"));
+    let service = deploy.project.services.values_mut().next().unwrap();
+    let certificate = "${secrets.CERT}".parse().unwrap();
+    let key = "${secrets.KEY}".parse().unwrap();
+    service.edge.tls = Tls::Custom { certificate, key };
+
+    match admin.request(Request::Deploy(deploy)).await {
+        Response::Deployed { .. } => String::new(),
+        Response::Refused(refused) => refused.message,
+        other => panic!("{other:?}"),
+    }
+}
