@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
 
 use crate::support::{
-    Node, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary, requires_docker, signal, wait_until,
+    Node, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary, requires_docker, shell_quote, signal, wait_until,
 };
 
 /// Overrides the length of the stream, for `cargo xtask long stream`.
@@ -217,7 +217,7 @@ fn a_command_gets_a_terminal_and_its_keys() {
     let command = node.command();
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let run = format!("{} run {}", orca_binary().display(), node.qualified_name("web"));
+    let run = format!("{} run {}", shell_quote(orca_binary()), node.qualified_name("web"));
     let line = format!("stty cols 91 rows 33; read -r first; {run} -- cat; {run} -- size");
     script.current_dir(node.directory()).args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     let transcript = node.directory().join("terminal");

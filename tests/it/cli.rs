@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::{
     CommandOutput, Node, NodeSetup, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker, module_toml,
-    orca_binary, probe_module_toml, request, requires_docker, signal, wait_for, wait_until,
+    orca_binary, probe_module_toml, request, requires_docker, shell_quote, signal, wait_for, wait_until,
 };
 
 /// An unreachable server must be reported quickly.
@@ -464,7 +464,7 @@ fn in_terminal(node: &Node, arguments: &str) -> CommandOutput {
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))));
     script.current_dir(node.directory()).env("TERM", "xterm").args(["--quiet", "--return", "--command"]);
-    script.arg(format!("stty cols 91 rows 33; {} {arguments}", orca_binary().display())).arg("/dev/null");
+    script.arg(format!("stty cols 91 rows 33; {} {arguments}", shell_quote(orca_binary()))).arg("/dev/null");
     RunningCommand::start(script, b"").wait()
 }
 
@@ -840,7 +840,7 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     write_allowed_hosts(&settings_path, &format!("\"{share}\""));
     node.orca(&["deploy", "-f", settings]).assert_success();
     node.orca(&["deploy", "-f", file]).assert_success();
-    write_allowed_hosts(&settings_path, "\"/opt\"");
+    write_allowed_hosts(&settings_path, &format!("\"{}\"", node.directory().join("other").display()));
     let planned = node.orca(&["plan", "-f", settings]).assert_success();
     assert!(planned.stderr.contains(&format!("{web} ({share})")), "{planned}");
 

@@ -14,7 +14,8 @@ use std::{fs, thread};
 use crate::deploy::assert_request_counts_match;
 use crate::support::{
     Load, Node, NodeSetup, Rates, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker,
-    probe_module_toml, request, requires_docker, signal, started_at, wait_for, wait_until,
+    probe_module_toml, request, requires_docker, scratch_directory, shell_quote, signal, started_at, wait_for,
+    wait_until,
 };
 
 /// The product promises one second and the container's own start; a loaded machine gets more.
@@ -520,7 +521,7 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_full_disk_is_reported_and_no_data_is_lost() {
-    let mount_point = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mount_point = scratch_directory("orca-test-disk-");
     let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
@@ -619,7 +620,7 @@ fn check_without_control_plane(
 
 #[test]
 fn services_are_served_although_the_disk_is_full_at_boot() {
-    let mount_point = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mount_point = scratch_directory("orca-test-disk-");
     let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
@@ -780,7 +781,7 @@ fn the_first_token_is_printed_to_a_terminal() {
     let node = Node::prepare(NodeSetup::default());
     let server = node.server_command();
     let words = std::iter::once(server.get_program()).chain(server.get_args());
-    let words: Vec<_> = words.map(|word| word.to_str().unwrap()).collect();
+    let words: Vec<_> = words.map(shell_quote).collect();
     // Under `nohup`, the server would inherit an ignored SIGHUP.
     let line = format!("exec env --default-signal=HUP {}", words.join(" "));
     let mut script = node.command();

@@ -1,8 +1,10 @@
 //! Docker engine failures: running services are served throughout, and the node recovers automatically when the engine
 //! returns.
+//!
+//! The tests start their own engine, which requires root, so they are skipped where machines cannot be created.
 
 use crate::support::{
-    Engine, Load, Node, NodeSetup, Rates, WAIT_TIMEOUT, container_toml, requires_docker, signal, wait_until,
+    Engine, Load, Node, NodeSetup, Rates, WAIT_TIMEOUT, container_toml, requires_machines, signal, wait_until,
 };
 
 fn start_node_with_engine(engine: &Engine) -> Node {
@@ -35,7 +37,7 @@ fn running_container_ids(engine: &Engine) -> Vec<String> {
 
 #[test]
 fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
-    requires_docker!();
+    requires_machines!();
     let mut engine = Engine::start(true);
     let node = start_node_with_engine(&engine);
     node.deploy(&container_toml("web", "1", "replicas = 2")).assert_success();
@@ -72,7 +74,7 @@ fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
 #[test]
 #[ignore = "full tier"]
 fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
-    requires_docker!();
+    requires_machines!();
     let mut engine = Engine::start(true);
     let mut node = start_node_with_engine(&engine);
     let by_command = "[[service]]\nname = \"db\"\nimage = \"orca-test/app:2\"\nport = 8080\ndomain = \"db.test\"\n\
@@ -105,7 +107,7 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
 #[test]
 #[ignore = "full tier"]
 fn the_containers_of_another_engine_are_not_adopted() {
-    requires_docker!();
+    requires_machines!();
     let mut node = Node::start();
     node.deploy(&container_toml("web", "1", "")).assert_success();
 
@@ -122,7 +124,7 @@ fn the_containers_of_another_engine_are_not_adopted() {
 #[test]
 #[ignore = "full tier"]
 fn containers_that_stop_with_their_engine_are_restarted() {
-    requires_docker!();
+    requires_machines!();
     let mut engine = Engine::start(false);
     let node = start_node_with_engine(&engine);
     node.deploy(&container_toml("web", "1", "replicas = 2")).assert_success();
@@ -138,7 +140,7 @@ fn containers_that_stop_with_their_engine_are_restarted() {
 #[test]
 #[ignore = "full tier"]
 fn containers_that_swap_addresses_never_receive_each_others_requests() {
-    requires_docker!();
+    requires_machines!();
     let engine = Engine::start(true);
     let node = start_node_with_engine(&engine);
 

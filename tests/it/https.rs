@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::process::Command;
 
 use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
@@ -50,7 +49,7 @@ impl Site {
     /// The response for a client that trusts only this CA; `None` if it does not trust the server.
     fn get(&self, ca_file: &str, host: &str, path: &str) -> Option<String> {
         let resolve = format!("{host}:{}:{}", self.https.port(), Ipv4Addr::LOCALHOST);
-        let mut curl = Command::new("curl");
+        let mut curl = orca_tests::programs::curl();
         curl.args(["--silent", "--fail", "--max-time", "10", "--resolve", &resolve, "--cacert"])
             .arg(self.file(ca_file));
         let output = curl.arg(format!("https://{host}:{}{path}", self.https.port())).output().unwrap();

@@ -45,7 +45,7 @@ fn build_release(out: &Path) {
 
 fn install(script: &Path, from: &str, prefix: &Path) -> CommandOutput {
     let mut command = Command::new("sh");
-    command.arg(script).args(["--from", from, "--prefix"]).arg(prefix);
+    command.arg(script).args(["--from", from, "--prefix"]).arg(prefix).env("no_proxy", "*");
     RunningCommand::start(command, b"").wait()
 }
 

@@ -31,6 +31,7 @@ mod diagnosis;
 mod docker;
 mod engine;
 mod exec_session;
+mod isolation;
 mod load;
 mod network;
 mod node;
@@ -48,6 +49,7 @@ pub use diagnosis::{DiagnosisChecker, ExpectedCause};
 pub use docker::{container_ids, docker, started_at};
 pub use engine::Engine;
 pub use exec_session::ExecSession;
+pub use isolation::{scratch_directory, shell_quote};
 pub use load::{Load, Outcome, Rates, RequestKind, Tally};
 pub use node::{
     HttpResponse, Node, NodeSetup, container_toml, module_toml, orca_binary, probe_module_toml, request, signal,

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use crate::support::{
-    Node, Terminal, WAIT_TIMEOUT, container_toml, docker, orca_binary, probe_module_toml, requires_docker, wait_until,
+    Node, Terminal, WAIT_TIMEOUT, container_toml, docker, orca_binary, probe_module_toml, requires_docker, shell_quote,
+    wait_until,
 };
 
 #[test]
@@ -14,7 +15,7 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     node.deploy(&probe_module_toml("web", "")).assert_success();
     node.deploy(&probe_module_toml("other", "")).assert_success();
     let terminal = Terminal::open(node.command());
-    let orca = orca_binary().display().to_string();
+    let orca = shell_quote(orca_binary());
     terminal.run_line("stty -g >before; echo begun with $?");
     terminal.wait_for_text("begun with 0");
 

@@ -6,5 +6,6 @@ pub mod history;
 pub mod knot;
 pub mod machines;
 pub mod pebble;
+pub mod programs;
 pub mod script;
 pub mod sim;

@@ -131,7 +131,7 @@ impl Pebble {
 
     /// The root of the issued certificates, in PEM. Each start generates a new one.
     pub fn issuing_root(&self) -> String {
-        let mut command = Command::new("curl");
+        let mut command = crate::programs::curl();
         command.args(["--silent", "--fail", "--cacert"]).arg(self.root());
         command.arg(format!("https://{}:{}/roots/0", self.listen_ip, self.ports[1]));
         let output = command.output().expect("curl is missing; `cargo xtask test` installs it");

@@ -174,11 +174,15 @@ pub fn unseal_source(args: &ServerArgs, data_dir: &Path) -> Result<UnsealSource,
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]
     fn only_one_server_can_lock_a_data_directory() {
         let data_dir = tempfile::tempdir().unwrap();
+        // With a umask of 002, the group could write to the directory.
+        fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
         let guard = lock(data_dir.path()).unwrap();
         let failure = lock(data_dir.path()).unwrap_err();
         assert!(failure.message.contains(data_dir.path().to_str().unwrap()), "{failure}");
@@ -204,7 +208,6 @@ mod tests {
 
     #[test]
     fn a_data_directory_that_others_can_write_is_refused_with_a_fix() {
-        use std::os::unix::fs::PermissionsExt as _;
         let data_dir = tempfile::tempdir().unwrap();
         for mode in [0o777, 0o720, 0o1777, 0o702] {
             fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(mode)).unwrap();

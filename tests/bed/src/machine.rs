@@ -408,12 +408,14 @@ impl<'a> Machine<'a> {
         let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        let mut nested_mount_points: Vec<&str> =
+        // The kernel writes a space in a path as an octal escape.
+        let mount_points = mount_points.map(|mount_point| mount_point.replace(r"\040", " "));
+        let mut nested_mount_points: Vec<String> =
             mount_points.filter(|mount_point| Path::new(mount_point).starts_with(&directory)).collect();
         nested_mount_points.reverse();
 
         for mount_point in nested_mount_points {
-            run("umount", &["--lazy", mount_point])?;
+            run("umount", &["--lazy", &mount_point])?;
         }
 
         if directory.exists() {

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::json;
@@ -26,7 +25,7 @@ fn unsupported_component() -> Vec<u8> {
 fn upload(method: &str, url: &str, media_type: &str, content: &[u8], header: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, content).unwrap();
-    let mut curl = Command::new("curl");
+    let mut curl = orca_tests::programs::curl();
     curl.args(["--silent", "--show-error", "--fail", "--output", "/dev/null", "--user", &format!("reader:{PASSWORD}")]);
     curl.args(["--request", method, "--header", &format!("content-type: {media_type}")]);
     curl.args([

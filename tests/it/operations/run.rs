@@ -2,7 +2,7 @@
 
 use super::install::{Installation, json_array, machine_number};
 use super::project::Project;
-use crate::support::{Terminal, WAIT_TIMEOUT, orca_binary, wait_for, wait_until};
+use crate::support::{Terminal, WAIT_TIMEOUT, orca_binary, shell_quote, wait_for, wait_until};
 
 pub fn with_input(install: &Installation) {
     let [client, node] = install.followers();
@@ -45,7 +45,7 @@ fn run_in_terminal(terminal: &Terminal, project: &Project<'_>, command: &str) {
     let orca = orca_binary();
     terminal.run_line(&format!(
         "{} run {} -- {command}; echo {command} ended with $?",
-        orca.display(),
+        shell_quote(orca),
         project.service
     ));
 }

@@ -118,7 +118,7 @@ impl Workstation {
     pub fn run(&self, mut command: Command, input: &str) -> CommandOutput {
         command.current_dir(self.project()).env_clear();
         command.env("HOME", &self.home).env("PATH", format!("{}:/usr/bin:/bin", self.home.display()));
-        command.env("DOCKER_HOST", format!("unix://{}/docker.sock", self.home.display()));
+        command.env("DOCKER_HOST", "unix:///nonexistent/docker.sock");
 
         let running = RunningCommand::start(command, input.as_bytes());
         let output = match self.command_timeout {

@@ -11,6 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::docker::docker;
+use super::isolation::isolated_command;
 use super::load::Target;
 use super::node::{MIN_HEALTHY_VARIABLE, PROXY_IO_VARIABLE, orca_binary};
 use super::process::{CommandOutput, RunningCommand};
@@ -232,8 +233,8 @@ fn is_live_voter(node: &&Value) -> bool {
 
 /// An `orca` command on the host that uses only this contexts file.
 fn local_command(contexts: &Path) -> Command {
-    let mut command = Command::new(orca_binary());
-    command.env("ORCA_CONTEXT", contexts).env_remove("ORCA_TOKEN").env_remove("ORCA_ADDRESS");
+    let mut command = isolated_command(&orca_binary(), contexts.parent().unwrap());
+    command.env("ORCA_CONTEXT", contexts);
     command
 }
 

@@ -14,6 +14,7 @@ use orca_wire::identity::Identity;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::isolation::{isolated_command, scratch_directory};
 use super::load::Target;
 use super::process::{CommandOutput, RunningCommand};
 use super::wait::{wait_for, wait_until};
@@ -141,7 +142,7 @@ impl Node {
 
         // Process ids are reused, so the name must not collide with the leftovers of a killed test.
         let project = format!("it-{:x}-{:x}-{number}", std::process::id(), now & 0xffff);
-        let directory = tempfile::Builder::new().prefix("node-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = scratch_directory("orca-test-node-");
 
         // The mesh ports follow that of the control plane. After a handover, a node uses more than the first.
         let ports = (PORT_PROXY + number, PORT_CONTROL + (1 + MESH_PORTS) * number);
@@ -334,20 +335,9 @@ impl Node {
 
     /// An `orca` command with this node's contexts, and only the environment variables that a shell needs.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(self.setup.binary.clone().unwrap_or_else(orca_binary));
-        command.current_dir(self.directory()).env_clear();
-        for name in ["PATH", "DOCKER_HOST", "LLVM_PROFILE_FILE", PROXY_IO_VARIABLE] {
-            if let Some(value) = std::env::var_os(name) {
-                command.env(name, value);
-            }
-        }
-
-        command
-            .env("HOME", self.directory())
-            .env("ORCA_CONTEXT", self.contexts_file())
-            .env(MIN_HEALTHY_VARIABLE, "0")
-            .env("TERM", "dumb")
-            .env("LC_ALL", "C.UTF-8");
+        let binary = self.setup.binary.clone().unwrap_or_else(orca_binary);
+        let mut command = isolated_command(&binary, self.directory());
+        command.current_dir(self.directory()).env("ORCA_CONTEXT", self.contexts_file()).env(MIN_HEALTHY_VARIABLE, "0");
 
         command.envs(self.setup.env.iter().map(|(name, value)| (name, value)));
         command

@@ -4,7 +4,6 @@
 //! version. The clients run on the host, so they outlive the machines and reach both sides of a partition.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 use orca_tests::history::{History, Read, Write};
 
 use super::cluster::Cluster;
+use super::isolation::isolated_command;
 use super::node::orca_binary;
 use super::process::{CommandOutput, RunningCommand};
 use super::wait::{WAIT_TIMEOUT, wait_until};
@@ -157,7 +157,7 @@ impl Shared {
     }
 
     fn orca(&self, address: &str, arguments: &[&str], input: &str) -> CommandOutput {
-        let mut command = Command::new(orca_binary());
+        let mut command = isolated_command(&orca_binary(), self.contexts.parent().unwrap());
         command.env("ORCA_CONTEXT", &self.contexts).env("ORCA_ADDRESS", address).env("ORCA_TOKEN", &self.token);
         command.args(arguments);
         RunningCommand::start(command, input.as_bytes()).wait()

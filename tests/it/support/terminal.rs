@@ -5,6 +5,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use super::isolation::shell_quote;
 use super::node::orca_binary;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
@@ -27,7 +28,7 @@ impl Terminal {
     /// A terminal in which `orca tui` has connected, and shows a running service.
     pub fn dashboard(client: Command) -> Terminal {
         let terminal = Terminal::open(client);
-        terminal.run_line(&format!("{} tui", orca_binary().display()));
+        terminal.run_line(&format!("{} tui", shell_quote(orca_binary())));
         terminal.wait_for_text("running");
         terminal
     }

@@ -46,6 +46,7 @@ impl Project {
 
     fn run_git(&self, arguments: &[&str]) {
         let mut git = Command::new("git");
+        git.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
         git.args(["-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]);
         let output = git.args(arguments).current_dir(self.directory.path()).output().expect("Git is installed");
         assert!(output.status.success(), "{output:?}");

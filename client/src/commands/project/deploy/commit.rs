@@ -59,6 +59,7 @@ mod tests {
 
         for arguments in [&["init"][..], &["add", "."], &["commit", "--no-gpg-sign", "--message", "First"]] {
             let mut git = Command::new("git");
+            git.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
             git.args(["-c", "user.name=Test", "-c", "user.email=test@example.com"]).args(arguments);
             let output = git.current_dir(tree.path()).output().await.unwrap();
             assert!(output.status.success(), "{output:?}");
