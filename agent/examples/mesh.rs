@@ -2,13 +2,13 @@
 //! Requests to the first address cross the mesh; requests to the second do not. Used by `bench/mesh.sh`, and with
 //! `perf` and `strace`.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use orca_agent::{Mesh, MeshConfig};
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::collections::SortedMap;
 use orca_model::id::{ClusterId, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::time::Timestamp;
@@ -88,12 +88,12 @@ fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Er
         secrets: Default::default(),
         module: false,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
     };
 
     Ok(Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]).into(),
-        services: BTreeMap::from([(name, Arc::new(upstream))]),
+        routes: SortedMap::from([(RouteKey::try_from("*/".to_owned())?, name.clone())]).into(),
+        services: SortedMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     })
 }

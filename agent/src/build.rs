@@ -16,7 +16,6 @@ mod logins;
 mod module;
 mod program;
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,15 +24,16 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use orca_model::build::policy::{self, DOCKERFILE_BYTES_MAX};
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
+use orca_task::spawn_blocking;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::build::{BuildCleanup, BuildRpc, BuildsCleaned, Job, NodeMessage, TRANSFER_PAUSE_MAX};
 use orca_wire::stream::StreamError;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
@@ -55,7 +55,7 @@ const CHUNKS_QUEUED: usize = 16;
 pub struct Builds {
     services_directory: PathBuf,
     history: Arc<HistoryFile>,
-    locks: Arc<Mutex<BTreeMap<ServiceName, ServiceLock>>>,
+    locks: Arc<Mutex<SortedMap<ServiceName, ServiceLock>>>,
 }
 
 type ServiceLock = Arc<tokio::sync::Mutex<()>>;
@@ -165,7 +165,7 @@ impl Builds {
             Ok(bytes) => bytes,
             Err(low_space) => {
                 // A task continues if the leader closes the stream. Its failure is logged.
-                let _ = tokio::spawn(discard_build(docker.clone(), workspace, started_at)).await;
+                let _ = orca_task::spawn(discard_build(docker.clone(), workspace, started_at)).await;
                 return Err(BuildError::Aborted(low_space));
             }
         };

@@ -46,7 +46,7 @@ pub(crate) mod storage;
 mod volume;
 mod wal_spool;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -56,6 +56,7 @@ use std::time::Duration;
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, EndpointSettings};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
 use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited};
+use orca_model::collections::SortedSet;
 use orca_model::desired::project_of_network;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine};
@@ -149,7 +150,7 @@ struct Inner {
     last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
     pause_state: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
-    attached: watch::Sender<BTreeSet<ReplicaId>>,
+    attached: watch::Sender<SortedSet<ReplicaId>>,
     processes: process::Processes,
     /// Receives each container that this client starts; see [`Docker::started_containers`].
     start_listener: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,

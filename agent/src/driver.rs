@@ -8,7 +8,6 @@ mod checkpoint_queue;
 mod inherited_traffic;
 mod report_timer;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use orca_cluster::floating_claim::ClaimInputs;
 use orca_cluster::reachability::{self, Reachability, isolation};
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredState;
 use orca_model::floating_address::FloatingAssignment;
 use orca_model::report::network::NetworkReport;
@@ -23,6 +23,7 @@ use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::symptoms::Symptoms;
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::route::Tables;
+use orca_task::SpawnBoxed as _;
 use orca_wasm::module_files;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, yield_now};
@@ -80,7 +81,7 @@ pub struct Driver {
     pub floating_address: FloatingAddress,
     pub session: Session,
     pub version: String,
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     pub public_address: Option<String>,
 }
 
@@ -89,7 +90,7 @@ impl Driver {
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let mut report_timer = ReportTimer::new(Instant::now());
-        let mut module_digests = BTreeSet::new();
+        let mut module_digests = SortedSet::new();
         let mut modules_measured_at = Instant::now();
         let mut modules_swept_at = Instant::now();
 
@@ -130,7 +131,7 @@ impl Driver {
                 self.executor.start(action);
             }
             if let Some(desired) = self.reconciler.poll_scan(monotonic_now()) {
-                scans.spawn(Arc::clone(&self.executor).scan_volumes(desired));
+                scans.spawn_boxed(Arc::clone(&self.executor).scan_volumes(desired));
             }
 
             if self.reconciler.take_changed() {
@@ -267,7 +268,7 @@ impl Driver {
     }
 
     /// Deletes unused module files if the set of desired modules has changed since the last call.
-    fn sweep_modules(&self, previous_digests: &mut BTreeSet<String>) {
+    fn sweep_modules(&self, previous_digests: &mut SortedSet<String>) {
         let digests = module_files::desired_digests(self.reconciler.desired());
         if digests != *previous_digests {
             previous_digests.clone_from(&digests);
@@ -476,7 +477,7 @@ mod tests {
             floating_address: FloatingAddress::default(),
             session,
             version: "test".to_owned(),
-            labels: BTreeMap::new(),
+            labels: SortedMap::new(),
             public_address: None,
         };
         (driver, desired_states, report_receiver)

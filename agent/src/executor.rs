@@ -8,7 +8,6 @@ mod proxy_secrets;
 pub mod run_once;
 pub mod secret_sets;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use orca_cluster::reconciler::{Action, ActionId, ActionResult, Keys, Secrets, Ta
 use orca_dataplane::{DataPlane, DecryptedSecrets};
 use orca_logs::Logs;
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ProbeFailure, PullProgress, RunState};
@@ -82,7 +82,7 @@ pub struct Executor {
     config: ExecutorConfig,
     modules: ModuleState,
     /// The progress of each active pull.
-    pulls: Mutex<BTreeMap<ActionId, PullProgress>>,
+    pulls: Mutex<SortedMap<ActionId, PullProgress>>,
     proxy_secrets: Mutex<ProxySecrets>,
     postgres: PostgresServers,
     results: mpsc::UnboundedSender<(ActionId, ActionResult)>,
@@ -177,7 +177,7 @@ impl Executor {
     }
 
     /// The progress of each active pull.
-    pub fn pulls(&self) -> BTreeMap<ActionId, PullProgress> {
+    pub fn pulls(&self) -> SortedMap<ActionId, PullProgress> {
         let mut pulls = self.pulls.lock().clone();
         pulls.extend(self.modules.compilations());
         pulls

@@ -1,20 +1,20 @@
 //! Stores the restart count and the age of each replica for the next Orca process. The file is only informational, so
 //! it is written after the change, and a missing or corrupt one is ignored.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::reconciler::ReplicaHistory;
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::NodeReport;
 use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
+use orca_task::spawn_blocking;
 use orca_wire::identity::file;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use crate::clock::{monotonic_now, now};
@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Batches the changes of a large rollout, so that these writes do not delay those of the checkpoint.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-type Histories = BTreeMap<ReplicaId, ReplicaHistory>;
+type Histories = SortedMap<ReplicaId, ReplicaHistory>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct HistoryFile {

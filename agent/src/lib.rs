@@ -8,6 +8,8 @@
 //!
 //! The agent also runs the [`mesh`], over which proxies reach replicas on other nodes.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod clock;
 pub mod startup;
 

@@ -8,12 +8,12 @@ mod container;
 mod queue;
 mod resume;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 pub use orca_logs::Logs;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_wire::cause::error_chain;
@@ -36,7 +36,7 @@ pub struct Collector(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     inputs: Arc<Inputs>,
-    tasks: Mutex<BTreeMap<ReplicaId, Task>>,
+    tasks: Mutex<SortedMap<ReplicaId, Task>>,
     stopped: CancellationToken,
 }
 
@@ -141,7 +141,7 @@ impl Collector {
     /// The task of a replica, which is started if necessary.
     fn task<'a>(
         &self,
-        tasks: &'a mut BTreeMap<ReplicaId, Task>,
+        tasks: &'a mut SortedMap<ReplicaId, Task>,
         service: &ServiceName,
         replica: ReplicaId,
     ) -> &'a mut Task {
@@ -150,7 +150,7 @@ impl Collector {
             let (outcome_sender, outcomes) = watch::channel(Outcome::default());
             let log = ContainerLog::new(Arc::clone(&self.0.inputs), service.clone(), replica);
             let collecting = Box::pin(self.clone().collect(replica, log, request_receiver, outcome_sender));
-            tokio::spawn(self.0.stopped.clone().run_until_cancelled_owned(collecting));
+            orca_task::spawn(self.0.stopped.clone().run_until_cancelled_owned(collecting));
             Task { service: service.clone(), is_desired: false, requests, outcomes }
         })
     }

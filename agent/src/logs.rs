@@ -8,13 +8,13 @@
 mod follow;
 mod position;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 use orca_logs::Logs;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
 use orca_model::report::log_export::{
@@ -25,6 +25,7 @@ use orca_model::spec::template::ResolveError;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_outbound::collector::{self, Collector, Delivery, Group, Label};
+use orca_task::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -65,7 +66,7 @@ struct ExportConfig {
     collectors: Vec<(Protocol, String)>,
     /// The headers with secrets resolved, or the reason they are unavailable.
     headers: Result<HeaderMap, HeaderError>,
-    replicas: BTreeMap<ReplicaId, Source>,
+    replicas: SortedMap<ReplicaId, Source>,
 }
 
 impl Default for ExportConfig {
@@ -74,7 +75,7 @@ impl Default for ExportConfig {
             node: String::new(),
             collectors: Vec::new(),
             headers: Ok(HeaderMap::new()),
-            replicas: BTreeMap::new(),
+            replicas: SortedMap::new(),
         }
     }
 }
@@ -112,7 +113,7 @@ struct Queue {
 struct QueueState {
     outbox: Outbox,
     /// The position that an earlier process reached for each replica, kept until a newer line arrives.
-    resume_positions: BTreeMap<ReplicaId, ExportPosition>,
+    resume_positions: SortedMap<ReplicaId, ExportPosition>,
     error: Option<String>,
     node: String,
     headers: Result<HeaderMap, HeaderError>,
@@ -207,9 +208,9 @@ impl LogExporter {
         let since = progress.since;
 
         let mut followers = JoinSet::new();
-        let mut followed = BTreeMap::new();
+        let mut followed = SortedMap::new();
         let mut senders = JoinSet::new();
-        let mut finished: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+        let mut finished: SortedMap<ReplicaId, ExportPosition> = SortedMap::new();
 
         let mut save_interval = interval(SAVE_INTERVAL);
         save_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -236,7 +237,7 @@ impl LogExporter {
                     let docker = docker.clone();
                     let logs = logs.clone();
                     let follower = Follower { log_exporter: self.clone(), docker, logs, replica, source, position };
-                    followers.spawn(Box::pin(follower.run()));
+                    followers.spawn_boxed(follower.run());
                 }
             }
 
@@ -291,7 +292,7 @@ impl LogExporter {
                 let (protocol, address) = collector.clone();
                 let queue = Arc::new(Queue { protocol, address, state: Mutex::new(state), wakeup: Notify::new() });
                 queues.push(Arc::clone(&queue));
-                senders.spawn(Box::pin(Arc::clone(&queue).send_batches()));
+                senders.spawn_boxed(Arc::clone(&queue).send_batches());
                 queue
             });
 
@@ -306,8 +307,8 @@ impl LogExporter {
     fn progress(
         &self,
         since: Timestamp,
-        followed: &mut BTreeMap<ReplicaId, ServiceName>,
-        finished: &mut BTreeMap<ReplicaId, ExportPosition>,
+        followed: &mut SortedMap<ReplicaId, ServiceName>,
+        finished: &mut SortedMap<ReplicaId, ExportPosition>,
     ) -> Progress {
         let queues = self.0.queues.lock();
         finished.retain(|replica, last_read| {
@@ -318,8 +319,8 @@ impl LogExporter {
             !is_finished
         });
 
-        let mut collectors = BTreeMap::new();
-        let mut losses = BTreeMap::new();
+        let mut collectors = SortedMap::new();
+        let mut losses = SortedMap::new();
         for queue in queues.iter() {
             let mut state = queue.state.lock();
             state.outbox.retain_settled(|replica| followed.contains_key(&replica));
@@ -370,7 +371,7 @@ impl Queue {
 
     /// Sends batches until this task holds the only reference to the queue.
     async fn send_batches(self: Arc<Self>) {
-        let client = match tokio::task::spawn_blocking(|| Client::new(None)).await {
+        let client = match orca_task::spawn_blocking(|| Client::new(None)).await {
             Ok(client) => client,
             Err(error) => return warn!(%error, "cannot export logs"),
         };
@@ -434,7 +435,7 @@ impl Queue {
             Err(error) => return Delivery::Retryable { after: None, reason: error.to_string() },
         };
 
-        let mut groups: BTreeMap<(ReplicaId, LogStream), Group<'_>> = BTreeMap::new();
+        let mut groups: SortedMap<(ReplicaId, LogStream), Group<'_>> = SortedMap::new();
         for (number, line) in export_batch.batch.lines() {
             let group = groups.entry((line.replica, line.stream)).or_insert_with(|| {
                 let stream = match line.stream {

@@ -10,7 +10,6 @@
 //! During a handover, the old process keeps its port until its last connection with another node has closed, and the
 //! new process uses the next port. A stopping process notifies its peers, which stop reusing pooled streams to it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,9 +18,11 @@ use std::sync::{Arc, Weak};
 use orca_dataplane::Services;
 use orca_dataplane::drain::Stage;
 use orca_dataplane::mesh::{Channel, Connecting, Duplex, Lease, MeshConnector, RESTARTING};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::peers::PeerLink;
 use orca_model::route::{BackendLocation, Tables};
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
@@ -86,11 +87,11 @@ pub struct Mesh {
 struct Shared {
     open: RwLock<Option<Arc<OpenEndpoint>>>,
     /// Its write lock also orders the changes of `routes` that affect the peers and the probes.
-    peers: RwLock<BTreeMap<NodeId, Arc<MeshPeer>>>,
+    peers: RwLock<SortedMap<NodeId, Arc<MeshPeer>>>,
     routes: watch::Sender<Routes>,
     probes: Probes,
     /// The IDs of the peers, for the tasks that serve their connections.
-    members: watch::Sender<BTreeSet<NodeId>>,
+    members: watch::Sender<SortedSet<NodeId>>,
     is_draining: watch::Sender<bool>,
     is_refusing: AtomicBool,
 }
@@ -123,8 +124,8 @@ impl Mesh {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(OpenError::Thread)?;
             let runtime_guard = runtime.enter();
             let (endpoint, listener) = listen(config.listen, &reset_key, &identity.borrow(), &shared)?;
-            runtime.spawn(apply_renewed_certificates(endpoint.clone(), identity));
-            runtime.spawn(serve(listener, services, shared));
+            runtime.handle().spawn_boxed(apply_renewed_certificates(endpoint.clone(), identity));
+            runtime.handle().spawn_boxed(serve(listener, services, shared));
             drop(runtime_guard);
             Ok((endpoint, runtime))
         };
@@ -151,8 +152,8 @@ impl Mesh {
 
         let shared = Arc::clone(&self.shared);
         let on_response = move |node| shared.handle_probe_response(node);
-        runtime.spawn(self.shared.probes.clone().run(endpoint.clone(), local.port(), on_response));
-        runtime.spawn(traversal::run(Arc::clone(&self.shared), endpoint.clone()));
+        runtime.spawn_boxed(self.shared.probes.clone().run(endpoint.clone(), local.port(), on_response));
+        runtime.spawn_boxed(traversal::run(Arc::clone(&self.shared), endpoint.clone()));
         *self.shared.open.write() = Some(Arc::new(OpenEndpoint { endpoint, runtime }));
         *self.advertised.lock() = Some(advertised);
         Ok(advertised)
@@ -167,7 +168,7 @@ impl Mesh {
     /// Updates the set of peers. The connection to a removed peer is closed with all its streams.
     pub fn apply(&self, tables: &Tables) {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-        let serving: BTreeSet<NodeId> = backends
+        let serving: SortedSet<NodeId> = backends
             .filter_map(|backend| match backend.location {
                 BackendLocation::Remote(node) => Some(node),
                 BackendLocation::Local(_) | BackendLocation::Module => None,
@@ -204,7 +205,7 @@ impl Mesh {
     }
 
     /// The path statistics of each connected peer.
-    pub fn paths(&self) -> BTreeMap<NodeId, Path> {
+    pub fn paths(&self) -> SortedMap<NodeId, Path> {
         let peers = self.shared.peers.read();
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.path()?))).collect()
     }
@@ -232,7 +233,7 @@ impl Mesh {
     /// Closes each connection to another node when its last stream has ended. Returns whether any connection remains, in
     /// either direction.
     pub fn release(&self) -> bool {
-        self.shared.probes.set_targets(&BTreeMap::new());
+        self.shared.probes.set_targets(&SortedMap::new());
         let peers = self.shared.peers.read();
         peers.values().for_each(|peer| peer.release());
         self.shared.open_endpoint().is_some_and(|open| open.endpoint.connection_count() > 0)
@@ -310,7 +311,7 @@ impl Shared {
         }
     }
 
-    fn apply_routes(&self, peers: &BTreeMap<NodeId, Arc<MeshPeer>>) {
+    fn apply_routes(&self, peers: &SortedMap<NodeId, Arc<MeshPeer>>) {
         let routes = self.routes.borrow().routes();
         for (node, route) in routes.iter().filter(|(_, route)| route.relay.is_none()) {
             if let Some(peer) = peers.get(node) {
@@ -451,7 +452,7 @@ async fn serve(mut listener: Listener, services: Services, shared: Weak<Shared>)
         tokio::select! {
             connection = listener.accept() => match connection {
                 Some(connection) => {
-                    handlers.spawn(serve_connection(connection, services.clone(), shared.clone()));
+                    handlers.spawn_boxed(serve_connection(connection, services.clone(), shared.clone()));
                 }
                 None => return,
             },

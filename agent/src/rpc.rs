@@ -6,12 +6,12 @@ mod copy;
 mod image;
 mod log_search;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use orca_logs::{LogName, Logs};
+use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
@@ -163,7 +163,7 @@ impl RpcHandler {
 
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
-        let response = match tokio::task::spawn_blocking(move || logs.replicas(&service)).await {
+        let response = match orca_task::spawn_blocking(move || logs.replicas(&service)).await {
             Ok(Ok(replicas)) => PastLogs::Found(replicas.into_iter().rev().take(PAST_LOGS_MAX).collect()),
             Ok(Err(error)) => PastLogs::Failed { reason: error.to_string() },
             Err(error) => PastLogs::Failed { reason: error.to_string() },
@@ -171,7 +171,7 @@ impl RpcHandler {
         stream.respond(&response).await
     }
 
-    async fn images(&self, names: &BTreeSet<String>, stream: Stream) -> Result<(), StreamError> {
+    async fn images(&self, names: &SortedSet<String>, stream: Stream) -> Result<(), StreamError> {
         let response = match self.docker.images(names).await {
             Ok(images) => Images::Found(images),
             Err(error) => Images::Failed { reason: error_chain(&error) },

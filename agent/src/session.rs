@@ -2,7 +2,6 @@
 //! session with every server, so a new leader does not wait for agents to connect. Replicas keep running without a
 //! session.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -10,11 +9,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use orca_model::backoff::Backoff;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::desired::DesiredState;
 use orca_model::id::NodeId;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::replica::{NodeReport, ReportDelta};
 use orca_model::secret::OpaqueBytes;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
@@ -49,7 +50,7 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The servers' addresses, received from any server and stored on disk for the next start.
 #[derive(Debug)]
 pub struct Servers {
-    addresses: BTreeMap<NodeId, String>,
+    addresses: SortedMap<NodeId, String>,
     /// The address at which a server reaches itself, regardless of the one that other nodes use.
     own_address: Option<(NodeId, SocketAddr)>,
     file: PathBuf,
@@ -69,12 +70,12 @@ impl Servers {
     }
 
     /// `host:port` of each server.
-    pub fn addresses(&self) -> &BTreeMap<NodeId, String> {
+    pub fn addresses(&self) -> &SortedMap<NodeId, String> {
         &self.addresses
     }
 
     /// Stores the server addresses for a node that is about to start for the first time.
-    pub fn save(file: &std::path::Path, addresses: &BTreeMap<NodeId, String>) -> std::io::Result<()> {
+    pub fn save(file: &std::path::Path, addresses: &SortedMap<NodeId, String>) -> std::io::Result<()> {
         let text = serde_json::to_vec(addresses).expect("a map of strings can be written");
         run_in_place(|| orca_files::replace(file, orca_files::PRIVATE, &text))
     }
@@ -110,7 +111,7 @@ struct ServerConnection {
     is_leader: bool,
 }
 
-type ServerConnections = watch::Sender<BTreeMap<NodeId, ServerConnection>>;
+type ServerConnections = watch::Sender<SortedMap<NodeId, ServerConnection>>;
 
 /// A handle to the sessions with all servers; cheap to clone.
 #[derive(Debug, Clone)]
@@ -121,7 +122,7 @@ pub struct Session {
     connected: Arc<ServerConnections>,
     /// Server addresses that followers have reported since the leader's last list. They may be outdated, so they are tried
     /// only when the stored address fails.
-    alternative_addresses: Arc<watch::Sender<BTreeMap<NodeId, BTreeSet<String>>>>,
+    alternative_addresses: Arc<watch::Sender<SortedMap<NodeId, SortedSet<String>>>>,
     /// The restart notice, which has to be repeated in every new session.
     notice: Arc<OnceLock<AgentRequest>>,
     stall_timeout: Duration,
@@ -163,7 +164,7 @@ enum ConnectError {
 /// The server addresses that one server reported.
 #[derive(Debug)]
 struct ServerAddresses {
-    servers: BTreeMap<NodeId, String>,
+    servers: SortedMap<NodeId, String>,
     /// Followers may lag, so their lists only add addresses and never remove any.
     is_from_leader: bool,
 }
@@ -277,7 +278,7 @@ impl Session {
         let found = found.ok().and_then(Result::ok).ok_or(FetchError::NoServer(CONNECT_DEADLINE))?;
 
         let mut servers: Vec<ServerConnection> = found.values().cloned().collect();
-        servers.sort_by_key(|server| !server.is_leader);
+        servers.stable_sort_by_key(|server| !server.is_leader);
         Ok(servers.into_iter().map(|server| server.connection).collect())
     }
 
@@ -293,7 +294,7 @@ impl Session {
         let channels = SessionChannels { reports, desired_states, rpc_handler, server_lists };
 
         let mut sessions = JoinSet::new();
-        let mut tasks: BTreeMap<NodeId, (String, AbortHandle)> = BTreeMap::new();
+        let mut tasks: SortedMap<NodeId, (String, AbortHandle)> = SortedMap::new();
         loop {
             tasks.retain(|node, (address, session)| {
                 let is_current = servers.addresses.get(node) == Some(address);
@@ -307,7 +308,7 @@ impl Session {
             for (&node, address) in &servers.addresses {
                 tasks.entry(node).or_insert_with(|| {
                     let session =
-                        sessions.spawn(self.clone().maintain_session(node, address.clone(), channels.clone()));
+                        sessions.spawn_boxed(self.clone().maintain_session(node, address.clone(), channels.clone()));
                     (address.clone(), session)
                 });
             }
@@ -411,7 +412,7 @@ impl Session {
         // The server discards an earlier notice when a session starts, which is before it reports whether it is the
         // leader.
         if let Some(notice) = self.notice.get() {
-            tokio::spawn(notify_restart(connection.clone(), notice.clone()));
+            orca_task::spawn(notify_restart(connection.clone(), notice.clone()));
         }
     }
 
@@ -623,8 +624,10 @@ mod tests {
         let (server, _listener, agent) = control_and_agent_endpoints();
         let session = Session::new(agent, None);
         let moved = server.local_address().unwrap();
-        let reported =
-            |is_from_leader| ServerAddresses { servers: BTreeMap::from([(SERVER, moved.to_string())]), is_from_leader };
+        let reported = |is_from_leader| ServerAddresses {
+            servers: SortedMap::from([(SERVER, moved.to_string())]),
+            is_from_leader,
+        };
         // Without a port, it fails immediately.
         let stored = "127.0.0.1";
         assert!(session.dial_any_address(SERVER, stored).await.is_err());
@@ -810,7 +813,7 @@ mod tests {
                 assert_eq!(report, newer);
             }
 
-            let servers = BTreeMap::from([(NodeId(9), "192.0.2.9:6880".to_owned())]);
+            let servers = SortedMap::from([(NodeId(9), "192.0.2.9:6880".to_owned())]);
             to_agent.send(ToAgent::Servers(servers.clone())).unwrap();
             let file = directory.path().join("servers");
             // The agent processes the addresses before any later message.

@@ -11,13 +11,14 @@ mod monitor;
 mod observation;
 mod statement;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
 use orca_model::standby::report::PostgresReport;
+use orca_task::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -28,12 +29,12 @@ use self::assignment::Assignment;
 use self::monitor::Monitor;
 use crate::docker::Docker;
 
-pub type PostgresReports = BTreeMap<ReplicaId, PostgresReport>;
+pub type PostgresReports = SortedMap<ReplicaId, PostgresReport>;
 
 /// The servers on this node that have a role.
 pub struct PostgresServers {
     docker: Docker,
-    monitors: Mutex<BTreeMap<ReplicaId, RunningMonitor>>,
+    monitors: Mutex<SortedMap<ReplicaId, RunningMonitor>>,
     reports: watch::Sender<PostgresReports>,
 }
 
@@ -92,7 +93,7 @@ impl PostgresServers {
     fn start_monitor(&self, replica: ReplicaId, assignment: Assignment) -> RunningMonitor {
         let monitor = Arc::new(Monitor::new(self.docker.clone(), replica, assignment, self.reports.clone()));
         let mut task = JoinSet::new();
-        task.spawn(Box::pin(Arc::clone(&monitor).run()).instrument(info_span!("postgres", %replica)));
+        task.spawn_boxed(Arc::clone(&monitor).run().instrument(info_span!("postgres", %replica)));
         RunningMonitor { monitor, _task: task }
     }
 }

@@ -1,6 +1,5 @@
 //! Agent configuration and start-up.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,10 +10,12 @@ use futures_util::FutureExt as _;
 use orca_cluster::reconciler::Reconciler;
 use orca_dataplane::DataPlane;
 use orca_logs::Logs;
+use orca_model::collections::SortedMap;
 use orca_model::desired::DesiredState;
 use orca_model::report::replica::{Engine, NodeReport};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::resource::Memory;
+use orca_task::{BoxFuture, SpawnBoxed as _};
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{Identity, Peer, SealError, SealingKey};
@@ -86,7 +87,7 @@ pub struct Config {
     /// The node votes and runs no workloads.
     pub is_witness: bool,
     /// The labels that the operator assigned to the node, for `placement.labels`.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     /// The host name or IP address at which clients reach the node, if it is configured or detected.
     pub public_address: Option<String>,
     /// The node's last desired state, as [loaded](Agent::load_checkpoint) from the checkpoint.
@@ -189,7 +190,15 @@ impl Agent {
         })
     }
 
-    pub async fn start(config: Config, modules: Modules, dataplane: DataPlane) -> Result<Agent, StartError> {
+    pub fn start(
+        config: Config,
+        modules: Modules,
+        dataplane: DataPlane,
+    ) -> BoxFuture<'static, Result<Agent, StartError>> {
+        Box::pin(Agent::start_tasks(config, modules, dataplane))
+    }
+
+    async fn start_tasks(config: Config, modules: Modules, dataplane: DataPlane) -> Result<Agent, StartError> {
         let Config {
             directory,
             logs,
@@ -244,8 +253,8 @@ impl Agent {
         if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
-        tokio::spawn(backup::resume_paused_containers(docker.clone()));
-        tokio::spawn(backup::remove_unused_spools(docker.clone()));
+        orca_task::spawn(backup::resume_paused_containers(docker.clone()));
+        orca_task::spawn(backup::remove_unused_spools(docker.clone()));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         let fence = Fence::new(&keys);
@@ -259,7 +268,7 @@ impl Agent {
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
         let handed_over = CancellationToken::new();
         let repairs = Box::pin(host_repair::maintain(docker.clone(), switch.bridge_table()));
-        network_tasks.spawn(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
+        network_tasks.spawn_boxed(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
         let services = dataplane.services();
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
@@ -381,25 +390,25 @@ impl Agent {
             public_address,
         };
 
-        tasks.spawn(apply_renewed_certificates(endpoint, identity_updates));
+        tasks.spawn_boxed(apply_renewed_certificates(endpoint, identity_updates));
         if raft.is_none() {
-            tasks.spawn(renew_certificate_periodically(session.clone(), identity, keys));
+            tasks.spawn_boxed(renew_certificate_periodically(session.clone(), identity, keys));
         }
         let report_receiver = if is_witness {
             let (filtered, receiver) = watch::channel(None);
-            tasks.spawn(report_as_witness(report_receiver, filtered));
+            tasks.spawn_boxed(report_as_witness(report_receiver, filtered));
             receiver
         } else {
-            tasks.spawn(gpu::monitor(gpu_sender));
-            tasks.spawn(docker.clone().monitor_live_restore());
+            tasks.spawn_boxed(gpu::monitor(gpu_sender));
+            tasks.spawn_boxed(docker.clone().monitor_live_restore());
             report_receiver
         };
-        tasks.spawn(driver.run());
-        tasks.spawn(log_collection);
-        tasks.spawn(log_export);
-        tasks.spawn(history_writer);
-        tasks.spawn(sampler.run());
-        tasks.spawn(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
+        tasks.spawn_boxed(driver.run());
+        tasks.spawn_boxed(log_collection);
+        tasks.spawn_boxed(log_export);
+        tasks.spawn_boxed(history_writer);
+        tasks.spawn_boxed(sampler.run());
+        tasks.spawn_boxed(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
         Ok(Agent { tasks, session, shutdown, floating_address, resolver, resume_guard })
     }
 

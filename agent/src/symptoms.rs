@@ -6,12 +6,12 @@ mod replicas;
 mod request_file;
 mod requests;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_dataplane::DataPlane;
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::error_lines::{ErrorLineHistory, LineCounts, ReplicaOutput};
 use orca_model::report::replica::NodeReport;
@@ -99,7 +99,7 @@ impl Sampler {
 /// The output of the running replicas.
 fn replica_outputs<'a>(
     report: Option<&'a NodeReport>,
-    lines: &BTreeMap<ReplicaId, LineCounts>,
+    lines: &SortedMap<ReplicaId, LineCounts>,
 ) -> Vec<ReplicaOutput<'a>> {
     let replicas = report.into_iter().flat_map(|report| &report.replicas);
     let outputs = replicas.filter(|(_, replica)| is_running(replica)).map(|(id, replica)| ReplicaOutput {

@@ -1,10 +1,10 @@
 //! Fixtures shared by the tests of this crate.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
 use orca_model::route;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, Upstream};
@@ -56,9 +56,9 @@ pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc
         revision_overrides: Default::default(),
         module: false,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
         edge: Default::default(),
-        secrets: BTreeMap::new(),
+        secrets: SortedMap::new(),
         endpoint,
     })
 }

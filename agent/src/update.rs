@@ -161,7 +161,7 @@ fn running_binary_digest() -> Result<String, UpdateError> {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, UpdateError> + Send + 'static,
 ) -> Result<T, UpdateError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| UpdateError::Failed(error.to_string()))?
+    orca_task::spawn_blocking(work).await.map_err(|error| UpdateError::Failed(error.to_string()))?
 }
 
 #[cfg(test)]

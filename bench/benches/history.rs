@@ -7,7 +7,6 @@
 #![expect(clippy::print_stdout, reason = "it prints its results")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use orca_cluster::inventory::Inventory;
 use orca_cluster::metrics::MetricRecorder;
 use orca_cluster::view::View;
 use orca_config::toml::{SourceFile, project};
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
@@ -73,8 +73,8 @@ fn main() {
 fn measure(service_count: usize, longest: MetricPeriod) -> (usize, Duration) {
     let state = cluster(service_count);
     // The leader's view also needs the sent desired states and the recent traffic, which are irrelevant here.
-    let sent = BTreeMap::new();
-    let recent = BTreeMap::new();
+    let sent = SortedMap::new();
+    let recent = SortedMap::new();
     let mut inventory = Inventory::new(START);
     let mut recorder = MetricRecorder::default();
     let mut now = START;

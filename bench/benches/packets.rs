@@ -7,7 +7,6 @@
 
 #![expect(clippy::print_stdout, reason = "the figures are the result")]
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -21,6 +20,7 @@ use aya::{Ebpf, EbpfLoader};
 use criterion::{Criterion, Throughput};
 use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, EbpfBalancer, ExposedPortConfig, Node, Protocol, XdpMode};
 use orca_ebpf::{Address, BACKENDS_MAX, DefaultFrontend, Family, FlowTuple, Plain, Port, Relay, Service};
+use orca_model::collections::{SortedMap, SortedSet};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
@@ -305,7 +305,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let config =
         Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: Vec::new(), xdp: XdpMode::Off };
     let mut kernel = EbpfBalancer::open(&config)?;
-    let nodes = BTreeSet::new();
+    let nodes = SortedSet::new();
     if let Some(failure) = kernel.apply(&ports, &nodes)?.pop() {
         return Err(failure.reason.into());
     }
@@ -326,7 +326,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
 }
 
 /// Drains or restores the second container of the first port, and returns the time to apply that change.
-fn time_change(kernel: &mut EbpfBalancer, ports: &mut [ExposedPortConfig], nodes: &BTreeSet<IpAddr>) -> Duration {
+fn time_change(kernel: &mut EbpfBalancer, ports: &mut [ExposedPortConfig], nodes: &SortedSet<IpAddr>) -> Duration {
     settle(kernel).expect("the maps exist");
     ports[0].backends[1].draining ^= true;
 
@@ -338,7 +338,7 @@ fn time_change(kernel: &mut EbpfBalancer, ports: &mut [ExposedPortConfig], nodes
 /// The bytes that the kernel accounts to the maps and programs that this process has open. Before Linux 6.4 that is only an
 /// estimate.
 fn kernel_memory() -> Result<u64> {
-    let mut objects = BTreeMap::new();
+    let mut objects = SortedMap::new();
     for entry in fs::read_dir("/proc/self/fdinfo")? {
         let info = fs::read_to_string(entry?.path())?;
         let id = info.lines().find(|line| line.starts_with("map_id:") || line.starts_with("prog_id:"));
@@ -380,7 +380,7 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
         .concat();
 
     let mut kernel = EbpfBalancer::open(&config)?;
-    if let Some(failure) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
+    if let Some(failure) = kernel.apply(&ports, &SortedSet::from(others))?.pop() {
         return Err(failure.reason.into());
     }
     settle(&mut kernel)?;

@@ -4,7 +4,6 @@
 //! `cargo bench -p orca-bench --bench planning`. Targets: a plan in 50 ms, 20,000 commands a second.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use orca_cluster::plan::{plan, route};
 use orca_cluster::view::View;
 use orca_config::toml::{SourceFile, project};
 use orca_diagnose::why::explain_failure;
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::step::Step;
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
@@ -42,8 +42,8 @@ struct World {
     index: u64,
     now: Timestamp,
     leader: Leader,
-    desired_states: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
-    last_reports: BTreeMap<NodeId, NodeReport>,
+    desired_states: SortedMap<NodeId, (DesiredStateVersion, Generation)>,
+    last_reports: SortedMap<NodeId, NodeReport>,
 }
 
 impl World {
@@ -53,8 +53,8 @@ impl World {
         let leader = Leader::new(1, Arc::new(state.clone()), START, explain_failure);
         let index = 0;
         let now = START;
-        let desired_states = BTreeMap::new();
-        let last_reports = BTreeMap::new();
+        let desired_states = SortedMap::new();
+        let last_reports = SortedMap::new();
         let mut world = World { state, index, now, leader, desired_states, last_reports };
 
         for node in 1..=NODES {
@@ -160,7 +160,7 @@ fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         start_period_ms: None,
         is_probe_unconfirmed: false,
         postgres: None,
-        runs: BTreeMap::new(),
+        runs: SortedMap::new(),
     }
 }
 
@@ -184,7 +184,7 @@ fn service_toml(number: usize, index: usize, replicas: u32) -> String {
 fn with_view(world: &World, state: &State, work: &mut dyn FnMut(View<'_>)) {
     let inventory = world.leader.inventory();
     let sent = world.leader.sent_versions();
-    work(View { state, inventory, sent_versions: sent, recent_traffic: &BTreeMap::new(), now: world.now });
+    work(View { state, inventory, sent_versions: sent, recent_traffic: &SortedMap::new(), now: world.now });
 }
 
 fn planning(criterion: &mut Criterion) {

@@ -5,7 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "printing figures is what it does")]
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -19,6 +18,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use orca_dataplane::{Body, CallResult, Config, DataPlane, Modules, Services, WhenBusy};
 use orca_logs::Logs;
+use orca_model::collections::SortedMap;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
@@ -238,13 +238,13 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         secrets: Default::default(),
         module: true,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
         endpoint: Default::default(),
     };
 
     let tables = Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).expect("a route"), name.clone())]).into(),
-        services: BTreeMap::from([(name, Arc::new(upstream))]),
+        routes: SortedMap::from([(RouteKey::try_from("*/".to_owned()).expect("a route"), name.clone())]).into(),
+        services: SortedMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     };
 

@@ -18,11 +18,11 @@
 mod remove;
 mod ssh;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
 
+use orca_model::collections::SortedMap;
 use orca_wire::Access;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{Identity, Token};
@@ -45,7 +45,7 @@ pub struct Contexts {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     #[serde(default)]
-    pub contexts: BTreeMap<String, ContextEntry>,
+    pub contexts: SortedMap<String, ContextEntry>,
     #[serde(flatten)]
     unknown: toml::Table,
 }

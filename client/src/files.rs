@@ -5,7 +5,6 @@ mod foreign;
 mod selection;
 mod source;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use orca_compose::{ImportResult, Request};
 use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::inputs::SecretUpdate;
 use orca_model::project::{DeployInputs, DeployedProject};
@@ -35,7 +35,7 @@ pub struct ProjectFiles {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
     /// The bytes of the Wasm modules, by hex SHA-256.
-    pub modules: BTreeMap<String, Vec<u8>>,
+    pub modules: SortedMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     sources: Vec<SourceFile>,
     /// Present if the project comes from Compose files.
@@ -72,10 +72,10 @@ impl std::fmt::Debug for Converted {
 
 impl ProjectFiles {
     /// A converted project with placeholders for these secrets, so that it can be planned before they are stored.
-    pub fn without_secrets(&self, names: &BTreeSet<String>) -> Result<ProjectFiles, Failure> {
+    pub fn without_secrets(&self, names: &SortedSet<String>) -> Result<ProjectFiles, Failure> {
         let services = self.projects.iter().flat_map(|project| project.services.values());
         // A placeholder is not a valid password hash, so those users are removed after parsing.
-        let hashes: BTreeSet<&str> = services.flat_map(|service| service.edge.secrets()).collect();
+        let hashes: SortedSet<&str> = services.flat_map(|service| service.edge.secrets()).collect();
 
         let mut sources = self.sources.clone();
         for source in &mut sources {
@@ -361,7 +361,7 @@ fn parse_converted(
     Ok(ProjectFiles {
         projects,
         settings,
-        modules: BTreeMap::new(),
+        modules: SortedMap::new(),
         sources,
         converted: None,
         assumed_service_file: None,

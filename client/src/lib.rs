@@ -1,6 +1,8 @@
 //! The command-line client. It parses the command line, sets up logging, runs one command and returns its exit code.
 //! The commands that need a node on this machine are delegated to a [`Host`].
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod build_marker;
 mod cli;
 pub mod commands;

@@ -1,6 +1,5 @@
 //! Reads a signed release from a web server or a directory.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use hyper::{StatusCode, Uri};
 use minisign_verify::PublicKey;
+use orca_model::collections::SortedMap;
 use orca_model::release::{self, ARCHIVE_BYTES_MAX, LIST_BYTES_MAX, Release};
 use orca_model::spec::Update;
 use orca_outbound::{Client, Limits};
@@ -34,7 +34,7 @@ pub struct Source {
     /// The Base64 text of the public key, and the parsed key.
     key: Option<(String, PublicKey)>,
     /// The files of a release that exists only in this process, by name.
-    files: BTreeMap<String, Bytes>,
+    files: SortedMap<String, Bytes>,
 }
 
 #[derive(Debug)]
@@ -66,12 +66,12 @@ impl Source {
             location,
             file,
             key: public_key(key, configured_key.as_deref())?,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
         })
     }
 
     /// `files` has [`LIST_FILE`], its signature and the archives.
-    pub fn in_memory(files: BTreeMap<String, Bytes>) -> Source {
+    pub fn in_memory(files: SortedMap<String, Bytes>) -> Source {
         Source { location: LIST_FILE.to_owned(), index: "the local release".to_owned(), file: None, key: None, files }
     }
 

@@ -10,9 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use orca_model::collections::StableSort as _;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::status::{NodeStatus, Status};
 use orca_model::version::{ClusterVersion, Requirement};
+use orca_task::SpawnBoxed as _;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, UntrustedPeer};
 use orca_wire::message::call::{self, Call};
@@ -189,7 +191,7 @@ impl Session {
             known_servers.get_or_init(|| resolved);
         };
 
-        self.discovery.lock().spawn(discover_servers);
+        self.discovery.lock().spawn_boxed(discover_servers);
     }
 
     /// For a command that only prints data: switches to a server with a quorum, or to stale reads if there is none.
@@ -217,7 +219,7 @@ impl Session {
     fn client_for_each_server(&self) -> Vec<Arc<Client>> {
         let mut addresses = self.addresses.clone();
         addresses.extend(self.servers.get().into_iter().flatten());
-        addresses.sort_unstable();
+        addresses.stable_sort();
         addresses.dedup();
 
         addresses

@@ -2,12 +2,13 @@
 //! project allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
 //! connection, so revoking a token takes effect on the next request.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::Announcement;
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::Label;
@@ -245,7 +246,7 @@ struct Window {
     /// The shared counter for sources beyond [`SOURCES_MAX`].
     untracked_failures: u32,
     /// How often each source has been refused with each message.
-    announced: BTreeMap<(IpAddr, String), u32>,
+    announced: SortedMap<(IpAddr, String), u32>,
     announced_count: u32,
 }
 

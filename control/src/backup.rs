@@ -17,7 +17,6 @@ pub mod state;
 pub mod wal;
 pub mod wal_base;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::plan::backup;
@@ -25,6 +24,7 @@ use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::{BackupBlocker, Batch};
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot, VolumeName};
+use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, OperationId, ServiceName};
@@ -75,7 +75,7 @@ pub fn discarded_progress() -> ProgressSender {
 }
 
 /// The sets of volumes that a backup or a drill works on. Fails if there is no repository or no such volume.
-async fn plan_volume_sets(core: &Core, only: Option<&ServiceName>) -> Result<Vec<BTreeSet<VolumeName>>, Refused> {
+async fn plan_volume_sets(core: &Core, only: Option<&ServiceName>) -> Result<Vec<SortedSet<VolumeName>>, Refused> {
     backup_settings(&*core.read().await?)?;
 
     let mut sets = Vec::new();

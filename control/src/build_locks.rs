@@ -1,16 +1,16 @@
 //! Lets one build of an image run at a time. Two services with the same source may be built at once, each by its own
 //! webhook and on its own node, and the two results could differ.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use parking_lot::Mutex;
 
 type ImageLock = Arc<tokio::sync::Mutex<()>>;
 
 /// The locks of the images that are being built.
 #[derive(Debug, Default)]
-pub struct BuildLocks(Mutex<BTreeMap<String, ImageLock>>);
+pub struct BuildLocks(Mutex<SortedMap<String, ImageLock>>);
 
 impl BuildLocks {
     pub fn get(&self, image: &str) -> ImageLock {

@@ -7,13 +7,13 @@ pub mod stale;
 mod state_access;
 pub mod version;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use orca_cluster::limit::ServiceSizes;
 use orca_cluster::metrics::MetricRecorder;
+use orca_model::collections::SortedMap;
 use orca_model::command::CommandDetail;
 use orca_model::event::Actor;
 use orca_model::id::{ClusterId, Generation, NodeId};
@@ -78,7 +78,7 @@ pub struct Core {
     pub disk: DiskMonitor,
     pub checkout_reader: CheckoutReader,
     /// Why the last commit status of a webhook was not reported.
-    pub commit_status_errors: Mutex<BTreeMap<TokenId, String>>,
+    pub commit_status_errors: Mutex<SortedMap<TokenId, String>>,
     pub process_id: ProcessId,
     pub unseal_key_origin: UnsealKeyOrigin,
     /// The number of changes proposed so far.

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::collections::StableSort as _;
 use orca_model::spec::gitops::GitOps;
 use orca_model::time::Timestamp;
 use orca_model::webhook::CommitRelation;
@@ -310,7 +311,7 @@ impl Mirror {
 
     async fn size(&self) -> u64 {
         let directory = self.directory.clone();
-        tokio::task::spawn_blocking(move || directory_size(&directory)).await.unwrap_or_default()
+        orca_task::spawn_blocking(move || directory_size(&directory)).await.unwrap_or_default()
     }
 
     /// The fetch command, without the arguments that select the source, and the tunnel that must run beside it.
@@ -556,7 +557,7 @@ pub async fn resolve_allowed_address(name: &str, port: u16, rules: &GitOps) -> R
     // Many servers have no IPv6 route, and Git is given only one address.
     let mut allowed: Vec<IpAddr> =
         resolved.iter().map(SocketAddr::ip).filter(|address| is_listed || is_public(*address)).collect();
-    allowed.sort_by_key(IpAddr::is_ipv6);
+    allowed.stable_sort_by_key(IpAddr::is_ipv6);
     allowed.first().copied().ok_or(GitError::PrivateAddress { host })
 }
 

@@ -30,6 +30,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use orca_task::SpawnBoxed as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -169,7 +170,7 @@ async fn serve_with_limits(
         let tls = ports.tls();
         let service = service.clone();
         let mut shutdown = connection_shutdown.clone();
-        connections.spawn(async move {
+        connections.spawn_boxed(async move {
             let shutdown_signal = async move { drop(shutdown.wait_for(Option::is_some).await) };
             let mut shutdown_signal = std::pin::pin!(shutdown_signal);
             let negotiated = tokio::select! {

@@ -1,7 +1,6 @@
 //! Runs the [`Leader`] state machine while this node is the leader, and executes its instructions. One loop handles one
 //! term at a time. Inputs that arrive between two decisions are processed as a batch.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use orca_cluster::leader::{Leader, LeaderAction};
 use orca_cluster::view::{RecentTraffic, View};
 use orca_diagnose::why::explain_failure;
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::command::Entry;
 use orca_model::desired::DesiredState;
 use orca_model::event::Actor;
@@ -18,6 +18,7 @@ use orca_model::report::waiting::WaitReason;
 use orca_model::secret::{NodeSealedValue, OpaqueBytes, SealedValue, SecretName};
 use orca_model::state::State;
 use orca_model::time::Timestamp;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealError, key_context, seal, secret_context};
 use tokio::sync::watch;
@@ -46,9 +47,9 @@ pub struct Overview {
     /// The nodes' latest reports.
     pub inventory: Arc<Inventory>,
     /// The reasons why each service cannot make progress.
-    pub waiting: Arc<BTreeMap<ServiceName, Vec<WaitReason>>>,
+    pub waiting: Arc<SortedMap<ServiceName, Vec<WaitReason>>>,
     /// The version of the desired state that was last sent to each node.
-    pub sent_versions: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
+    pub sent_versions: Arc<SortedMap<NodeId, (DesiredStateVersion, Generation)>>,
     /// Each service's traffic in the last minute.
     pub recent_traffic: Arc<dyn RecentTraffic>,
 }
@@ -62,7 +63,7 @@ impl Overview {
             inventory: Arc::new(Inventory::new(monotonic_now())),
             waiting: Arc::default(),
             sent_versions: Arc::default(),
-            recent_traffic: Arc::new(BTreeMap::new()),
+            recent_traffic: Arc::new(SortedMap::new()),
         }
     }
 
@@ -90,10 +91,10 @@ impl Overview {
 }
 
 /// The secrets sealed to one node, each with the unique nonce of its source value.
-type SealedSecrets = BTreeMap<SecretName, (OpaqueBytes, NodeSealedValue)>;
+type SealedSecrets = SortedMap<SecretName, (OpaqueBytes, NodeSealedValue)>;
 
 /// Like [`SealedSecrets`], for private keys.
-type SealedKeys = BTreeMap<KeyName, (OpaqueBytes, NodeSealedValue)>;
+type SealedKeys = SortedMap<KeyName, (OpaqueBytes, NodeSealedValue)>;
 
 /// The resources that the leader needs to execute the instructions of its state machine.
 #[derive(Debug)]
@@ -162,7 +163,7 @@ impl LeaderDriver {
         read_clock(&mut state_machine);
 
         let mut proposals = JoinSet::new();
-        let mut sealed: BTreeMap<NodeId, (SealedSecrets, SealedKeys)> = BTreeMap::new();
+        let mut sealed: SortedMap<NodeId, (SealedSecrets, SealedKeys)> = SortedMap::new();
         // Agents may have learned of the term before this loop did.
         self.handle_inbox(term, &mut state_machine);
         self.record_voters(&mut state_machine);
@@ -173,7 +174,7 @@ impl LeaderDriver {
                 match action {
                     LeaderAction::Propose(command) => {
                         let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
-                        proposals.spawn(propose(self.raft.clone(), entry));
+                        proposals.spawn_boxed(propose(self.raft.clone(), entry));
                     }
                     LeaderAction::SendDesiredState(node, desired) => {
                         let (secrets, keys) = sealed.entry(node).or_default();

@@ -111,7 +111,7 @@ impl Model {
 
         // Creating the client reads this machine's trusted certificates.
         let client =
-            tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading certificates does not panic");
+            orca_task::spawn_blocking(|| Client::new(None)).await.expect("reading certificates does not panic");
 
         let url = ai.url();
         let address: hyper::Uri = url.parse().map_err(|_| ModelError::InvalidUrl(url.clone()))?;

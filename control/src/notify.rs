@@ -211,7 +211,7 @@ fn retry_later(error: &dyn std::error::Error) -> (ExportResult, String) {
 
 pub(crate) async fn new_client() -> Client {
     // Creating the client reads the system certificates.
-    tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading files does not panic")
+    orca_task::spawn_blocking(|| Client::new(None)).await.expect("reading files does not panic")
 }
 
 /// A one-line summary of the event.

@@ -24,7 +24,6 @@ pub mod replace;
 mod suite;
 mod timer;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
@@ -37,10 +36,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::vote::leader_id_std;
 use openraft::{ChangeMembers, Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandResult, Entry, requirement};
 use orca_model::replication::LAG_MAX;
 use orca_model::state::State;
 use orca_model::version::Unsupported;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -316,12 +317,12 @@ pub struct Metrics {
     pub applied_index: Option<u64>,
     pub snapshot_index: Option<u64>,
     pub purged_index: Option<u64>,
-    pub voters: BTreeSet<RaftId>,
-    pub learners: BTreeSet<RaftId>,
+    pub voters: SortedSet<RaftId>,
+    pub learners: SortedSet<RaftId>,
     /// On the leader, the index up to which each member's log matches its own.
-    pub matched: BTreeMap<RaftId, Option<u64>>,
+    pub matched: SortedMap<RaftId, Option<u64>>,
     /// On the leader, the time since each member last responded.
-    pub since_response: BTreeMap<RaftId, Duration>,
+    pub since_response: SortedMap<RaftId, Duration>,
 }
 
 /// A handle to this node's Raft instance. Clones share the instance.
@@ -346,7 +347,7 @@ struct Inner {
     /// Stops this server if its store turns out to be an outdated copy.
     fence: Arc<Fence>,
     /// The servers whose state differed from this one's at the last comparison, with the applied index.
-    mismatches: Mutex<BTreeMap<RaftId, u64>>,
+    mismatches: Mutex<SortedMap<RaftId, u64>>,
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
 }
@@ -374,7 +375,7 @@ impl Raft {
         }
 
         // Opening reads the whole store, which can be slow.
-        let opened = tokio::task::spawn_blocking(move || Store::open(&dir)).await;
+        let opened = orca_task::spawn_blocking(move || Store::open(&dir)).await;
         let store = opened.expect("opening a store does not panic")?;
         Raft::start_on(config, store, transport).await
     }
@@ -390,7 +391,7 @@ impl Raft {
 
         let failures = store.failures();
         let fence = Arc::new(Fence::new(&config.dir));
-        let started = runtime.spawn(start_node(config, store, transport, fence.clone())).await;
+        let started = runtime.handle().spawn_boxed(start_node(config, store, transport, fence.clone())).await;
         // The task cannot be cancelled, and its panics are propagated.
         let StartedNode { id, node, store_failure, state, applied } =
             match started.expect("starting raft does not panic") {
@@ -404,8 +405,8 @@ impl Raft {
             };
 
         let (confirmed, leadership) = watch::channel(None);
-        runtime.spawn(confirm_leadership(node.clone(), confirmed));
-        runtime.spawn(timer::run(node.clone()));
+        runtime.handle().spawn_boxed(confirm_leadership(node.clone(), confirmed));
+        runtime.handle().spawn_boxed(timer::run(node.clone()));
 
         let handle = runtime.handle().clone();
         let runtime = Mutex::new(Some(runtime));
@@ -431,7 +432,9 @@ impl Raft {
         }
 
         let peer = Peer { name: first.name, address: first.address };
-        match self.inner.node.initialize(BTreeMap::from([(first.id, peer)])).await {
+        #[expect(clippy::disallowed_types, reason = "openraft requires it")]
+        let members = std::collections::BTreeMap::from([(first.id, peer)]);
+        match self.inner.node.initialize(members).await {
             Ok(()) => {}
             Err(RaftError::APIError(_)) => return Err(InitialiseError::NotEmpty),
             Err(RaftError::Fatal(fatal)) => return Err(self.convert_fatal(&fatal).into()),
@@ -653,7 +656,7 @@ impl Raft {
     /// connection's runtime; the work runs on Raft's own.
     pub async fn handle(&self, from: RaftId, request: Bytes) -> Bytes {
         let raft = self.clone();
-        let response = self.inner.handle.spawn(async move { network::serve(&raft, from, &request).await });
+        let response = self.inner.handle.spawn_boxed(async move { network::serve(&raft, from, &request).await });
         response.await.unwrap_or_else(|_stopped| network::refuse("raft has stopped")).into()
     }
 
@@ -671,7 +674,7 @@ impl Raft {
         let metrics = self.inner.node.metrics();
         let metrics = metrics.borrow_watched();
 
-        let voters: BTreeSet<RaftId> = metrics.membership_config.voter_ids().collect();
+        let voters: SortedSet<RaftId> = metrics.membership_config.voter_ids().collect();
         let nodes = metrics.membership_config.nodes().map(|(id, _)| *id);
         Metrics {
             id: metrics.id,
@@ -698,12 +701,12 @@ impl Raft {
     /// Updates a member's address and nothing else.
     pub async fn update_address(&self, member: Member) -> Result<(), MembershipError> {
         let peer = Peer { name: member.name, address: member.address };
-        self.change_members(ChangeMembers::SetNodes(BTreeMap::from([(member.id, peer)]))).await
+        self.change_members(ChangeMembers::SetNodes([(member.id, peer)].into())).await
     }
 
     /// Removes a non-voting member and stops replicating to it.
     pub async fn remove(&self, id: RaftId) -> Result<(), MembershipError> {
-        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
+        self.change_members(ChangeMembers::RemoveNodes([id].into())).await
     }
 
     async fn change_members(&self, change: ChangeMembers<RaftId, Peer>) -> Result<(), MembershipError> {
@@ -711,7 +714,7 @@ impl Raft {
     }
 
     /// Sets the voters, which must already be members. Former voters remain as learners.
-    pub async fn set_voters(&self, voters: BTreeSet<RaftId>) -> Result<(), MembershipError> {
+    pub async fn set_voters(&self, voters: SortedSet<RaftId>) -> Result<(), MembershipError> {
         let metrics = self.metrics();
         for id in voters.difference(&metrics.voters) {
             let matched = metrics.matched.get(id).copied().flatten().map_or(0, |index| index + 1);
@@ -722,7 +725,7 @@ impl Raft {
             }
         }
 
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters)).await
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters.into_iter().collect())).await
     }
 
     fn membership_result<T>(
@@ -787,7 +790,7 @@ impl Raft {
         // The only possible error is a task panic, which `fatal` has reported.
         let _ = self.inner.node.shutdown().await;
         if let Some(runtime) = take_runtime(&self.inner.runtime) {
-            let stopped = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
+            let stopped = orca_task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
             stopped.await.expect("shutting a runtime down does not panic");
         }
 
@@ -824,8 +827,10 @@ impl RestoredStore {
     pub async fn write(self, dir: &Path, member: Member) -> Result<(), RestoreStoreError> {
         let RestoredStore { state, last } = self;
         let peer = Peer { name: member.name, address: member.address };
-        let membership =
-            codec::Membership { voters: vec![BTreeSet::from([member.id])], nodes: BTreeMap::from([(member.id, peer)]) };
+        let membership = codec::Membership {
+            voters: vec![SortedSet::from([member.id])],
+            nodes: SortedMap::from([(member.id, peer)]),
+        };
         let snapshot = codec::Snapshot { last: Some(last), membership_at: Some(last), membership, state };
 
         let store = Store::open(dir)?;
@@ -881,7 +886,7 @@ async fn start_node(
 
     let network = network::Network::new(id, transport, fence);
     let addresses = network.addresses();
-    tokio::spawn(scrub_daily(store.clone()));
+    orca_task::spawn(scrub_daily(store.clone()));
 
     let node = openraft::Raft::new(id, openraft_config(&config), network, Log::new(store), machine).await.map_err(
         |error| match error.fatal() {
@@ -917,7 +922,7 @@ async fn scrub_daily(store: Store) {
         interval.tick().await;
         let store = store.clone();
         // Errors are reported as a store failure. The scrub does not panic, and this task stops with the runtime.
-        let _ = tokio::task::spawn_blocking(move || store.scrub()).await;
+        let _ = orca_task::spawn_blocking(move || store.scrub()).await;
     }
 }
 
@@ -1038,12 +1043,12 @@ fn log_index(id: &Option<RaftLogId>) -> Option<u64> {
     id.as_ref().map(|id| id.index)
 }
 
-fn matched_indexes(metrics: &RaftMetrics) -> BTreeMap<RaftId, Option<u64>> {
+fn matched_indexes(metrics: &RaftMetrics) -> SortedMap<RaftId, Option<u64>> {
     let replication = metrics.replication.iter().flatten();
     replication.map(|(id, matched)| (*id, matched.as_ref().map(|id| id.index))).collect()
 }
 
-fn time_since_response(metrics: &RaftMetrics) -> BTreeMap<RaftId, Duration> {
+fn time_since_response(metrics: &RaftMetrics) -> SortedMap<RaftId, Duration> {
     let heartbeats = metrics.heartbeat.iter().flatten();
     heartbeats.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
 }

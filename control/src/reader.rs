@@ -4,7 +4,6 @@
 
 mod job;
 
-use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write as _};
 use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus, Stdio};
@@ -14,16 +13,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use orca_compose::SeedSource;
 use orca_config::toml::EXPANDED_BYTES_MAX;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{BuildSpec, Project, Settings};
 use orca_source::Context;
 use orca_source::process_limits::{Termination, limit_cpu_time, limit_memory, lower_priority};
+use orca_task::spawn_blocking;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub use self::job::InvalidFiles;
@@ -73,20 +73,20 @@ pub struct RepositoryConfig {
     pub service_files: Vec<PathBuf>,
     pub settings: Option<Settings>,
     /// The bytes of the modules, by hex SHA-256.
-    pub modules: BTreeMap<String, Bytes>,
+    pub modules: SortedMap<String, Bytes>,
     /// Set, without any `projects`, if the repository has a Compose project that is not converted yet.
     pub compose_project_name: Option<Label>,
     /// Set if the only project is a converted Compose project.
     pub compose: Option<ComposeConversion>,
     /// The warnings of each project, once its images are built.
-    pub build_warnings: BTreeMap<Label, Vec<String>>,
+    pub build_warnings: SortedMap<Label, Vec<String>>,
 }
 
 /// What the deploy of a Compose project needs besides its services.
 #[derive(Debug)]
 pub struct ComposeConversion {
     pub inputs: DeployInputs,
-    pub seeds: BTreeMap<String, SeedSource>,
+    pub seeds: SortedMap<String, SeedSource>,
     /// Keeps the directories of the seeds on disk.
     _checkout: Arc<dyn CheckoutFiles>,
 }
@@ -137,7 +137,7 @@ impl CheckoutReader {
         let JobOutput { line, modules: mut remaining } = self.run(job, checkout).await?;
         let summary: ConfigSummary = decode_result(line).await?;
 
-        let mut modules = BTreeMap::new();
+        let mut modules = SortedMap::new();
         for (digest, size) in summary.modules {
             if size > remaining.len() {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -153,7 +153,7 @@ impl CheckoutReader {
             modules,
             compose_project_name,
             compose: None,
-            build_warnings: BTreeMap::new(),
+            build_warnings: SortedMap::new(),
         })
     }
 
@@ -172,9 +172,9 @@ impl CheckoutReader {
             projects: vec![project],
             service_files: vec![directory.join(orca_config::files::SERVICE_FILE)],
             settings: None,
-            modules: BTreeMap::new(),
+            modules: SortedMap::new(),
             compose_project_name: None,
-            build_warnings: BTreeMap::new(),
+            build_warnings: SortedMap::new(),
             compose: Some(ComposeConversion { inputs, seeds, _checkout: checkout }),
         })
     }
@@ -196,7 +196,7 @@ impl CheckoutReader {
         let process = self.process.clone();
 
         // The job continues if the caller is cancelled, because a child that is killed leaves its temporary files behind.
-        let task = tokio::spawn(async move {
+        let task = orca_task::spawn(async move {
             let output = match process {
                 ReaderProcess::Current => run_in_process(job).await,
                 ReaderProcess::Child(program) => {
@@ -292,7 +292,8 @@ fn run_limited_job() -> io::Result<()> {
     limit_memory(MEMORY_BYTES_MAX)?;
     limit_cpu_time(CPU_TIME_MAX)?;
 
-    let job: Job = serde_json::from_reader(io::stdin().lock())?;
+    // `from_reader` would compile the deserializers of the specification again for its own reader.
+    let job: Job = serde_json::from_slice(io::read_to_string(io::stdin())?.as_bytes())?;
     let mut output = BufWriter::new(io::stdout().lock());
     job.run(&mut output)?;
     output.flush()

@@ -18,6 +18,7 @@ use futures_util::FutureExt as _;
 use orca_model::command::{Command, Entry};
 use orca_model::id::ClusterId;
 use orca_model::state::State;
+use orca_task::BoxFuture;
 use orca_wire::Listener;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::CLONE_MARKER;
@@ -86,7 +87,11 @@ impl Control {
 
     /// Runs until [`Handle::shutdown`], then transfers leadership and closes. If Raft fails first, the ports stay open
     /// and another control plane can be [opened](Control::open) on them.
-    pub async fn run(self) -> Result<(), RunError> {
+    pub fn run(self) -> BoxFuture<'static, Result<(), RunError>> {
+        Box::pin(self.run_until_stopped())
+    }
+
+    async fn run_until_stopped(self) -> Result<(), RunError> {
         let Control {
             core,
             driver,

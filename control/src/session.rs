@@ -10,13 +10,13 @@ pub mod inbox;
 pub mod missing_images;
 pub mod reconnect;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use orca_cluster::inventory::Restart;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Command, Entry};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
@@ -60,9 +60,9 @@ pub struct Sessions {
 struct SessionTable {
     /// Numbers sessions, so that closing an old one is not mistaken for closing its successor.
     last_serial: u64,
-    sessions: BTreeMap<NodeId, Session>,
+    sessions: SortedMap<NodeId, Session>,
     /// The machines that were already reported for using the identity of another node.
-    reported_clones: BTreeSet<(NodeId, IpAddr)>,
+    reported_clones: SortedSet<(NodeId, IpAddr)>,
 }
 
 #[derive(Debug)]
@@ -300,7 +300,7 @@ impl AgentServer {
             leadership.mark_changed();
             states.mark_changed();
             let mut last: Option<Arc<DesiredState>> = None;
-            let mut servers = BTreeMap::new();
+            let mut servers = SortedMap::new();
             loop {
                 let message = tokio::select! {
                     biased;
@@ -414,7 +414,7 @@ impl AgentServer {
         let command = Command::MoveNode { node, address: address.to_owned() };
         let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
         let raft = self.raft.clone();
-        tokio::spawn(async move {
+        orca_task::spawn(async move {
             if let Err(error) = raft.propose(entry).await {
                 // The node reports its address again in its next session.
                 warn!(node = %name, error = error_chain(&error), "the new address of a node could not be saved");
@@ -452,7 +452,7 @@ pub fn outdated_binary_message(supported: ClusterVersion, current: ClusterVersio
 }
 
 /// `host:port` of each server.
-pub fn server_addresses(state: &State) -> BTreeMap<NodeId, String> {
+pub fn server_addresses(state: &State) -> SortedMap<NodeId, String> {
     let servers = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
     servers.map(|(id, node)| (*id, node.address.clone())).collect()
 }

@@ -12,6 +12,8 @@
 //! The store handles only indexes and [frames](frame), not openraft's types. It uses only `u64` or `u8` keys and byte
 //! values, so that no other crate's encoding becomes part of the disk format.
 
+#![expect(clippy::disallowed_types, reason = "entries are removed from the front of a large map")]
+
 pub mod blob;
 pub(crate) mod disk;
 pub mod frame;

@@ -4,8 +4,6 @@
 pub mod mover;
 pub mod relay;
 
-use std::collections::BTreeMap;
-
 use orca_cluster::operation::transfers::unlocked_volume;
 use orca_cluster::plan::backup::restore::node::{
     NodeRefusal, RestoreSubject, check_requested_node, restore_instructions, suitable_nodes,
@@ -14,6 +12,7 @@ use orca_cluster::plan::volume_move;
 use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
 use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
@@ -142,8 +141,8 @@ pub fn pull_credentials(
     core: &Core,
     state: &State,
     replicas: &[DesiredReplica],
-) -> Result<BTreeMap<SecretName, OpaqueBytes>, Refused> {
-    let mut opened = BTreeMap::new();
+) -> Result<SortedMap<SecretName, OpaqueBytes>, Refused> {
+    let mut opened = SortedMap::new();
     for name in replicas.iter().flat_map(DesiredReplica::pull_secret_names) {
         // The node reports a missing secret if it needs that secret.
         let value = core.vault.open_secret(state, name).map_err(|error| operation_failed(error_chain(&error)))?;

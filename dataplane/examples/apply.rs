@@ -3,7 +3,6 @@
 
 #![expect(clippy::print_stdout, reason = "the figures are the output")]
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use orca_dataplane::{Config, DataPlane, DecryptedSecrets, NoModules};
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::spec::{Edge, Protocol};
@@ -72,12 +72,12 @@ fn upstream(number: u64) -> Upstream {
         has_standby: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        revision_overrides: BTreeMap::new(),
+        revision_overrides: SortedMap::new(),
         edge: Edge { compress: true, ..Edge::default() },
-        secrets: BTreeMap::new(),
+        secrets: SortedMap::new(),
         module: false,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
         endpoint: Default::default(),
     }
 }

@@ -15,11 +15,11 @@
 //! others. Two more chains count the new outbound connections of each family before and after all other chains, which
 //! shows whether a firewall drops them. The tunnel and exposed ports bypass the forward hook.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 use std::{fs, io};
 
 use ipnet::{IpNet, Ipv4Net};
+use orca_model::collections::SortedSet;
 use orca_model::report::host_network::CONTAINER_IPV6_PREFIX;
 
 use crate::nftables::{self, Action, Condition, Family, Hook, Rule, Ruleset, Table};
@@ -67,8 +67,8 @@ pub struct Bridge {
 /// The devices for which Docker's IPv4 rules exist.
 #[derive(Debug, Clone, Default)]
 pub struct DockerRules {
-    filtered: BTreeSet<String>,
-    masqueraded: BTreeSet<String>,
+    filtered: SortedSet<String>,
+    masqueraded: SortedSet<String>,
 }
 
 /// The first packets of one family's connections from projects to other machines, since the table was installed.
@@ -252,11 +252,11 @@ fn list_legacy_rules(arguments: &[&str]) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn bridge_names(rules: &[Rule]) -> BTreeSet<String> {
+fn bridge_names(rules: &[Rule]) -> SortedSet<String> {
     select_bridge_names(rules.iter().flat_map(Rule::strings))
 }
 
-fn select_bridge_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
+fn select_bridge_names<'a>(names: impl Iterator<Item = &'a str>) -> SortedSet<String> {
     names.filter(|name| *name == DEFAULT_BRIDGE || name.starts_with(BRIDGE_PREFIX)).map(str::to_owned).collect()
 }
 

@@ -1,9 +1,10 @@
 //! The certificates and rules that all workers share. Most table updates only change the ready replicas of one service,
 //! so everything whose inputs are unchanged is carried over from the previous tables.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::route::{RouteKey, Tables};
 use orca_model::secret::SecretName;
@@ -67,7 +68,7 @@ fn has_custom_certificate(tables: &Tables) -> bool {
 }
 
 /// The routes of services that supply their own certificate, with the settings that determine it.
-fn custom_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &BTreeMap<String, SecretName>)> {
+fn custom_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &SortedMap<String, SecretName>)> {
     tables.routes.iter().filter_map(|(route, name)| {
         let upstream = tables.services.get(name)?;
         matches!(upstream.edge.tls, Tls::Custom { .. }).then_some((route, &upstream.edge.tls, &upstream.secrets))
@@ -102,7 +103,7 @@ pub(crate) mod tests {
         let mut upstream = empty_upstream();
         upstream.edge.compress = true;
         let services = ["web", "api"].map(|service| (name(service), Arc::new(upstream.clone())));
-        Tables { services: BTreeMap::from(services), ..Tables::default() }
+        Tables { services: SortedMap::from(services), ..Tables::default() }
     }
 
     fn change(tables: &mut Tables, service: &str, change: impl FnOnce(&mut Upstream)) {

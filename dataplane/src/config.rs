@@ -1,6 +1,5 @@
 //! The inputs of the proxy other than routing tables: start-up settings, limits and decrypted secrets.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::secret::SecretName;
 use zeroize::Zeroizing;
 
@@ -118,8 +118,8 @@ impl Default for Limits {
 #[derive(Default)]
 pub struct DecryptedSecrets {
     /// The PKCS#8 keys of the certificates in the tables, and the proxies' own keys.
-    pub keys: BTreeMap<KeyName, Zeroizing<Vec<u8>>>,
-    pub secrets: BTreeMap<SecretName, Zeroizing<String>>,
+    pub keys: SortedMap<KeyName, Zeroizing<Vec<u8>>>,
+    pub secrets: SortedMap<SecretName, Zeroizing<String>>,
 }
 
 impl fmt::Debug for DecryptedSecrets {

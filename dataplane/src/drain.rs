@@ -4,6 +4,8 @@
 //! listeners open, and only a recently started one delays the exit after they close. Recording an age costs a lock and
 //! a map entry, so ages are recorded only after the first call to [`Activity::unfinished`].
 
+#![expect(clippy::disallowed_types, reason = "the map has an entry for each draining connection")]
+
 use std::collections::BTreeMap;
 use std::ops::Add;
 use std::sync::Arc;

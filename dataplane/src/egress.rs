@@ -10,11 +10,11 @@
 //! Packets for the project's containers on other nodes never reach these rules, because the [tunnel](crate::tunnel) takes
 //! them from the container's device. The table outlives the process, so containers stay confined while Orca is stopped.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
+use orca_model::collections::SortedSet;
 
 use crate::nftables::{Action, Condition, Family, Hook, Ruleset, Table};
 
@@ -25,9 +25,9 @@ const PRIORITY: i32 = -140;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EgressRules {
     /// The source addresses of the restricted containers.
-    pub blocked: BTreeSet<Ipv4Net>,
+    pub blocked: SortedSet<Ipv4Net>,
     /// The subnets of those containers, within which they may connect.
-    pub subnets: BTreeSet<Ipv4Net>,
+    pub subnets: SortedSet<Ipv4Net>,
     /// The virtual addresses of services, if this node serves them.
     pub service_range: Option<Ipv4Net>,
 }

@@ -8,7 +8,6 @@ mod neighbours;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use netlink_packet_route::address::{
 };
 use netlink_packet_route::link::{LinkHeader, LinkMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use orca_model::collections::SortedSet;
 use orca_model::floating_address::FloatingAssignment;
 
 pub use self::neighbours::MacAddress;
@@ -145,7 +145,7 @@ pub fn remove(address: IpAddr) -> io::Result<bool> {
 }
 
 /// Drops requests for new TCP connections to these addresses. Clients repeat them, and then reach the next holder.
-pub fn pause_connections(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+pub fn pause_connections(addresses: &SortedSet<IpAddr>) -> io::Result<()> {
     let mut ruleset = Ruleset::new(pause_table());
     ruleset.add_base_chain(PAUSE_CHAIN, Hook::Prerouting, PAUSE_PRIORITY);
     for address in addresses {

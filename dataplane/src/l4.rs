@@ -30,7 +30,6 @@ pub(crate) mod tables;
 pub(crate) mod tests;
 pub(crate) mod unavailable;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -45,6 +44,7 @@ use orca_ebpf::maglev::Index;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
 use orca_ebpf::{Counts, Endpoint, Port, RELAYED_MAX, Service};
 pub use orca_ebpf::{Protocol, Reason};
+use orca_model::collections::{SortedMap, SortedSet};
 pub use orca_model::network::xdp::XdpMode;
 
 pub use self::hook::Hook;
@@ -108,13 +108,13 @@ pub struct EbpfBalancer {
     /// Whether the network has changed since [`EbpfBalancer::maintain`] last reported that.
     has_network_changed: bool,
     /// The interfaces to which this process has attached the `limit` program, or tried to.
-    rate_limited_interfaces: BTreeSet<u32>,
+    rate_limited_interfaces: SortedSet<u32>,
     applied: Option<AppliedConfig>,
     /// Whether the maps have changed since the tracked connections were last read.
     needs_cleanup: bool,
     host_flows: HostFlows,
     /// The relay targets that did not respond at the last check.
-    unresponsive: BTreeSet<RelayTarget>,
+    unresponsive: SortedSet<RelayTarget>,
     /// The number of calls of [`EbpfBalancer::maintain`], modulo [`EVICTION_PERIOD`].
     maintain_calls: u32,
 }
@@ -249,11 +249,11 @@ impl EbpfBalancer {
             network: Some(Arc::clone(&network)),
             network_changes,
             has_network_changed: false,
-            rate_limited_interfaces: BTreeSet::new(),
+            rate_limited_interfaces: SortedSet::new(),
             applied: None,
             needs_cleanup: true,
             host_flows: HostFlows::default(),
-            unresponsive: BTreeSet::new(),
+            unresponsive: SortedSet::new(),
             maintain_calls: 0,
         };
 
@@ -304,7 +304,7 @@ impl EbpfBalancer {
     pub fn apply(
         &mut self,
         exposed: &[ExposedPortConfig],
-        nodes: &BTreeSet<IpAddr>,
+        nodes: &SortedSet<IpAddr>,
     ) -> Result<Vec<UnreachableBackend>, ApplyError> {
         self.applied = None;
         let network = self.network()?;
@@ -323,9 +323,9 @@ impl EbpfBalancer {
         let new = plan::plan(&self.contents, exposed, &host, None)?;
 
         // A container must not receive packets whose replies would not be rewritten.
-        let container_devices: BTreeSet<u32> =
+        let container_devices: SortedSet<u32> =
             new.backends.values().filter(|backend| !backend.is_node()).map(|backend| backend.device).collect();
-        let attached = BTreeSet::from_iter(self.pins.devices("leave").map_err(ApplyError::Pins)?);
+        let attached = SortedSet::from_iter(self.pins.devices("leave").map_err(ApplyError::Pins)?);
         for device in container_devices.difference(&attached) {
             let name = network.devices.get(device).map(|device| device.name.clone()).unwrap_or_default();
             let leave = classifier(&mut self.programs, "leave");
@@ -365,7 +365,7 @@ impl EbpfBalancer {
             self.clean_up()?;
             self.host_flows.check(&mut self.tables, &mut self.contents)?;
 
-            let mut unresponsive = BTreeSet::new();
+            let mut unresponsive = SortedSet::new();
             for (index, target) in self.relay_targets() {
                 if self.tables.is_unresponsive(index)? {
                     unresponsive.insert(target);
@@ -393,7 +393,7 @@ impl EbpfBalancer {
     /// The path of each port of the last successful [`EbpfBalancer::apply`].
     pub fn paths(&self) -> Vec<PortPath> {
         let Some(applied) = &self.applied else { return Vec::new() };
-        let relayed: BTreeSet<_> = self.relay_targets().into_iter().map(|(_, target)| target).collect();
+        let relayed: SortedSet<_> = self.relay_targets().into_iter().map(|(_, target)| target).collect();
         let reachability = Reachability {
             unreachable_backends: &applied.unreachable_backends,
             next_hops: &applied.host.next_hops,
@@ -408,7 +408,7 @@ impl EbpfBalancer {
     /// The containers in the maps, each with its exposed port. After a restart, these are the previous process's
     /// entries.
     pub fn containers(&self) -> Vec<(u64, SocketAddr, Protocol, u16)> {
-        let ports: BTreeMap<u32, &Port> =
+        let ports: SortedMap<u32, &Port> =
             self.contents.services.iter().map(|(port, balanced_port)| (balanced_port.service.index, port)).collect();
 
         let containers = self.contents.backends.values().filter(|backend| !backend.is_node()).filter_map(|backend| {
@@ -421,7 +421,7 @@ impl EbpfBalancer {
     }
 
     pub fn counters(&self) -> Result<Vec<Counters>, MapError> {
-        let mut ports: BTreeMap<(Protocol, u16), Counts> = BTreeMap::new();
+        let mut ports: SortedMap<(Protocol, u16), Counts> = SortedMap::new();
         for (port, balanced_port) in &self.contents.services {
             let sum = ports.entry(protocol_and_port(port)).or_default();
             *sum = sum.plus(&self.tables.counts(&balanced_port.service)?);
@@ -653,8 +653,8 @@ impl EbpfBalancer {
         network: &Network,
         external: &[u32],
         exposed: &[ExposedPortConfig],
-    ) -> BTreeMap<IpAddr, NextHop> {
-        let nodes: BTreeSet<IpAddr> =
+    ) -> SortedMap<IpAddr, NextHop> {
+        let nodes: SortedSet<IpAddr> =
             exposed.iter().flat_map(|exposed| &exposed.nodes).map(|node| node.address).collect();
         nodes.into_iter().filter_map(|node| Some((node, self.next_hop(network, external, node)?))).collect()
     }
@@ -674,8 +674,8 @@ impl EbpfBalancer {
         &self,
         network: &Network,
         exposed: &[ExposedPortConfig],
-    ) -> Result<(BTreeMap<IpAddr, u32>, Vec<UnreachableBackend>), ApplyError> {
-        let known_devices: BTreeMap<_, _> =
+    ) -> Result<(SortedMap<IpAddr, u32>, Vec<UnreachableBackend>), ApplyError> {
+        let known_devices: SortedMap<_, _> =
             self.contents.backends.values().map(|entry| ((entry.id, entry.endpoint.address), entry.device)).collect();
         let known_device = |backend: &Backend| {
             let device = known_devices.get(&(backend.id, plan::from_ip(backend.address.ip())))?;
@@ -683,14 +683,14 @@ impl EbpfBalancer {
         };
 
         let backends = || exposed.iter().flat_map(|exposed| &exposed.backends);
-        let mut veths: BTreeMap<_, _> =
+        let mut veths: SortedMap<_, _> =
             backends().filter_map(|backend| Some((backend.address.ip(), known_device(backend)?))).collect();
 
-        let unknown: BTreeSet<_> =
+        let unknown: SortedSet<_> =
             backends().map(|backend| backend.address.ip()).filter(|address| !veths.contains_key(address)).collect();
         let unknown: Vec<_> = unknown.into_iter().collect();
 
-        let mut reasons = BTreeMap::new();
+        let mut reasons = SortedMap::new();
         for (address, veth) in network.find_veths(&unknown).map_err(ApplyError::Network)? {
             match veth {
                 Ok(device) => drop(veths.insert(address, device)),

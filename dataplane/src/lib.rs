@@ -4,6 +4,8 @@
 //! It receives complete [routing tables](orca_model::route::Tables) and reports traffic metrics. It makes no decisions
 //! about the cluster.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_types))]
+
 pub mod bridges;
 mod compiled;
 mod config;

@@ -5,13 +5,13 @@
 //! Credentials are never copied: no header, and nothing of the target but its path.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::log_export::Loss;
 use orca_model::time::Timestamp;
@@ -38,7 +38,7 @@ pub struct RequestBatch {
     /// The services that the requests refer to by index. `None` stands for requests without a service.
     pub services: Vec<Option<ServiceName>>,
     /// The requests that were dropped before this batch.
-    pub losses: BTreeMap<Option<ServiceName>, Loss>,
+    pub losses: SortedMap<Option<ServiceName>, Loss>,
     entries: Vec<Entry>,
     text: String,
 }
@@ -137,7 +137,7 @@ impl RequestBatch {
     }
 
     /// The losses of this batch, including all of its requests.
-    fn into_losses(mut self) -> BTreeMap<Option<ServiceName>, Loss> {
+    fn into_losses(mut self) -> SortedMap<Option<ServiceName>, Loss> {
         let mut by_index: Vec<Option<Loss>> = vec![None; self.services.len()];
         for request in self.requests() {
             let loss = Loss { lines: 1, is_count_incomplete: false, from: request.ended_at, until: request.ended_at };

@@ -5,7 +5,7 @@
 //! Callers run on any thread, so this table is shared, whereas each worker has its own. The lock is held for one
 //! selection.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use std::{fmt, io};
 
 use http::StatusCode;
 use ipnet::Ipv4Net;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{RequestSample, SampleSource, SampledRequests};
 use orca_model::report::symptoms::{Observation, Observations};
@@ -96,7 +97,7 @@ struct Shared {
     /// Observations since they were last collected.
     observations: Mutex<Observations>,
     /// The HTTP requests that did not pass through the proxy, since they were last collected.
-    samples: Mutex<BTreeMap<ReplicaId, (SampleSource, RequestSample)>>,
+    samples: Mutex<SortedMap<ReplicaId, (SampleSource, RequestSample)>>,
     /// How long a request may wait for a replica if the tables specify no limit.
     hold_time_max: Duration,
     started_at: Instant,
@@ -143,7 +144,7 @@ struct Table {
     /// The replicas on this node.
     local: HashMap<ReplicaId, LocalTarget>,
     local_unready: HashMap<ReplicaId, LocalTarget>,
-    aliases: BTreeMap<ServiceName, ServiceName>,
+    aliases: SortedMap<ServiceName, ServiceName>,
     /// The virtual addresses of services, and the container addresses that this node reaches through the tunnel.
     container_blocks: Vec<Ipv4Net>,
 }

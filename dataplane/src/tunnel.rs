@@ -10,7 +10,6 @@ mod routes;
 mod veth;
 mod wireguard;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsFd as _;
@@ -22,6 +21,7 @@ use aya::{Ebpf, Pod};
 use ipnet::Ipv4Net;
 pub use orca_ebpf::tunnel::PROBE_PORT;
 use orca_ebpf::tunnel::{self as maps, CONTAINERS_MAX, FLOWS_MAX, Flow, INTERNAL_MAX, PEERS_MAX, Settings};
+use orca_model::collections::{SortedMap, SortedSet};
 
 use self::device::Link;
 pub use self::keys::public_key;
@@ -118,7 +118,7 @@ pub struct Tunnel {
     config: Config,
     device: u32,
     /// The blocks that are routed to the device.
-    peer_blocks: BTreeSet<Ipv4Net>,
+    peer_blocks: SortedSet<Ipv4Net>,
     peers: HashMap<MapData, u32, Raw<maps::Peer>>,
     containers: HashMap<MapData, u32, Raw<maps::Container>>,
     internal_endpoints: HashMap<MapData, u64, u32>,
@@ -219,7 +219,7 @@ impl Tunnel {
         let mut tunnel = Tunnel {
             config,
             device,
-            peer_blocks: BTreeSet::new(),
+            peer_blocks: SortedSet::new(),
             peers,
             containers,
             internal_endpoints,
@@ -237,7 +237,7 @@ impl Tunnel {
     /// block is this node's or is outside the range, are left out.
     pub fn set_peers(&mut self, peers: &[Peer]) -> io::Result<()> {
         let Config { block: own_block, private_key, .. } = &self.config;
-        let mut entries = BTreeMap::new();
+        let mut entries = SortedMap::new();
         let mut usable = Vec::new();
         for peer in peers.iter().filter(|peer| self.config.is_block(peer.block) && peer.block != *own_block) {
             let Some(token) = peer.key.and_then(|key| keys::token(private_key, &key)) else { continue };
@@ -303,12 +303,12 @@ impl Tunnel {
     }
 
     /// Disconnects all other containers.
-    pub fn retain(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> io::Result<()> {
+    pub fn retain(&mut self, addresses: &SortedSet<Ipv4Addr>) -> io::Result<()> {
         self.retain_if(|address, _| addresses.contains(&address))
     }
 
     /// Replaces the local endpoints that accept TCP and UDP from other projects. Established TCP connections continue.
-    pub fn set_internal(&mut self, endpoints: &BTreeSet<SocketAddrV4>) -> io::Result<()> {
+    pub fn set_internal(&mut self, endpoints: &SortedSet<SocketAddrV4>) -> io::Result<()> {
         let entries = endpoints.iter().map(|endpoint| (maps::endpoint((*endpoint.ip()).into(), endpoint.port()), 1));
         replace_entries(&mut self.internal_endpoints, &entries.collect()).map_err(io::Error::other)
     }
@@ -386,7 +386,7 @@ fn device_error(action: &'static str) -> impl Fn(io::Error) -> Unavailable {
 /// Replaces the contents of a map. An entry that stays is never absent.
 fn replace_entries<K: Pod + Ord, V: Pod>(
     map: &mut HashMap<MapData, K, V>,
-    entries: &BTreeMap<K, V>,
+    entries: &SortedMap<K, V>,
 ) -> Result<(), MapError> {
     for key in map.keys().collect::<Result<Vec<_>, _>>()? {
         if !entries.contains_key(&key) {

@@ -56,7 +56,7 @@ impl Files for Input {
         _: &str,
         _: u64,
         _: orca_compose::EntryFilter<'_>,
-    ) -> Option<std::collections::BTreeMap<String, orca_compose::FileDigest>> {
+    ) -> Option<orca_model::collections::SortedMap<String, orca_compose::FileDigest>> {
         None
     }
 

@@ -1,6 +1,8 @@
 //! The `orca` binary: the client, the server process and the commands that manage a node on this machine. A node
 //! needs Linux, so on another system the binary is the client alone.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 #[cfg(target_os = "linux")]
 mod commands;
 #[cfg(target_os = "linux")]

@@ -11,12 +11,12 @@ pub mod clients;
 mod haproxy;
 mod pool;
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clients::{Clients, Request, http, https, tls_config_with_root};
+use orca_model::collections::SortedSet;
 use orca_test_bed::Init;
 use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
@@ -133,7 +133,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
 
     let acknowledged = writers.stop().acknowledged;
     let stored = shop.rows();
-    assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", acknowledged.difference(&stored));
+    assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", &acknowledged - &stored);
 
     assert_eq!(shop.rows_of_restored_dump(), stored);
 
@@ -224,7 +224,7 @@ impl Shop {
         }
 
         self.orca(&["status"]).assert_success().assert_stdout_contains(&[&format!("https://{SHOP}")]);
-        let nodes: BTreeSet<String> =
+        let nodes: SortedSet<String> =
             self.replicas_of("web").iter().map(|replica| replica["node"].to_string()).collect();
         assert_eq!(nodes.len(), 3, "the application reaches `db` from every node");
         self.log("deployed");
@@ -268,7 +268,7 @@ impl Shop {
     }
 
     /// Dumps the database as docs/guides/jobs.md describes, and restores the file into another database.
-    fn rows_of_restored_dump(&self) -> BTreeSet<u64> {
+    fn rows_of_restored_dump(&self) -> SortedSet<u64> {
         let dump = "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -Fc' >/root/shop.dump";
         let dumped = self.machines.run(1, &["sh", "-c", dump]).assert_success();
         assert!(dumped.stderr.contains("a replica uses the volume `data`"), "{dumped}");
@@ -279,12 +279,12 @@ impl Shop {
         self.rows_of("dumped")
     }
 
-    fn rows(&self) -> BTreeSet<u64> {
+    fn rows(&self) -> SortedSet<u64> {
         self.rows_of("postgres")
     }
 
     /// The ids in the table, read with `psql` in the database's container.
-    fn rows_of(&self, database: &str) -> BTreeSet<u64> {
+    fn rows_of(&self, database: &str) -> SortedSet<u64> {
         let selected = self
             .orca(&["exec", "shop/db", "--", "psql", "-At", "-d", database, "-c", "SELECT id FROM orders"])
             .assert_success();
@@ -292,7 +292,7 @@ impl Shop {
     }
 
     /// The ids of all replicas of the project.
-    fn replicas(&self) -> BTreeSet<String> {
+    fn replicas(&self) -> SortedSet<String> {
         let all = ["db", "web", "status", "feed"].into_iter().flat_map(|service| self.replicas_of(service));
         all.map(|replica| replica["id"].to_string()).collect()
     }

@@ -71,6 +71,7 @@ fn cluster_time_ms(node: &Node) -> Option<u64> {
 /// A stopping node's last requests may depend on connections from other nodes, for example when an application there
 /// reconnects to a database on this node.
 #[test]
+#[ignore = "full tier"]
 fn a_stopping_node_accepts_other_nodes_until_its_last_requests_have_finished() {
     /// A stopping server waits only for recent requests. Sending one this often ensures that there is always one.
     const REQUEST_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,11 +1,11 @@
 //! The command line and the HTTP API against a real server, as users and scripts use them.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use crate::support::{
@@ -202,7 +202,7 @@ fn every_command_supports_json_output() {
     let [first, second, canary] = [&first, &second, &canary].map(|file| file.to_str().unwrap());
     let env = node.directory().join("secrets.env");
     std::fs::write(&env, "A=1\nB=2\n").unwrap();
-    let mut covered = BTreeSet::new();
+    let mut covered = SortedSet::new();
 
     let planned = last_line(&run_json(&node, &mut covered, &["plan", "-f", first], ""));
     assert_eq!((&planned["type"], &planned["changes"]), (&"plan".into(), &true.into()));
@@ -355,7 +355,7 @@ fn last_line(lines: &[Value]) -> Value {
 }
 
 /// Runs a command with `--json`, validates its lines, and adds the command to `covered`.
-fn run_json(node: &Node, covered: &mut BTreeSet<String>, arguments: &[&str], input: &str) -> Vec<Value> {
+fn run_json(node: &Node, covered: &mut SortedSet<String>, arguments: &[&str], input: &str) -> Vec<Value> {
     covered.insert(arguments[0].to_owned());
     let output = node.orca_with_input(&[arguments, &["--json"]].concat(), input).assert_success();
     let lines = output.json_lines();
@@ -430,11 +430,11 @@ fn logs_are_read_filtered_and_followed() {
     });
     assert!(follow.is_running());
 
-    let replicas: BTreeSet<String> = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
+    let replicas: SortedSet<String> = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
         node.get_body("web", "/log?live-line");
         let text = follow.stdout();
         let replicas = text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned);
-        let replicas: BTreeSet<String> = replicas.collect();
+        let replicas: SortedSet<String> = replicas.collect();
         (replicas.len() == 2).then_some(replicas)
     })
     .0;
@@ -593,7 +593,7 @@ fn parse_json_lines(text: &str) -> Vec<Value> {
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn event_kinds(lines: &[Value]) -> BTreeSet<String> {
+fn event_kinds(lines: &[Value]) -> SortedSet<String> {
     lines.iter().filter_map(|line| line["kind"].as_str().map(str::to_owned)).collect()
 }
 
@@ -713,7 +713,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     eprintln!("answered {elapsed:.2?} after its start");
     let url = format!("  web                  http://localhost:{}/\n", node.proxy_address().port());
     wait_until("the URL", WAIT_TIMEOUT, || up.stdout().contains(&url));
-    wait_until("the status", WAIT_TIMEOUT, || up.stdout().contains("hello/web"));
+    wait_until("the status", WAIT_TIMEOUT, || up.stdout().contains("1 node, 1 service"));
     assert!(node.get("any", "/").unwrap().body.contains("Hello from Orca"));
 
     // A second `up` with the same data directory deploys to the first server, and prints the same URL.

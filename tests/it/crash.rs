@@ -883,6 +883,7 @@ fn two_servers_never_share_a_data_directory() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn without_an_engine_modules_run_and_containers_report_the_missing_engine() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
     let node = Node::start_with(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });

@@ -14,10 +14,10 @@ mod slow_operations;
 #[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
 mod support;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_test_bed::{Init, MachinePart};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -66,7 +66,7 @@ struct Database {
 struct Backup {
     database: usize,
     is_point_in_time: bool,
-    rows: BTreeSet<u64>,
+    rows: SortedSet<u64>,
 }
 
 /// The state of one seeded sequence of operations.
@@ -79,7 +79,7 @@ struct Run {
     databases: [Database; 2],
     /// The name of PostgreSQL's volume.
     volume: String,
-    backups: BTreeMap<String, Backup>,
+    backups: SortedMap<String, Backup>,
 }
 
 impl Operation {
@@ -119,7 +119,8 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
         }
     }
 
-    let acknowledged: Vec<BTreeSet<u64>> = run.writers.drain(..).map(|writers| writers.finish().acknowledged).collect();
+    let acknowledged: Vec<SortedSet<u64>> =
+        run.writers.drain(..).map(|writers| writers.finish().acknowledged).collect();
     for (database, rows) in run.databases.iter().zip(&acknowledged) {
         run.check_rows(*database, rows, "after the last operation");
     }
@@ -133,7 +134,7 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
 
     let backups = run.backups.len();
     let point_in_time = run.backups.values().filter(|backup| backup.is_point_in_time).count();
-    let rows: usize = acknowledged.iter().map(BTreeSet::len).sum();
+    let rows: usize = acknowledged.iter().map(SortedSet::len).sum();
     eprintln!(
         "{completed} of {count} operations completed, {rows} rows, {point_in_time} of {backups} backups point-in-time"
     );
@@ -204,7 +205,7 @@ impl Run {
             deploys: 0,
             databases: DATABASES,
             volume: "data".to_owned(),
-            backups: BTreeMap::new(),
+            backups: SortedMap::new(),
         };
         run.machines.wait_for_voters(1, NODES.len());
         run.deploy().assert_success();
@@ -288,7 +289,7 @@ impl Run {
 
     /// Remembers every backup that is listed after this action and was not before.
     fn back_up(&mut self, action: impl FnOnce(&mut Run) -> Result<(), CommandOutput>) -> Result<(), CommandOutput> {
-        let rows: Vec<BTreeSet<u64>> = self.writers.iter().map(|writers| writers.results().acknowledged).collect();
+        let rows: Vec<SortedSet<u64>> = self.writers.iter().map(|writers| writers.results().acknowledged).collect();
         let result = action(self);
         self.recover();
         for (database, rows) in rows.into_iter().enumerate() {
@@ -322,10 +323,10 @@ impl Run {
     }
 
     #[track_caller]
-    fn check_rows(&self, database: Database, expected: &BTreeSet<u64>, context: &str) {
+    fn check_rows(&self, database: Database, expected: &SortedSet<u64>, context: &str) {
         let body = http(self.machines.machine(1).address(), 80, database.host, "GET /entries")
             .unwrap_or_else(|error| panic!("{} is inconsistent {context}: {error}", database.service));
-        let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
+        let stored: SortedSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
         let lost: Vec<&u64> = expected.difference(&stored).collect();
         assert!(lost.is_empty(), "{} lacks acknowledged rows {context}: {lost:?}", database.service);
     }

@@ -1,10 +1,10 @@
 //! Deploys under load: the responses during each deploy, its outcome, and whether the impact that Orca reports matches
 //! the load generator's results.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use crate::support::{
@@ -25,7 +25,7 @@ fn version(version: &str) -> String {
 }
 
 /// Ids of the replicas that should serve.
-fn replicas(node: &Node, service: &str) -> BTreeSet<u64> {
+fn replicas(node: &Node, service: &str) -> SortedSet<u64> {
     let status = node.status(service);
     let all = status["replicas"].as_array().unwrap_or_else(|| panic!("no replicas in {status}"));
     all.iter().filter(|replica| replica["leaving"] == false).map(|replica| replica["id"].as_u64().unwrap()).collect()

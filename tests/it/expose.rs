@@ -1,9 +1,9 @@
 //! Non-HTTP ports, forwarded by the kernel. The tests use their own machine, because a port is machine-wide.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
+use orca_model::collections::SortedSet;
 use orca_test_bed::MachinePart;
 use serde_json::Value;
 
@@ -137,7 +137,7 @@ fn set_xdp(machine: &Cluster, value: &str) -> CommandOutput {
 }
 
 /// Processes of Orca that have the exposed port open.
-fn listening_pids(machine: &Cluster) -> BTreeSet<String> {
+fn listening_pids(machine: &Cluster) -> SortedSet<String> {
     let sockets = machine.run(1, &["ss", "-Hltnp", &format!("sport = :{PORT}")]).assert_success().stdout;
     sockets.split("pid=").skip(1).map(|rest| rest.split(',').next().unwrap().to_owned()).collect()
 }

@@ -2,10 +2,10 @@
 //! replica are unaffected. The suite runs one round of each; `cargo xtask faults --rounds 50` runs more and prints
 //! their figures. It also checks the diagnosis of each fault, which takes minutes.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedSet;
 use orca_test_bed::{Direction, MachinePart};
 use serde_json::Value;
 
@@ -68,7 +68,7 @@ struct Round {
 struct FaultTest {
     cluster: Cluster,
     /// Names of secrets that the cluster acknowledged.
-    acknowledged: BTreeSet<String>,
+    acknowledged: SortedSet<String>,
     write_count: u32,
 }
 
@@ -253,7 +253,7 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
         );
     }
 
-    let mut fault_test = FaultTest { cluster, acknowledged: BTreeSet::new(), write_count: 0 };
+    let mut fault_test = FaultTest { cluster, acknowledged: SortedSet::new(), write_count: 0 };
     fault_test.settle();
     let recorder = LinearizabilityRecorder::start(&fault_test.cluster, &Vec::from_iter(1..=SERVERS));
     for &fault in &faults {
@@ -271,7 +271,7 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
 
     recorder.finish();
     let stored = fault_test.cluster.json_on_host(&["secrets", "list"]);
-    let stored: BTreeSet<&str> =
+    let stored: SortedSet<&str> =
         stored["secrets"].as_array().unwrap().iter().filter_map(|secret| secret["name"].as_str()).collect();
     let lost: Vec<&String> = fault_test.acknowledged.iter().filter(|name| !stored.contains(name.as_str())).collect();
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}; there are {stored:?}");

@@ -3,11 +3,12 @@
 mod application;
 mod delivery;
 
-use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use orca_model::collections::SortedSet;
 
 use crate::support::{
     Node, NodeSetup, WAIT_TIMEOUT, module_toml, probe_module_toml, request, signal, wait_for, wait_until,
@@ -48,10 +49,10 @@ fn a_module_that_exhausts_memory_affects_neither_the_node_nor_other_modules() {
         hogs_running.store(false, Ordering::Relaxed);
         (hogs, web.join().unwrap())
     });
-    let statuses: BTreeSet<u16> = hogs.iter().map(|(status, _)| *status).collect();
+    let statuses: SortedSet<u16> = hogs.iter().map(|(status, _)| *status).collect();
 
     // 500 if a request reached its own memory limit.
-    assert!(statuses.contains(&503) && statuses.is_subset(&BTreeSet::from([500, 503])), "{statuses:?}");
+    assert!(statuses.contains(&503) && statuses.is_subset(&SortedSet::from([500, 503])), "{statuses:?}");
     let (_, page) = hogs.iter().find(|(status, _)| *status == 503).unwrap();
     assert!(page.contains("memory limit for modules is reached"), "{page}");
     assert!(served >= 100);

@@ -1,6 +1,5 @@
 //! The export of logs, events and notifications, and the Prometheus metrics.
 
-use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -8,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
+use orca_model::collections::SortedMap;
 use serde_json::Value;
 
 use crate::support::{
@@ -141,11 +141,11 @@ fn has_record(collector: &Collector, text: &str) -> bool {
     collector.records().iter().any(|record| record.text.contains(text))
 }
 
-fn label_map(pairs: [(&str, &str); 5]) -> BTreeMap<String, String> {
-    BTreeMap::from(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
+fn label_map(pairs: [(&str, &str); 5]) -> SortedMap<String, String> {
+    SortedMap::from(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
 }
 
-fn stderr_line_labels(records: Vec<LogRecord>) -> BTreeMap<String, String> {
+fn stderr_line_labels(records: Vec<LogRecord>) -> SortedMap<String, String> {
     records.into_iter().find(|record| record.text == "HELLO").unwrap().labels
 }
 
@@ -410,7 +410,7 @@ fn prometheus_reads_the_metrics_and_the_alerts() {
 fn promtool(arguments: &[&str], input: &str) -> String {
     let mut command = Command::new("promtool");
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut process = command.spawn().expect("`cargo xtask test` installs Debian's prometheus");
+    let mut process = command.spawn().expect("`cargo xtask test --full` installs Debian's prometheus");
     process.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = process.wait_with_output().unwrap();
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();

@@ -212,6 +212,7 @@ fn reusing_the_name_of_a_standby_is_unsafe() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_same_seed_gives_the_same_run() {
     let first = run_seed(42);
     let second = run_seed(42);

@@ -7,7 +7,6 @@
 mod builds;
 pub mod workstation;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -15,6 +14,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use orca_model::collections::SortedSet;
 use orca_test_bed::Init;
 use orca_tests::pebble::{self, Pebble};
 use rustls::ClientConfig;
@@ -84,7 +84,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
 
     let acknowledged = writers.stop().acknowledged;
     let rows = https(&shop.tls_config, shop.addresses()[0], API, "GET /orders").unwrap();
-    assert_eq!(rows.lines().map(|id| id.parse().unwrap()).collect::<BTreeSet<u64>>(), acknowledged);
+    assert_eq!(rows.lines().map(|id| id.parse().unwrap()).collect::<SortedSet<u64>>(), acknowledged);
 }
 
 impl Shop {
@@ -216,7 +216,7 @@ impl Shop {
 
     /// The distinct values of a field of a service's replicas.
     #[track_caller]
-    fn replicas(&self, service: &str, field: &str) -> BTreeSet<String> {
+    fn replicas(&self, service: &str, field: &str) -> SortedSet<String> {
         let status = self.machines.orca(1, &["status", &format!("shop/{service}"), "--json"]).assert_success().json();
         let replicas = status["services"][0]["replicas"].as_array().unwrap().iter();
         replicas.filter(|replica| replica["leaving"] == false).map(|replica| replica[field].to_string()).collect()

@@ -13,13 +13,13 @@ mod clients;
 #[path = "source/workstation.rs"]
 mod workstation;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::version::ClusterVersion;
 use orca_test_bed::Init;
 
@@ -60,7 +60,7 @@ fn a_project_with_volumes_and_backups_loses_no_request_and_no_row() {
 
     let addresses = NODES.map(|node| machines.machine(node).address());
     let get = |line: &str| http(addresses[0], 80, API, line).unwrap();
-    let rows = || get("GET /orders").lines().map(|id| id.parse().unwrap()).collect::<BTreeSet<u64>>();
+    let rows = || get("GET /orders").lines().map(|id| id.parse().unwrap()).collect::<SortedSet<u64>>();
     get("PUT /uploads/photo.txt?before");
     get("POST /orders/999999");
     run(&released, "backup create");

@@ -287,7 +287,7 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
     let before = node.json(&["webhooks", "list"]);
     let new = payload("myorg/infra", &origin.git(&["-C", "work", "rev-parse", "HEAD~1"]), &last);
     let valid_signature = signature(INFRA_SECRET, &new);
-    let mut counts = std::collections::BTreeMap::new();
+    let mut counts = orca_model::collections::SortedMap::new();
     for number in 0..1_000usize {
         let delivery = format!("x{number}");
         let old = &pushed[number / 8 % pushed.len()];

@@ -14,12 +14,12 @@ mod advice;
 mod query;
 mod service_file;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use orca_cluster::{copy_selection, preview};
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutPreview;
 use orca_model::command::volume::VolumeUpdate;
@@ -175,7 +175,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
             let lifetime = Duration::from_secs(seconds.parse().expect("a number of seconds"));
             let from = label("app");
             let name = label(name);
-            let images = BTreeMap::new();
+            let images = SortedMap::new();
             let schedules = false;
             let params = PreviewParams { from, name, lifetime, images, schedules };
 
@@ -190,8 +190,8 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
                         lifetime,
                         limit: PREVIEWS_MAX,
                         put,
-                        secrets: BTreeMap::new(),
-                        volumes: BTreeMap::new(),
+                        secrets: SortedMap::new(),
+                        volumes: SortedMap::new(),
                     }))
                 }
                 Err(error) => return Some(format!("refused: {error}")),

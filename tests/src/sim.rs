@@ -37,6 +37,7 @@ use orca_cluster::apply::Apply as _;
 use orca_cluster::inventory::Restart;
 use orca_cluster::leader::Leader;
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent};
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry, NewNode, requirement};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
@@ -104,7 +105,7 @@ pub struct World {
     pub default_min_healthy: Duration,
     /// When the leader is woken next. It has one timer, as in the real server: a newer time replaces an older.
     next_leader_wakeup: Option<Timestamp>,
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: SortedMap<NodeId, Node>,
     pub invariants: invariant::Tracker,
     pub counts: Counts,
     /// The event history, newest last. Printed on failure.
@@ -119,7 +120,7 @@ pub struct Node {
     /// How many milliseconds its monotonic clock is ahead of the leader's.
     clock_offset_millis: i64,
     /// The labels set by the operator.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     pub gpus: Vec<Gpu>,
     /// The newest cluster version that its binary supports.
     cluster_version_max: ClusterVersion,
@@ -146,7 +147,7 @@ pub struct Node {
     /// Its probe results. Only the `links` and `hang` workloads simulate the mesh.
     peers: Vec<PeerLink>,
     /// Its paths to its peers. Only the `hang` workload simulates the tunnel.
-    paths: BTreeMap<NodeId, PeerPath>,
+    paths: SortedMap<NodeId, PeerPath>,
     disk_full: bool,
     /// Identifies the agent's session with the leader by term and incarnation; 0 if there is no session.
     session_id: u64,
@@ -292,7 +293,7 @@ impl World {
             leader: None,
             default_min_healthy: Deploy::MIN_HEALTHY,
             next_leader_wakeup: None,
-            nodes: BTreeMap::new(),
+            nodes: SortedMap::new(),
             invariants: invariant::Tracker::default(),
             counts: Counts::default(),
             trace: Vec::new(),
@@ -316,7 +317,7 @@ impl World {
                 id,
                 name,
                 clock_offset_millis,
-                labels: BTreeMap::new(),
+                labels: SortedMap::new(),
                 gpus: Vec::new(),
                 cluster_version_max: version,
                 restarting: None,
@@ -332,7 +333,7 @@ impl World {
                 pending_tables: Arc::default(),
                 cut_off: false,
                 peers: Vec::new(),
-                paths: BTreeMap::new(),
+                paths: SortedMap::new(),
                 disk_full: false,
                 session_id: 0,
                 last_report_arrival: START,

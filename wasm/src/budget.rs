@@ -8,12 +8,13 @@
 //! order. Growth of a running instance is granted or refused immediately, because a waiting instance would hold memory
 //! that other waiters need.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::report::module_memory::{ModuleMemory, ModuleMemoryUse, RefusedMemory, ShareId};
 use orca_model::resource::Memory;
@@ -32,7 +33,7 @@ struct BudgetState {
     waiters: VecDeque<Waiter>,
     /// Bytes charged to spare instances, which are created in advance and wait for a request.
     spare_bytes: u64,
-    refused: BTreeMap<ServiceName, RefusedMemory>,
+    refused: SortedMap<ServiceName, RefusedMemory>,
     last_warned_at: Option<std::time::Instant>,
 }
 
@@ -63,7 +64,7 @@ impl Budget {
             memory: ModuleMemory::new(total),
             waiters: VecDeque::new(),
             spare_bytes: 0,
-            refused: BTreeMap::new(),
+            refused: SortedMap::new(),
             last_warned_at: None,
         })))
     }

@@ -5,7 +5,6 @@
 //! affects the code. A checksum covers both and the code. A file that fails any check is a cache miss, and the module
 //! is compiled again.
 
-use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File};
 use std::hash::{Hash, Hasher};
 use std::io::{self, Read as _, Write as _};
@@ -13,6 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use orca_model::collections::SortedSet;
 use orca_source::component::interfaces::WasiVersion;
 use parking_lot::Mutex;
 
@@ -142,7 +142,7 @@ impl Cache {
     }
 
     /// Deletes the code of modules that are no longer needed, and code compiled by another version.
-    pub(super) fn sweep(&self, desired_digests: &BTreeSet<String>) -> io::Result<()> {
+    pub(super) fn sweep(&self, desired_digests: &SortedSet<String>) -> io::Result<()> {
         module_files::sweep(&self.directory, &self.suffix(), desired_digests)
     }
 

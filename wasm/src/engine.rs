@@ -1,6 +1,6 @@
 //! Loads and caches modules, and enforces the time slices and limits of all instances.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -10,6 +10,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use ipnet::IpNet;
+use orca_model::collections::SortedSet;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::module_memory::ModuleMemoryUse;
 use orca_model::report::reason::ModuleReason;
@@ -221,7 +222,7 @@ impl Engine {
     }
 
     /// Sets the private networks in which modules may reach the hosts in their `outbound` lists.
-    pub fn allow_outbound(&self, networks: &BTreeSet<IpNet>) {
+    pub fn allow_outbound(&self, networks: &SortedSet<IpNet>) {
         self.0.allowed_networks.write().clone_from(networks);
     }
 
@@ -230,7 +231,7 @@ impl Engine {
     }
 
     /// Deletes the code of modules that are not in `desired_digests` and were not used recently.
-    pub fn sweep(&self, desired_digests: &BTreeSet<String>) -> io::Result<()> {
+    pub fn sweep(&self, desired_digests: &SortedSet<String>) -> io::Result<()> {
         self.0.cache.sweep(desired_digests)
     }
 

@@ -14,6 +14,8 @@
 //!
 //! The agent starts and stops replicas, and the proxy handles failed calls.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_types))]
+
 mod bindings;
 mod budget;
 mod cache;

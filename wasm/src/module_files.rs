@@ -2,13 +2,13 @@
 //! compiled code. Those in the desired state are always kept, so that the node can start without a control node. The most
 //! recently used others are kept for an hour, for rollbacks. A missing file is fetched and compiled again.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::desired::{DesiredState, Workload};
 
 /// Maximum bytes per directory for modules that are not in the desired state. It fits a few revisions of tens of
@@ -19,7 +19,7 @@ const UNREFERENCED_BYTES_MAX: u64 = 512 << 20;
 const UNUSED_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 /// The digests of all modules that a desired state names, and of their files.
-pub fn desired_digests(desired: &DesiredState) -> BTreeSet<String> {
+pub fn desired_digests(desired: &DesiredState) -> SortedSet<String> {
     let modules = desired.replicas.values().filter_map(|replica| match &replica.workload {
         Workload::Module(module) => Some(module),
         Workload::Container(_) => None,
@@ -52,7 +52,7 @@ pub fn unpack(archive: &[u8], directory: &Path) -> io::Result<()> {
 
 /// Removes files that are neither in `desired_digests` nor recently used. A module's file name is its digest followed
 /// by `suffix`.
-pub fn sweep(directory: &Path, suffix: &str, desired_digests: &BTreeSet<String>) -> io::Result<()> {
+pub fn sweep(directory: &Path, suffix: &str, desired_digests: &SortedSet<String>) -> io::Result<()> {
     let now = SystemTime::now();
     let mut unreferenced = Vec::new();
     let entries = match fs::read_dir(directory) {
@@ -85,7 +85,7 @@ pub fn sweep(directory: &Path, suffix: &str, desired_digests: &BTreeSet<String>)
         }
     }
 
-    unreferenced.sort();
+    unreferenced.stable_sort();
     let mut retained_bytes = 0;
     for (_, bytes, path) in unreferenced.into_iter().rev() {
         if retained_bytes + bytes > UNREFERENCED_BYTES_MAX {
@@ -124,7 +124,7 @@ mod tests {
         file.set_modified(modified).unwrap();
     }
 
-    fn file_names(directory: &Path) -> BTreeSet<String> {
+    fn file_names(directory: &Path) -> SortedSet<String> {
         let names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
         names.map(|name| name.into_string().unwrap()).collect()
     }
@@ -148,8 +148,8 @@ mod tests {
         assert_eq!(fs::read(directory.join("static/page")).unwrap(), b"");
 
         File::open(&directory).unwrap().set_modified(SystemTime::now() - 2 * UNUSED_RETENTION).unwrap();
-        sweep(parent.path(), ".files", &BTreeSet::new()).unwrap();
-        assert_eq!(file_names(parent.path()), BTreeSet::new());
+        sweep(parent.path(), ".files", &SortedSet::new()).unwrap();
+        assert_eq!(file_names(parent.path()), SortedSet::new());
     }
 
     #[test]
@@ -169,16 +169,16 @@ mod tests {
             create_sparse_file(&directory.path().join(name), mib, now - Duration::from_secs(60 * minutes_ago));
         }
 
-        sweep(directory.path(), ".wasm", &BTreeSet::from(["named".to_owned()])).unwrap();
+        sweep(directory.path(), ".wasm", &SortedSet::from(["named".to_owned()])).unwrap();
         let retained = ["named.wasm", "new.wasm", "older.wasm", "other.wasm.77.new"];
         assert_eq!(file_names(directory.path()), retained.map(str::to_owned).into());
 
         // The module was in use until now, so it is not evicted first.
-        sweep(directory.path(), ".wasm", &BTreeSet::new()).unwrap();
+        sweep(directory.path(), ".wasm", &SortedSet::new()).unwrap();
         assert_eq!(
             file_names(directory.path()),
             ["named.wasm", "new.wasm", "other.wasm.77.new"].map(str::to_owned).into()
         );
-        sweep(&directory.path().join("none"), ".wasm", &BTreeSet::new()).unwrap();
+        sweep(&directory.path().join("none"), ".wasm", &SortedSet::new()).unwrap();
     }
 }

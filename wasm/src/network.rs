@@ -8,13 +8,13 @@ mod http;
 mod pool;
 mod sockets;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use orca_dataplane::Services;
 use orca_logs::{Source, Writer};
+use orca_model::collections::SortedSet;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::outbound::is_permitted;
 use parking_lot::RwLock;
@@ -25,12 +25,12 @@ pub use self::sockets::{ConnectionHandler, ServicePorts};
 
 /// The networks in `[policy] allow_outbound`. All replicas of a node share the set, so a change applies to their next
 /// connections.
-pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
+pub(super) type AllowedNetworks = Arc<RwLock<SortedSet<IpNet>>>;
 
 /// The rules for the connections of one replica.
 pub(super) struct Access {
     /// The external hosts in the `outbound` list of the service.
-    pub(super) listed: BTreeSet<String>,
+    pub(super) listed: SortedSet<String>,
     pub(super) allowed_networks: AllowedNetworks,
     pub(super) project: Label,
     pub(super) services: Services,
@@ -95,7 +95,7 @@ fn normalize_host(host: &str) -> String {
     host.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn check_listed(list: &BTreeSet<String>, host: &str, port: u16, default_ports: &[u16]) -> Result<(), Denial> {
+fn check_listed(list: &SortedSet<String>, host: &str, port: u16, default_ports: &[u16]) -> Result<(), Denial> {
     let mut ports = listed_ports(list, host).peekable();
     if ports.peek().is_none() {
         return Err(Denial::Unlisted);
@@ -108,7 +108,7 @@ fn check_listed(list: &BTreeSet<String>, host: &str, port: u16, default_ports: &
 }
 
 /// The port, if any, of each entry that names the host. Entries look like `api.example.com` or `*.example.com:8443`.
-fn listed_ports<'a>(list: &'a BTreeSet<String>, host: &'a str) -> impl Iterator<Item = Option<u16>> + 'a {
+fn listed_ports<'a>(list: &'a SortedSet<String>, host: &'a str) -> impl Iterator<Item = Option<u16>> + 'a {
     list.iter().filter_map(move |entry| {
         let (pattern, port) = match entry.rsplit_once(':') {
             Some((pattern, port)) if !pattern.contains(':') => (pattern, port.parse().ok()),

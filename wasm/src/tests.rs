@@ -2,7 +2,6 @@ mod files;
 mod lifetime;
 mod network;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::num::NonZero;
@@ -17,6 +16,7 @@ use http::{Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 use orca_dataplane::{Body, BodyError, DataPlane, Modules, NoModules, Services, WhenBusy};
+use orca_model::collections::SortedSet;
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::resource::Memory;
@@ -136,7 +136,7 @@ fn limits() -> ModuleLimits {
         memory: Memory(32 << 20),
         timeout: Duration::from_secs(20),
         concurrency: 16,
-        outbound: BTreeSet::new(),
+        outbound: SortedSet::new(),
         host: HostLimits::DEFAULT,
     }
 }
@@ -903,16 +903,16 @@ async fn a_module_cannot_reach_unlisted_hosts_or_private_addresses() {
 async fn changing_allow_outbound_affects_running_modules_that_list_the_address() {
     let fixture = Fixture::new();
     let address = start_backend().await;
-    let listing = fixture.probe(|config| config.limits.outbound = BTreeSet::from([address.to_string()])).await;
+    let listing = fixture.probe(|config| config.limits.outbound = SortedSet::from([address.to_string()])).await;
     let other = fixture.probe(|_| {}).await;
     let path = format!("/fetch?http://{address}/stock");
     assert!(fetch(&listing, &path).await.1.contains("DestinationIpProhibited"));
 
-    fixture.engine.allow_outbound(&BTreeSet::from([address.ip().into()]));
+    fixture.engine.allow_outbound(&SortedSet::from([address.ip().into()]));
     assert_eq!(fetch(&listing, &path).await, (StatusCode::OK, "12 ropes\n".to_owned()));
     assert!(fetch(&other, &path).await.1.contains("HttpRequestDenied"));
 
-    fixture.engine.allow_outbound(&BTreeSet::new());
+    fixture.engine.allow_outbound(&SortedSet::new());
     assert!(fetch(&listing, &path).await.1.contains("DestinationIpProhibited"));
 }
 
@@ -933,10 +933,10 @@ async fn a_module_reaches_a_container_by_an_alias_but_never_by_its_address() {
 
     let module = fixture.probe(|config| {
         config.services = proxy.services();
-        config.limits.outbound = BTreeSet::from([address.to_string()]);
+        config.limits.outbound = SortedSet::from([address.to_string()]);
     });
     let module = module.await;
-    fixture.engine.allow_outbound(&BTreeSet::from([address.ip().into()]));
+    fixture.engine.allow_outbound(&SortedSet::from([address.ip().into()]));
     assert_eq!(fetch(&module, "/fetch?http://depot/stock").await.0, StatusCode::OK);
     assert!(fetch(&module, &format!("/fetch?http://{address}/stock")).await.1.contains("DestinationIpProhibited"));
     fixture.wait_for_log_line("refused: its address is in `container_cidr`").await;

@@ -3,10 +3,10 @@
 //! The list decides whether a build may run, so it errs towards too many names. Versions of BuildKit differ in the lines
 //! that they join, and a here-document can look like instructions, so every line counts as the start of one.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::str::Chars;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::image;
 
 /// Each instruction may be scanned to the end of the file, and may cause a request to the engine.
@@ -17,11 +17,11 @@ const VALUE_BYTES_MAX: usize = 4_096;
 const NESTING_MAX: usize = 16;
 
 /// The values of the arguments that `FROM` can use. [`None`] is a value that cannot be determined.
-type Variables = BTreeMap<String, Option<String>>;
+type Variables = SortedMap<String, Option<String>>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BaseImages {
-    pub names: BTreeSet<String>,
+    pub names: SortedSet<String>,
     /// The Dockerfile may read other images too.
     pub is_incomplete: bool,
 }
@@ -35,7 +35,7 @@ struct Expander<'a> {
 
 impl BaseImages {
     /// `architecture` is that of the node, as Docker spells it.
-    pub fn find(dockerfile: &str, arguments: &BTreeMap<String, String>, architecture: &str) -> BaseImages {
+    pub fn find(dockerfile: &str, arguments: &SortedMap<String, String>, architecture: &str) -> BaseImages {
         let text = dockerfile.trim_start_matches('\u{feff}');
         let mut images = BaseImages::default();
         images.scan(text, '\\', arguments, architecture);
@@ -48,9 +48,9 @@ impl BaseImages {
         images
     }
 
-    fn scan(&mut self, text: &str, escape: char, arguments: &BTreeMap<String, String>, architecture: &str) {
+    fn scan(&mut self, text: &str, escape: char, arguments: &SortedMap<String, String>, architecture: &str) {
         let mut variables = platform_variables(arguments, architecture);
-        let mut stages = BTreeSet::new();
+        let mut stages = SortedSet::new();
         let mut is_in_stage = false;
         let mut has_here_document = false;
         let mut instruction_count = 0;
@@ -84,7 +84,7 @@ impl BaseImages {
         }
     }
 
-    fn declare(&mut self, variables: &mut Variables, text: &str, escape: char, arguments: &BTreeMap<String, String>) {
+    fn declare(&mut self, variables: &mut Variables, text: &str, escape: char, arguments: &SortedMap<String, String>) {
         for word in split_words(text, escape) {
             let (name, default) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
             self.is_incomplete |= name.contains(['$', '"', '\'', escape]);
@@ -106,7 +106,7 @@ impl BaseImages {
         text: &str,
         escape: char,
         variables: &Variables,
-        stages: &BTreeSet<String>,
+        stages: &SortedSet<String>,
     ) -> Option<String> {
         let mut words = split_words(text, '\\').skip_while(|word| word.starts_with("--"));
         match Expander::expand(words.next()?, escape, variables) {
@@ -119,7 +119,7 @@ impl BaseImages {
         words.next().map(str::to_lowercase)
     }
 
-    fn add_flag_sources(&mut self, text: &str, stages: &BTreeSet<String>) {
+    fn add_flag_sources(&mut self, text: &str, stages: &SortedSet<String>) {
         for flag in split_words(text, '\\').take_while(|word| word.starts_with("--")) {
             let flag = flag.replace(['"', '\'', '\\'], "");
             let options = flag.strip_prefix("--mount=").unwrap_or(flag.trim_start_matches('-'));
@@ -191,7 +191,7 @@ impl Expander<'_> {
 }
 
 /// The arguments that BuildKit defines itself.
-fn platform_variables(arguments: &BTreeMap<String, String>, architecture: &str) -> Variables {
+fn platform_variables(arguments: &SortedMap<String, String>, architecture: &str) -> Variables {
     let platform = format!("linux/{architecture}");
     let mut variables = Variables::from([("TARGETSTAGE".to_owned(), None)]);
     for prefix in ["BUILD", "TARGET"] {
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     fn find(dockerfile: &str) -> BaseImages {
-        BaseImages::find(dockerfile, &BTreeMap::from([("GIVEN".to_owned(), "shop/api".to_owned())]), "amd64")
+        BaseImages::find(dockerfile, &SortedMap::from([("GIVEN".to_owned(), "shop/api".to_owned())]), "amd64")
     }
 
     #[test]

@@ -4,10 +4,10 @@
 //! An address that Orca assigns is recorded before the start. One that Docker assigns is known only afterwards, and may
 //! have belonged to another service, so the queries that depend on it wait for the start.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -20,9 +20,9 @@ pub struct AddressOwners(watch::Sender<Records>);
 
 #[derive(Debug, Default)]
 struct Records {
-    owners: BTreeMap<Ipv4Addr, Owner>,
+    owners: SortedMap<Ipv4Addr, Owner>,
     /// The containers that are being started, with their addresses if they are known.
-    starting: BTreeMap<ReplicaId, (ServiceName, Option<Ipv4Addr>)>,
+    starting: SortedMap<ReplicaId, (ServiceName, Option<Ipv4Addr>)>,
 }
 
 #[derive(Debug, Clone)]

@@ -4,10 +4,10 @@
 //! An assignment is stored only as the container's static address, so it lasts exactly as long as the container. This
 //! module performs no I/O.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use orca_model::collections::SortedSet;
 use orca_model::network::overlay::SUBNET_CONTAINERS_MAX;
 
 /// The last octets of the addresses that Orca assigns. The gateway is below them and Docker's range above.
@@ -27,7 +27,7 @@ pub(super) fn dynamic_range(subnet: Ipv4Net) -> Ipv4Net {
 }
 
 /// The first free address after `previous`, wrapping around; [`None`] if the subnet is full.
-pub(super) fn next(subnet: Ipv4Net, previous: Option<Ipv4Addr>, used: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+pub(super) fn next(subnet: Ipv4Net, previous: Option<Ipv4Addr>, used: &SortedSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let all = (FIRST_OCTET..=LAST_OCTET).map(|octet| host(subnet, octet));
     let later = all.clone().filter(|address| Some(*address) > previous);
     later.chain(all).find(|address| !used.contains(address))
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_released_address_is_reused_only_after_all_others() {
-        let used = BTreeSet::from([host(SUBNET, 3)]);
+        let used = SortedSet::from([host(SUBNET, 3)]);
         let first = next(SUBNET, None, &used);
         let assigned = std::iter::successors(first, |previous| next(SUBNET, Some(*previous), &used));
         let octets: Vec<u8> = assigned.take(CAPACITY.into()).map(|address| address.octets()[3]).collect();
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn a_full_subnet_does_not_overflow_into_the_range_of_docker() {
         let is_reserved = |address: &Ipv4Addr| *address == gateway(SUBNET) || dynamic_range(SUBNET).contains(address);
-        let used: BTreeSet<Ipv4Addr> = SUBNET.hosts().filter(|address| !is_reserved(address)).collect();
+        let used: SortedSet<Ipv4Addr> = SUBNET.hosts().filter(|address| !is_reserved(address)).collect();
         assert_eq!(used.len(), usize::from(CAPACITY));
         assert_eq!(next(SUBNET, Some(host(SUBNET, 9)), &used), None);
     }

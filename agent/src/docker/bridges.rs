@@ -7,7 +7,8 @@ use bollard::models::Network;
 use bollard::query_parameters::ListNetworksOptions;
 use orca_dataplane::bridges::{self, BRIDGE_PREFIX, Bridge};
 use orca_dataplane::nftables::Table;
-use tokio::task::spawn_blocking;
+use orca_model::collections::StableSort as _;
+use orca_task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -71,7 +72,7 @@ impl Docker {
 
         let listed = networks.into_iter().filter_map(|network| to_bridge(network, &self.config().cluster));
         let mut bridges: Vec<Bridge> = listed.filter(|bridge| devices.contains(&bridge.device)).collect();
-        bridges.sort();
+        bridges.stable_sort();
         Some(bridges)
     }
 }

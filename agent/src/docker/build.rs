@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bollard::query_parameters::PruneBuildOptionsBuilder;
+use orca_model::collections::StableSort as _;
 use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
 use orca_transfer::image::content_id;
@@ -51,7 +52,7 @@ impl Docker {
 
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
-        records.sort_by_key(|record| std::cmp::Reverse(record.created_at));
+        records.stable_sort_by_key(|record| std::cmp::Reverse(record.created_at));
 
         let mut freed_bytes = 0;
         for batch in records.chunks(IDS_PER_REQUEST_MAX) {

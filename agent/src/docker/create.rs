@@ -1,6 +1,6 @@
 //! Creates a container from a replica's desired state. The configuration is fixed for the lifetime of the container.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use bollard::models::{
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use orca_cluster::reconciler::ActionResult;
+use orca_model::collections::SortedSet;
 use orca_model::desired::{Container, DesiredReplica, Workload};
 use orca_model::id::{Label, ReplicaId};
 use orca_model::input::InputMode;
@@ -394,7 +395,7 @@ fn host_config(
     let options = &container.options;
     let should_drop_net_raw = !options.cap_add.contains(NET_RAW) && !options.cap_drop.contains("ALL");
     let net_raw = Some(NET_RAW).filter(|_| is_confined && should_drop_net_raw);
-    let dropped: BTreeSet<&str> = options.cap_drop.iter().map(String::as_str).chain(net_raw).collect();
+    let dropped: SortedSet<&str> = options.cap_drop.iter().map(String::as_str).chain(net_raw).collect();
     let extra_hosts = options.extra_hosts.iter().map(|(name, address)| format!("{name}:{address}"));
 
     HostConfig {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use orca_model::report::replica::Cause;
 use orca_model::resource::Memory;
+use orca_task::spawn_blocking;
 use orca_transfer::image::TransferError;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::Docker;

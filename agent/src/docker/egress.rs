@@ -4,18 +4,18 @@
 //! An address that Docker assigns is known only after the start. Until then, the rules apply to the project's whole subnet,
 //! which delays the new external connections of its other containers by one retransmission.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use bollard::models::ContainerSummary;
 use ipnet::Ipv4Net;
 use orca_dataplane::egress::EgressRules;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ReplicaId};
 use orca_model::report::replica::Cause;
+use orca_task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
@@ -41,7 +41,7 @@ pub(super) struct EgressState {
     /// `None` until this process has listed the containers. The lock is held during an update.
     installed: tokio::sync::Mutex<Option<EgressRules>>,
     /// The restricted containers that are being started.
-    starting: Mutex<BTreeSet<ReplicaId>>,
+    starting: Mutex<SortedSet<ReplicaId>>,
     service_range: Mutex<Option<Ipv4Net>>,
     sources: watch::Sender<Sources>,
 }
@@ -51,7 +51,7 @@ pub(super) struct EgressState {
 struct Sources {
     /// This process is listing the containers for the first time.
     is_loading: bool,
-    blocked: BTreeSet<Ipv4Net>,
+    blocked: SortedSet<Ipv4Net>,
 }
 
 #[derive(Debug)]
@@ -189,7 +189,7 @@ impl Docker {
             return Ok(EgressRules::default());
         }
 
-        let mut subnets: BTreeMap<Label, Vec<Ipv4Net>> = BTreeMap::new();
+        let mut subnets: SortedMap<Label, Vec<Ipv4Net>> = SortedMap::new();
         for (project, subnet) in self.project_subnets().await? {
             subnets.entry(project).or_default().push(subnet);
         }
@@ -228,8 +228,8 @@ fn restricted_container(container: ContainerSummary) -> Option<RestrictedContain
 
 fn rules_for(
     containers: &[RestrictedContainer],
-    starting: &BTreeSet<ReplicaId>,
-    subnets: &BTreeMap<Label, Vec<Ipv4Net>>,
+    starting: &SortedSet<ReplicaId>,
+    subnets: &SortedMap<Label, Vec<Ipv4Net>>,
 ) -> EgressRules {
     let mut rules = EgressRules::default();
     for container in containers {
@@ -263,7 +263,7 @@ mod tests {
     fn the_whole_subnet_is_blocked_only_while_a_container_without_a_known_address_starts() {
         let project = Label::new("shop").unwrap();
         let subnet: Ipv4Net = "172.18.0.0/16".parse().unwrap();
-        let subnets = BTreeMap::from([(project.clone(), vec![subnet])]);
+        let subnets = SortedMap::from([(project.clone(), vec![subnet])]);
         let running = Ipv4Addr::new(172, 18, 0, 2);
         let other = Ipv4Addr::new(172, 18, 0, 3);
         let containers = [
@@ -271,12 +271,12 @@ mod tests {
             RestrictedContainer { replica: ReplicaId(2), project, address: None },
         ];
 
-        let blocked = rules_for(&containers, &BTreeSet::from([ReplicaId(2)]), &subnets).blocked;
-        assert_eq!(blocked, BTreeSet::from([subnet, running.into()]));
+        let blocked = rules_for(&containers, &SortedSet::from([ReplicaId(2)]), &subnets).blocked;
+        assert_eq!(blocked, SortedSet::from([subnet, running.into()]));
         let sources = Sources { is_loading: false, blocked };
         assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), None]);
 
-        let blocked = rules_for(&containers, &BTreeSet::new(), &subnets).blocked;
+        let blocked = rules_for(&containers, &SortedSet::new(), &subnets).blocked;
         let sources = Sources { is_loading: false, blocked };
         assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), Some(false)]);
     }

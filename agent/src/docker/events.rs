@@ -10,7 +10,7 @@
 //!
 //! If the engine is unavailable when Orca starts, the containers that [still run](super::records) are reported first.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary, EventMessage};
@@ -18,6 +18,7 @@ use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt as _;
 use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited, RuntimeEvent};
 use orca_model::backoff::Backoff;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
@@ -65,9 +66,9 @@ pub enum ContainerEvent {
 pub struct Events {
     receiver: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
-    processes: watch::Receiver<BTreeMap<ReplicaId, Process>>,
+    processes: watch::Receiver<SortedMap<ReplicaId, Process>>,
     /// The start time of each process that was reported as exiting. [`None`] until a container has been reported.
-    exiting: Option<BTreeMap<ReplicaId, String>>,
+    exiting: Option<SortedMap<ReplicaId, String>>,
 }
 
 impl Events {
@@ -94,7 +95,7 @@ impl Events {
                     continue;
                 }
                 // Docker may still list an exited process as running, so its exit is reported again.
-                (ContainerEvent::Runtime(RuntimeEvent::ReplicaList(_)), exiting) => *exiting = Some(BTreeMap::new()),
+                (ContainerEvent::Runtime(RuntimeEvent::ReplicaList(_)), exiting) => *exiting = Some(SortedMap::new()),
                 (ContainerEvent::Runtime(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
                     exiting.get_or_insert_default().remove(replica);
                 }
@@ -136,18 +137,18 @@ impl Docker {
             docker: self.clone(),
             sender,
             engine: Engine::Unknown,
-            reported_exits: BTreeMap::new(),
+            reported_exits: SortedMap::new(),
             oom: OomKills::default(),
-            received_signals: BTreeMap::new(),
-            replica_by_container: BTreeMap::new(),
+            received_signals: SortedMap::new(),
+            replica_by_container: SortedMap::new(),
             records: ContainerRecords::new(self),
-            unreadable: BTreeSet::new(),
+            unreadable: SortedSet::new(),
             retry_at: Instant::now(),
             retry_backoff: RETRY_BACKOFF,
         };
         Events {
             receiver,
-            task: tokio::spawn(watcher.run()),
+            task: orca_task::spawn(watcher.run()),
             processes: self.inner.processes.subscribe(),
             exiting: None,
         }
@@ -168,15 +169,15 @@ struct EventWatcher {
     sender: mpsc::Sender<ContainerEvent>,
     engine: Engine,
     /// The last reported exit of each replica.
-    reported_exits: BTreeMap<ReplicaId, ReportedExit>,
+    reported_exits: SortedMap<ReplicaId, ReportedExit>,
     oom: OomKills,
     /// The signals that the engine has sent to each container since its start, by container ID.
-    received_signals: BTreeMap<String, BTreeSet<String>>,
+    received_signals: SortedMap<String, SortedSet<String>>,
     /// The replica of each of Orca's containers, by container ID.
-    replica_by_container: BTreeMap<String, ReplicaId>,
+    replica_by_container: SortedMap<String, ReplicaId>,
     records: ContainerRecords,
     /// The IDs of the containers that could not be inspected.
-    unreadable: BTreeSet<String>,
+    unreadable: SortedSet<String>,
     /// When the unreadable containers are inspected again.
     retry_at: Instant,
     retry_backoff: Backoff,

@@ -3,12 +3,12 @@
 //! An NVIDIA device is requested by its CDI name if the engine knows that name, and otherwise from the engine's `nvidia`
 //! driver. An AMD device needs only its device files.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use bollard::models::{DeviceMapping, DeviceRequest, HostConfig};
+use orca_model::collections::SortedSet;
 use orca_model::gpu::GpuId;
 use orca_model::report::replica::Cause;
 use orca_model::resource::GpuVendor;
@@ -24,7 +24,7 @@ const NVIDIA_CDI_KIND: &str = "nvidia.com/gpu";
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct GpuAccess {
     request: Option<DeviceRequest>,
-    files: BTreeSet<PathBuf>,
+    files: SortedSet<PathBuf>,
 }
 
 impl Docker {
@@ -42,7 +42,7 @@ impl GpuAccess {
     /// `info` is the engine's system information. It lists CDI devices from API version 1.50.
     fn for_devices(assigned: &[GpuId], host_gpus: &HostGpus, info: &Value) -> Result<GpuAccess, Cause> {
         let mut uuids = Vec::new();
-        let mut files = BTreeSet::new();
+        let mut files = SortedSet::new();
         for id in assigned {
             let Some(device) = host_gpus.devices.iter().find(|device| device.gpu.id == *id) else {
                 let detail = host_gpus.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();

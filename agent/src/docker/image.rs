@@ -8,13 +8,13 @@ mod cleanup;
 mod inspect;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::{ImageInspect, ImageSummary};
 use bollard::query_parameters::{ListImagesOptions, TagImageOptionsBuilder};
 use futures_util::future::join_all;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::image_access::{MARKER_PREFIX, is_engine_reference, is_registry_name};
 use orca_model::report::replica::Cause;
 use orca_model::spec::image::{ImageDataPaths, LocalImage, is_mutable_tag, is_rate_limit};
@@ -38,7 +38,7 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct ImageCache {
     /// Keyed by image ID. A search inspects only the images that are new since the last one.
-    identities: Mutex<BTreeMap<String, Arc<ImageIdentity>>>,
+    identities: Mutex<SortedMap<String, Arc<ImageIdentity>>>,
     sender: ImageSender,
     /// Keyed by content ID.
     downloads: WeakMap<Download>,
@@ -102,11 +102,11 @@ impl Marker {
 
 impl Docker {
     /// Resolves these names to local images, omitting names that match none.
-    pub async fn images(&self, names: &BTreeSet<String>) -> Result<BTreeMap<String, LocalImage>, Error> {
+    pub async fn images(&self, names: &SortedSet<String>) -> Result<SortedMap<String, LocalImage>, Error> {
         let mut names: Vec<&String> = names.iter().collect();
         if names.len() > CONCURRENT_INSPECTIONS {
             let local_images = self.list_images().await?;
-            let tags: BTreeSet<&str> =
+            let tags: SortedSet<&str> =
                 local_images.iter().flat_map(|image| &image.repo_tags).map(|tag| short_image_name(tag)).collect();
             names.retain(|name| {
                 !is_mutable_tag(name)
@@ -177,7 +177,7 @@ impl Docker {
 
     async fn newest_images(&self) -> Result<Vec<Arc<ImageIdentity>>, Cause> {
         let mut summaries = self.list_images().await?;
-        summaries.sort_by_key(|image| std::cmp::Reverse(image.created));
+        summaries.stable_sort_by_key(|image| std::cmp::Reverse(image.created));
         summaries.truncate(SEARCHED_IMAGES_MAX);
 
         let cache = &self.inner.images.identities;

@@ -18,9 +18,9 @@ use orca_dataplane::nftables::Ruleset;
 use orca_model::desired::Container;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
+use orca_task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 

@@ -414,7 +414,7 @@ fn command_secrets(desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> Vec<(S
 /// reach the process that holds the port.
 async fn check_port(desired: &DesiredReplica) -> Result<(), Cause> {
     let Some(port) = desired.port else { return Ok(()) };
-    let lookup = tokio::task::spawn_blocking(move || port_holder(port, Transport::Tcp, |_| false)).await;
+    let lookup = orca_task::spawn_blocking(move || port_holder(port, Transport::Tcp, |_| false)).await;
     match lookup.expect("the lookup neither panics nor is cancelled") {
         Some(by) => Err(Cause::PortTaken { port, by }),
         None => Ok(()),

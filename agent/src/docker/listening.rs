@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use orca_model::collections::StableSort as _;
 use orca_model::id::ReplicaId;
 use orca_model::spec::Transport;
 
@@ -38,7 +39,7 @@ impl Docker {
         }
 
         sockets.retain(|socket| socket.ip() != DOCKER_RESOLVER);
-        sockets.sort_unstable();
+        sockets.stable_sort();
         sockets.dedup();
         Some(sockets)
     }

@@ -8,7 +8,7 @@
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
 //! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +20,7 @@ use bollard::models::{
 };
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredReplica, network_name};
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, overlaps};
@@ -53,18 +54,18 @@ pub(super) struct NetworkSettings {
     /// The underlay addresses of the other nodes.
     peers: Vec<IpAddr>,
     /// Whether Orca's resolver serves each container service that has no port.
-    portless: BTreeMap<ServiceName, bool>,
+    portless: SortedMap<ServiceName, bool>,
     /// The service that each alias names.
-    aliases: BTreeMap<ServiceName, ServiceName>,
+    aliases: SortedMap<ServiceName, ServiceName>,
 }
 
 /// The state of subnet and address allocation. It is only an optimization, and is lost in a restart.
 #[derive(Debug, Default)]
 pub(super) struct Allocations {
     /// The most recently assigned address of each subnet.
-    latest: BTreeMap<Ipv4Net, Ipv4Addr>,
+    latest: SortedMap<Ipv4Net, Ipv4Addr>,
     /// The subnet that was unavailable for each project. It is not requested again while the project has a network.
-    refused: BTreeMap<Label, Ipv4Net>,
+    refused: SortedMap<Label, Ipv4Net>,
 }
 
 #[derive(Debug, Clone)]
@@ -279,7 +280,7 @@ impl Docker {
             subnet.contains(&address).then_some((container.created, address))
         });
         let members: Vec<_> = members.collect();
-        let used: BTreeSet<Ipv4Addr> = members.iter().map(|(_, address)| *address).collect();
+        let used: SortedSet<Ipv4Addr> = members.iter().map(|(_, address)| *address).collect();
 
         let address = match current.filter(|current| subnet.contains(current) && !used.contains(current)) {
             Some(current) => current,
@@ -412,8 +413,8 @@ impl Docker {
 
     /// The replicas that resolve only this node's services, because they were created while Orca's resolver was
     /// unavailable.
-    pub(crate) async fn replicas_without_resolver(&self) -> Result<BTreeSet<ReplicaId>, Cause> {
-        let Some(resolver) = self.dns_mode().await.resolver() else { return Ok(BTreeSet::new()) };
+    pub(crate) async fn replicas_without_resolver(&self) -> Result<SortedSet<ReplicaId>, Cause> {
+        let Some(resolver) = self.dns_mode().await.resolver() else { return Ok(SortedSet::new()) };
         Ok(self.containers_without_resolver(resolver).await?.into_iter().map(|identity| identity.replica).collect())
     }
 

@@ -4,9 +4,10 @@
 //! (containerd issue 8893). Docker then reports an ordinary SIGKILL. The kernel's host-wide count of OOM kills outlasts
 //! the cgroup, so a recent kill is attributed to a container with a memory limit that was killed, but not by Docker.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use tokio::time::Instant;
 
 use crate::host::facts::cgroup::parse_counter;
@@ -36,9 +37,9 @@ pub(super) struct OomKills {
     /// The earliest possible time of each kill that is not attributed to an exit.
     unattributed_kills: VecDeque<Instant>,
     /// Containers with an `oom` event since their start.
-    containers_with_oom_event: BTreeSet<String>,
+    containers_with_oom_event: SortedSet<String>,
     /// Containers that Docker has sent a signal since their start.
-    signalled_containers: BTreeSet<String>,
+    signalled_containers: SortedSet<String>,
 }
 
 impl OomKills {

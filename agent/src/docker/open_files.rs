@@ -9,8 +9,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use orca_model::spec::container::Ulimit;
+use orca_task::spawn_blocking;
 use serde_json::Value;
-use tokio::task::spawn_blocking;
 
 use super::{Docker, pid_namespace};
 

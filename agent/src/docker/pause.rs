@@ -7,7 +7,6 @@
 
 mod guard;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,9 +14,11 @@ use std::time::Duration;
 use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum, MountPoint};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::{join_all, try_join_all};
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use tokio::sync::{Mutex, MutexGuard, watch};
@@ -50,7 +51,7 @@ static PAUSE_LOCK: Mutex<()> = Mutex::const_new(());
 /// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
 pub(super) struct PauseState {
-    containers: BTreeMap<String, String>,
+    containers: SortedMap<String, String>,
     /// The limit of the latest pause.
     limit: Duration,
     /// This process is exiting and pauses no more containers.
@@ -127,7 +128,7 @@ impl Docker {
 
         let writers = self.writers(locations, false).await.map_err(PauseError::Engine)?;
         let (paused_by_user, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
-        let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
+        let containers: SortedMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
 
         let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
         let pause_list_path = self.pause_list_path();
@@ -206,7 +207,7 @@ impl Docker {
         let docker = self.clone();
         let container_id = id.to_owned();
         // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
-        let pausing = tokio::spawn(async move {
+        let pausing = orca_task::spawn(async move {
             let client = docker.client().map_err(|cause| cause_message(&cause))?;
             let result = client.pause_container(&container_id).await;
             let is_still_needed = docker.inner.pause_state.borrow().containers.contains_key(&container_id);
@@ -419,7 +420,7 @@ impl Docker {
         error!(why = error_chain(error), "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
-        runtime.spawn(async move {
+        runtime.spawn_boxed(async move {
             docker.resume_with_retries().await;
         });
     }

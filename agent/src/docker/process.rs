@@ -6,7 +6,6 @@
 //! Docker reports is trusted only if that process is in the container's cgroup, because the engine may run in another
 //! PID namespace. Otherwise each probe is confirmed by inspecting the container.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, ProbeFailure};
 use rustix::io::Errno;
@@ -31,7 +31,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most recent process of each replica.
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    by_replica: watch::Sender<BTreeMap<ReplicaId, Process>>,
+    by_replica: watch::Sender<SortedMap<ReplicaId, Process>>,
     /// Set once the engine's process or a container's PID has been verified. From then on, a PID that does not exist
     /// means that the process has exited.
     shares_pid_namespace: AtomicBool,
@@ -154,7 +154,7 @@ impl Processes {
 
     fn watch_exit(&self, replica: ReplicaId, state: &State) {
         if let State::Observed(pidfd) = state {
-            tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.by_replica.clone()));
+            orca_task::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.by_replica.clone()));
         }
     }
 
@@ -209,7 +209,7 @@ impl Processes {
         self.by_replica.borrow().get(&replica).filter(|process| matches!(process.state, State::Observed(_)))?.pid
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<ReplicaId, Process>> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<SortedMap<ReplicaId, Process>> {
         self.by_replica.subscribe()
     }
 }
@@ -223,7 +223,7 @@ impl Process {
 async fn notify_on_exit(
     pidfd: Arc<AsyncFd<OwnedFd>>,
     replica: ReplicaId,
-    by_replica: watch::Sender<BTreeMap<ReplicaId, Process>>,
+    by_replica: watch::Sender<SortedMap<ReplicaId, Process>>,
 ) {
     // Waiting fails only if the runtime is shutting down.
     if pidfd.readable().await.is_err() {

@@ -4,13 +4,13 @@
 //! A record is trusted only if the kernel confirms it: the process is in the container's cgroup, and its network namespace
 //! has the address. The file is in the runtime directory, which a reboot clears.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use bollard::models::ContainerInspectResponse;
 use orca_cluster::reconciler::{Condition, DiscoveredReplica};
+use orca_model::collections::SortedMap;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file;
@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug)]
 pub(super) struct ContainerRecords {
     path: PathBuf,
-    running: BTreeMap<ReplicaId, ContainerRecord>,
+    running: SortedMap<ReplicaId, ContainerRecord>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl ContainerRecords {
         let socket_hash = crc32c::crc32c(config.socket.as_os_str().as_encoded_bytes());
         let path = config.runtime_directory.join(&config.cluster).join(format!("containers-{socket_hash:08x}.json"));
 
-        ContainerRecords { path, running: BTreeMap::new() }
+        ContainerRecords { path, running: SortedMap::new() }
     }
 
     /// Records a container if it is running.

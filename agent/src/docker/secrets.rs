@@ -6,12 +6,12 @@
 //! user. Secrets are never written to disk: without a tmpfs, the operation fails. Root uses `/run`; other users use
 //! their runtime directory or `/dev/shm`.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::expansion::Budget;
 use orca_model::id::ReplicaId;
@@ -198,7 +198,7 @@ pub fn resolve(
 
 /// Named values, such as variables or headers, with secrets substituted.
 pub fn resolve_all(
-    templates: &BTreeMap<String, Template>,
+    templates: &SortedMap<String, Template>,
     desired: &DesiredReplica,
     unseal: UnsealSecret<'_>,
 ) -> Result<Vec<(String, Zeroizing<String>)>, Cause> {

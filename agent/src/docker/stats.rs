@@ -1,12 +1,12 @@
 //! Measures the memory and CPU usage of replicas. CPU usage is the difference between two samples, so the first sample
 //! has none.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bollard::models::ContainerStatsResponse;
 use bollard::query_parameters::{ListContainersOptionsBuilder, StatsOptionsBuilder};
 use futures_util::{StreamExt as _, stream};
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, ReplicaUsage};
 use orca_model::resource::{Cpu, Memory};
@@ -24,14 +24,14 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The resource usage of replicas, sampled periodically until this is dropped.
 #[derive(Debug)]
 pub struct Measurements {
-    receiver: mpsc::Receiver<BTreeMap<ReplicaId, ReplicaUsage>>,
+    receiver: mpsc::Receiver<SortedMap<ReplicaId, ReplicaUsage>>,
     task: JoinHandle<()>,
 }
 
 /// Stores the previous samples while any client is measuring.
 struct Sampler {
     docker: Docker,
-    previous: BTreeMap<ReplicaId, Sample>,
+    previous: SortedMap<ReplicaId, Sample>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,14 +47,14 @@ impl Docker {
     /// Samples immediately and then at this interval, without overlap. Unreadable containers are omitted.
     pub fn measure(&self, period: Duration) -> Measurements {
         let (sender, receiver) = mpsc::channel(1);
-        let sampler = Sampler { docker: self.clone(), previous: BTreeMap::new() };
-        Measurements { receiver, task: tokio::spawn(sampler.run(period, sender)) }
+        let sampler = Sampler { docker: self.clone(), previous: SortedMap::new() };
+        Measurements { receiver, task: orca_task::spawn(sampler.run(period, sender)) }
     }
 }
 
 impl Measurements {
     /// Waits for the next sample of each running replica's usage. Cancel-safe.
-    pub async fn next(&mut self) -> BTreeMap<ReplicaId, ReplicaUsage> {
+    pub async fn next(&mut self) -> SortedMap<ReplicaId, ReplicaUsage> {
         match self.receiver.recv().await {
             Some(usage) => usage,
             // The task exits only by panicking, so no more samples will arrive.
@@ -70,7 +70,7 @@ impl Drop for Measurements {
 }
 
 impl Sampler {
-    async fn run(mut self, period: Duration, sender: mpsc::Sender<BTreeMap<ReplicaId, ReplicaUsage>>) {
+    async fn run(mut self, period: Duration, sender: mpsc::Sender<SortedMap<ReplicaId, ReplicaUsage>>) {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -83,7 +83,7 @@ impl Sampler {
         }
     }
 
-    async fn read(&mut self) -> Result<BTreeMap<ReplicaId, ReplicaUsage>, Cause> {
+    async fn read(&mut self) -> Result<SortedMap<ReplicaId, ReplicaUsage>, Cause> {
         let filters = std::collections::HashMap::from([
             ("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)]),
             ("status", vec!["running".to_owned()]),
@@ -105,7 +105,7 @@ impl Sampler {
             Some((replica, Sample::from_response(&response?.ok()?)?))
         });
         let samples: Vec<Option<(ReplicaId, Sample)>> = samples.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
-        let samples: BTreeMap<ReplicaId, Sample> = samples.into_iter().flatten().collect();
+        let samples: SortedMap<ReplicaId, Sample> = samples.into_iter().flatten().collect();
 
         let usage =
             samples.iter().map(|(replica, sample)| (*replica, sample.usage(self.previous.get(replica)))).collect();

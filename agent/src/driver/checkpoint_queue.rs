@@ -7,8 +7,8 @@
 use orca_cluster::reconciler::checkpoint_for_next_boot;
 use orca_model::desired::DesiredState;
 use orca_model::route::Tables;
+use orca_task::BlockingTask;
 use orca_wire::cause::error_chain;
-use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
 use tracing::{error, info};
 
@@ -37,7 +37,7 @@ pub struct CheckpointQueue {
 struct PendingWrite {
     desired: DesiredState,
     started_at: Instant,
-    task: JoinHandle<(CheckpointWriter, Result<(), CheckpointError>)>,
+    task: BlockingTask<(CheckpointWriter, Result<(), CheckpointError>)>,
 }
 
 impl CheckpointQueue {
@@ -93,7 +93,7 @@ impl CheckpointQueue {
                         Some(tables) => checkpoint_for_next_boot(&desired, tables),
                         None => desired.clone(),
                     };
-                    let task = tokio::task::spawn_blocking(move || {
+                    let task = orca_task::spawn_blocking(move || {
                         let result = writer.write(&to_write);
                         (writer, result)
                     });

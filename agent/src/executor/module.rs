@@ -1,6 +1,5 @@
 //! The actions for Wasm modules: fetches and compiles them, unpacks their files, and starts their replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use orca_cluster::reconciler::{ActionId, ActionResult, Secrets};
 use orca_dataplane::Services;
 use orca_logs::Source;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredModule, DesiredReplica};
 use orca_model::id::ReplicaId;
 use orca_model::report::module_memory::ModuleMemoryUse;
@@ -41,9 +41,9 @@ const TRANSFERS_MAX: usize = 2;
 
 pub(super) struct ModuleState {
     /// The compiled module of each desired replica.
-    components: Mutex<BTreeMap<ReplicaId, orca_wasm::Component>>,
+    components: Mutex<SortedMap<ReplicaId, orca_wasm::Component>>,
     /// The digest that each action is loading, and the progress of its compilation.
-    loads: Mutex<BTreeMap<ActionId, (String, Option<PullProgress>)>>,
+    loads: Mutex<SortedMap<ActionId, (String, Option<PullProgress>)>>,
     /// Replicas of one module request it concurrently: one fetches it, and the others use the local copy.
     fetch_locks: KeyedLock,
     /// Limits module transfers, because each holds the whole module in memory.
@@ -105,7 +105,7 @@ impl Executor {
     }
 
     /// The usage of each module replica since the previous call, which was at `previous`.
-    pub fn module_usage(&self, previous: Instant) -> BTreeMap<ReplicaId, ReplicaUsage> {
+    pub fn module_usage(&self, previous: Instant) -> SortedMap<ReplicaId, ReplicaUsage> {
         let modules = self.config.replicas.all();
         modules.iter().map(|module| (module.replica(), module.take_usage_sample().to_usage(previous))).collect()
     }
@@ -254,9 +254,9 @@ impl Executor {
     }
 
     /// Deletes the files of modules that are no longer in the desired state.
-    pub fn sweep_modules(self: &Arc<Executor>, desired_digests: BTreeSet<String>) {
+    pub fn sweep_modules(self: &Arc<Executor>, desired_digests: SortedSet<String>) {
         let executor = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
+        orca_task::spawn_blocking(move || {
             let swept = module_files::sweep(&executor.config.module_directory, MODULE_SUFFIX, &desired_digests)
                 .and_then(|()| module_files::sweep(&executor.files_directory(), FILES_SUFFIX, &desired_digests));
             if let Err(error) = swept.and_then(|()| executor.config.wasm.sweep(&desired_digests)) {

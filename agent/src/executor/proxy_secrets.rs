@@ -1,12 +1,12 @@
 //! Keeps the decrypted keys and secrets of the proxy between table updates. Decrypting one costs a key exchange, and
 //! the leader sends the same ciphertext until the value changes, so only new ciphertexts are decrypted.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use orca_cluster::reconciler::{Keys, Secrets};
 use orca_dataplane::DecryptedSecrets;
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedSet;
 use orca_model::secret::{NodeSealedValue, SecretName};
 use zeroize::Zeroizing;
 
@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 #[derive(Default, PartialEq)]
 pub struct SealedValues {
     /// The secrets that the tables refer to.
-    pub names: BTreeSet<SecretName>,
+    pub names: SortedSet<SecretName>,
     pub secrets: Arc<Secrets>,
     pub keys: Arc<Keys>,
 }

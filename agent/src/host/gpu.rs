@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{env, fs, io};
 
+use orca_model::collections::StableSort as _;
 use orca_model::gpu::{Gpu, GpuId};
 use orca_model::resource::{GpuVendor, Memory};
 use tokio::process::Command;
@@ -55,7 +56,7 @@ pub async fn monitor(sender: watch::Sender<HostGpus>) {
 pub async fn discover() -> HostGpus {
     let mut gpus = discover_nvidia().await;
     // Reading a suspended device's attributes may block until it has resumed.
-    let amd_gpus = tokio::task::spawn_blocking(|| discover_amd(Path::new("/"))).await.unwrap_or_default();
+    let amd_gpus = orca_task::spawn_blocking(|| discover_amd(Path::new("/"))).await.unwrap_or_default();
     gpus.devices.extend(amd_gpus.devices);
     HostGpus { devices: gpus.devices, error: gpus.error.or(amd_gpus.error) }
 }
@@ -121,7 +122,7 @@ fn parse_nvidia_device(line: &str) -> Option<Gpu> {
 fn discover_amd(root: &Path) -> HostGpus {
     let entries = fs::read_dir(root.join("sys/class/drm")).into_iter().flatten().flatten();
     let mut devices: Vec<HostGpu> = entries.filter_map(|entry| read_amd_device(&entry.path())).collect();
-    devices.sort_by(|a, b| a.gpu.id.cmp(&b.gpu.id));
+    devices.stable_sort_by(|a, b| a.gpu.id.cmp(&b.gpu.id));
 
     if !devices.is_empty() && !root.join(KFD.trim_start_matches('/')).exists() {
         let error = format!("AMD GPUs need {KFD}, which does not exist; install AMD's compute driver");

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use orca_model::collections::StableSort as _;
 use orca_model::spec::outbound::is_public;
 use orca_model::time::Timestamp;
 
@@ -53,7 +54,7 @@ fn select(text: &str, read_routes: impl FnOnce() -> Vec<Route>) -> Vec<IpAddr> {
 
     let routes = read_routes();
     entries.retain(|entry| routes.iter().any(|route| route.is_default() && route.device == entry.device));
-    entries.sort_by_key(|entry| (entry.flags & PERMANENT_FLAG == 0, entry.address));
+    entries.stable_sort_by_key(|entry| (entry.flags & PERMANENT_FLAG == 0, entry.address));
     entries.iter().take(ADDRESSES_MAX).map(|entry| entry.address).collect()
 }
 

@@ -5,7 +5,6 @@
 
 mod firewalls;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use std::{fs, io};
@@ -14,6 +13,7 @@ use ipnet::Ipv4Net;
 use orca_dataplane::bridges::{self, BRIDGE_PREFIX, Bridge, DEFAULT_BRIDGE, DockerRules, OutboundCounts};
 use orca_dataplane::netlink;
 use orca_dataplane::nftables::{self, Ruleset, Table};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::report::host_network::{HostNetwork, Repair, RepairSubject};
 use orca_model::time::Timestamp;
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ pub struct HostState {
 #[derive(Debug, Default)]
 struct Tables {
     /// In the order of their names, so `internet = false` is enforced again before masquerading returns.
-    installed: BTreeMap<Table, Ruleset>,
+    installed: SortedMap<Table, Ruleset>,
     /// `None` until Docker has listed them. The table of the previous process stays until then.
     bridges: Option<(Table, Vec<Bridge>)>,
     outbound: OutboundMonitor,
@@ -175,7 +175,7 @@ impl Tables {
 }
 
 /// The devices in this network namespace that are named like Docker's bridges.
-pub fn bridge_devices() -> BTreeSet<String> {
+pub fn bridge_devices() -> SortedSet<String> {
     let statistics = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
     let names = statistics.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
 

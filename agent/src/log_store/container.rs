@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use orca_logs::{Batch, Logs, Source, Writer};
 use orca_model::id::{ReplicaId, ServiceName};
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
 

@@ -1,7 +1,6 @@
 //! Carries the proxy's requests and Orca's own log lines to the store. They come from threads that must never wait for a
 //! disk, so one thread writes them, and the excess of a bounded queue is dropped and counted.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::{io, thread};
 
 use orca_dataplane::{RequestBatch, RequestSink};
 use orca_logs::{Batch, LogName, Logs, Request, Source, Writer};
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::report::log_export::Loss;
 use orca_model::time::Timestamp;
@@ -55,7 +55,7 @@ enum Message {
 #[derive(Debug)]
 struct RequestWriter {
     logs: Logs,
-    writers: BTreeMap<Option<ServiceName>, Writer>,
+    writers: SortedMap<Option<ServiceName>, Writer>,
     /// The last client and its address as text, which is slow to format.
     client: (Option<IpAddr>, String),
 }
@@ -112,7 +112,7 @@ impl LogQueue {
 
     fn run(&self, receiver: &Receiver<Message>, logs: Logs) {
         let node_log = logs.process_writer(LogName::Node);
-        let mut requests = RequestWriter { logs, writers: BTreeMap::new(), client: (None, String::new()) };
+        let mut requests = RequestWriter { logs, writers: SortedMap::new(), client: (None, String::new()) };
 
         for message in receiver {
             match message {

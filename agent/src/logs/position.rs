@@ -1,9 +1,9 @@
 //! Stores the export position of each collector and replica on disk.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::log_export::{ExportPosition, Loss};
 use orca_model::spec::observability::Collector as Protocol;
@@ -18,12 +18,12 @@ pub struct Progress {
     /// When the export was enabled. Earlier lines are not exported.
     pub since: Timestamp,
     /// The service of each replica that may still have unexported lines.
-    pub services: BTreeMap<ReplicaId, ServiceName>,
+    pub services: SortedMap<ReplicaId, ServiceName>,
     /// The position that each collector has reached in each replica's log, by [`collector_key`].
-    pub collectors: BTreeMap<String, BTreeMap<ReplicaId, ExportPosition>>,
+    pub collectors: SortedMap<String, SortedMap<ReplicaId, ExportPosition>>,
     /// Each collector's losses that have not been reported to it yet.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub losses: BTreeMap<String, Loss>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub losses: SortedMap<String, Loss>,
 }
 
 pub fn collector_key(protocol: Protocol, address: &str) -> String {
@@ -35,13 +35,13 @@ pub fn collector_key(protocol: Protocol, address: &str) -> String {
 
 impl Progress {
     fn starting_now() -> Progress {
-        Progress { since: now(), services: BTreeMap::new(), collectors: BTreeMap::new(), losses: BTreeMap::new() }
+        Progress { since: now(), services: SortedMap::new(), collectors: SortedMap::new(), losses: SortedMap::new() }
     }
 
     pub fn positions_of(
         &self,
         (protocol, address): &(Protocol, String),
-    ) -> Option<&BTreeMap<ReplicaId, ExportPosition>> {
+    ) -> Option<&SortedMap<ReplicaId, ExportPosition>> {
         self.collectors.get(&collector_key(*protocol, address))
     }
 
@@ -80,7 +80,7 @@ impl Store {
         let text = serde_json::to_vec(progress).expect("maps of numbers can be written");
         let path = self.0.clone();
 
-        let written = tokio::task::spawn_blocking(move || orca_files::replace(&path, orca_files::PRIVATE, &text)).await;
+        let written = orca_task::spawn_blocking(move || orca_files::replace(&path, orca_files::PRIVATE, &text)).await;
         if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
             warn!(%error, file = %self.0.display(), "cannot save the log export position; lines may be sent twice after a restart");
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use orca_dataplane::mesh::{Lease, RESTART_WAIT_MAX};
 use orca_model::id::NodeId;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::message::mesh::Notice;
@@ -192,7 +193,7 @@ impl MeshPeer {
         if !state.is_dialing && state.failed_attempt.as_ref().is_none_or(|attempt| now >= attempt.retry_at) {
             state.is_dialing = true;
             // Dial on the mesh runtime, because a connection's I/O task stays on the runtime where it started.
-            open_endpoint.runtime.spawn(Arc::clone(self).dial(open_endpoint.clone(), state.address));
+            open_endpoint.runtime.spawn_boxed(Arc::clone(self).dial(open_endpoint.clone(), state.address));
         }
     }
 
@@ -230,7 +231,7 @@ impl MeshPeer {
                 if state.lease.is_revoked() {
                     state.lease = Lease::default();
                 }
-                open_endpoint.runtime.spawn(monitor_connection(Arc::clone(&self), connection));
+                open_endpoint.runtime.spawn_boxed(monitor_connection(Arc::clone(&self), connection));
             }
             Err(error) => {
                 debug!(%address, why = error_chain(&error), "a peer is unreachable");

@@ -4,9 +4,9 @@
 //! connection: a failed probe must not close a WebSocket, nor make a request fail without an attempt. The peer's mesh
 //! thread sends the response, so a frozen process is unreachable although its kernel is running.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 use orca_wire::cause::error_chain;
@@ -36,14 +36,14 @@ const PROBES_PER_CONNECTION: u32 = 128;
 /// The peers to probe and the results. A handle; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Probes {
-    targets: watch::Sender<BTreeMap<NodeId, Route>>,
+    targets: watch::Sender<SortedMap<NodeId, Route>>,
     /// Sorted by node.
     links: watch::Sender<Vec<PeerLink>>,
 }
 
 impl Probes {
     /// Probes exactly these peers from now on.
-    pub fn set_targets(&self, targets: &BTreeMap<NodeId, Route>) {
+    pub fn set_targets(&self, targets: &SortedMap<NodeId, Route>) {
         if *self.targets.borrow() != *targets {
             self.targets.send_replace(targets.clone());
         }
@@ -56,7 +56,7 @@ impl Probes {
     /// Keeps one task for each target, until the mesh thread ends. Each successful probe calls `on_response`.
     pub async fn run(self, endpoint: Endpoint, local_port: u16, on_response: impl Fn(NodeId) + Clone + Send + 'static) {
         let mut changes = self.targets.subscribe();
-        let mut tasks: BTreeMap<(NodeId, Route), JoinHandle<()>> = BTreeMap::new();
+        let mut tasks: SortedMap<(NodeId, Route), JoinHandle<()>> = SortedMap::new();
         loop {
             let targets = changes.borrow_and_update().clone();
             tasks.retain(|(node, route), task| {
@@ -83,7 +83,7 @@ impl Probes {
 
             for (node, route) in targets {
                 tasks.entry((node, route)).or_insert_with(|| {
-                    tokio::spawn(self.clone().monitor(endpoint.clone(), node, route, on_response.clone()))
+                    orca_task::spawn(self.clone().monitor(endpoint.clone(), node, route, on_response.clone()))
                 });
             }
 

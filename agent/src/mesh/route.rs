@@ -4,10 +4,10 @@
 //! public address, or only at the source address of its probes. The mesh dials and accepts on one socket, so a new
 //! connection to that source passes the peer's router as a response would, and the probes keep the mapping alive.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::network::nat::NatPeer;
 use orca_model::route::Tables;
@@ -47,7 +47,7 @@ pub struct Source {
 
 #[derive(Debug, Default)]
 pub struct Routes {
-    peers: BTreeMap<NodeId, PeerRoute>,
+    peers: SortedMap<NodeId, PeerRoute>,
 }
 
 #[derive(Debug)]
@@ -141,12 +141,12 @@ impl Routes {
         selected.or(Some(Route { address: peer.advertised, relay: None }))
     }
 
-    pub fn routes(&self) -> BTreeMap<NodeId, Route> {
+    pub fn routes(&self) -> SortedMap<NodeId, Route> {
         self.peers.keys().filter_map(|node| Some((*node, self.route(*node)?))).collect()
     }
 
     /// The candidates of each peer behind NAT.
-    pub fn candidates(&self) -> BTreeSet<Candidates> {
+    pub fn candidates(&self) -> SortedSet<Candidates> {
         self.peers.iter().filter_map(|(node, peer)| peer.candidates(*node)).collect()
     }
 }
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(routes.route_through(AGENT), None);
         assert!(!routes.is_pending(AGENT, Timestamp(0)));
 
-        routes.apply(&Tables { nat_peers: BTreeMap::new(), ..tables(11) }, Timestamp(0));
+        routes.apply(&Tables { nat_peers: SortedMap::new(), ..tables(11) }, Timestamp(0));
         assert_eq!(routes.route(AGENT), Some(Route { address: address(2), relay: None }));
     }
 }

@@ -2,12 +2,13 @@
 //! concurrently, the preferred ones with a head start, and the first that responds is selected. A direct route is kept
 //! while it works; a relayed one is replaced as soon as a direct one is found.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::report::peers::LinkStatus;
+use orca_task::SpawnBoxed as _;
 use orca_wire::Endpoint;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -28,7 +29,7 @@ const DIRECT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Keeps one task for each peer behind NAT, until the mesh thread ends. New candidates restart the task.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
     let mut changes = shared.routes.subscribe();
-    let mut tasks: BTreeMap<Candidates, JoinHandle<()>> = BTreeMap::new();
+    let mut tasks: SortedMap<Candidates, JoinHandle<()>> = SortedMap::new();
     loop {
         let current = changes.borrow_and_update().candidates();
         tasks.retain(|candidates, task| {
@@ -42,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
         for candidates in current {
             tasks
                 .entry(candidates.clone())
-                .or_insert_with(|| tokio::spawn(maintain_route(Arc::clone(&shared), endpoint.clone(), candidates)));
+                .or_insert_with(|| orca_task::spawn(maintain_route(Arc::clone(&shared), endpoint.clone(), candidates)));
         }
 
         if changes.changed().await.is_err() {
@@ -86,7 +87,7 @@ fn start_attempts(
     let mut attempts = JoinSet::new();
     let mut delay = Duration::ZERO;
     for &address in candidates.addresses.iter().filter(|_| needs_route || is_relayed) {
-        attempts.spawn(try_route(endpoint.clone(), candidates.node, Route { address, relay: None }, delay));
+        attempts.spawn_boxed(try_route(endpoint.clone(), candidates.node, Route { address, relay: None }, delay));
         delay += CANDIDATE_DELAY;
     }
 
@@ -94,7 +95,7 @@ fn start_attempts(
         delay = RELAY_DELAY;
     }
     for route in candidates.relays.iter().filter(|_| needs_route).filter_map(|relay| routes.route_through(*relay)) {
-        attempts.spawn(try_route(endpoint.clone(), candidates.node, route, delay));
+        attempts.spawn_boxed(try_route(endpoint.clone(), candidates.node, route, delay));
         delay += CANDIDATE_DELAY;
     }
     attempts

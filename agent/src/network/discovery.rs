@@ -26,7 +26,6 @@ mod socket_store;
 mod tproxy;
 mod virtual_port;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -35,10 +34,12 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::Services;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{DesiredStateVersion, Label, ReplicaId};
 use orca_model::network;
 use orca_model::report::symptoms::ResolverCheck;
 use orca_model::route::Tables;
+use orca_task::SpawnBoxed as _;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -70,7 +71,7 @@ pub struct Discovery {
     /// Cancelled when the first tables have been applied.
     opened: CancellationToken,
     /// The containers that resolve only this node's services.
-    local_dns_replicas: Arc<Mutex<BTreeSet<ReplicaId>>>,
+    local_dns_replicas: Arc<Mutex<SortedSet<ReplicaId>>>,
     checks: watch::Sender<check::Checks>,
     direct: DirectConnections,
 }
@@ -170,9 +171,9 @@ impl Discovery {
             Callers::from_docker(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
         let discovery =
             Discovery::start_with_callers(callers, direct, switch, docker.clone(), forwarding, previous, tasks);
-        tasks.spawn(docker.maintain_egress_rules());
-        tasks.spawn(docker.maintain_ipv6());
-        tasks.spawn(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
+        tasks.spawn_boxed(docker.maintain_egress_rules());
+        tasks.spawn_boxed(docker.maintain_ipv6());
+        tasks.spawn_boxed(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
         discovery
     }
 
@@ -206,9 +207,14 @@ impl Discovery {
         });
 
         docker.set_dns_mode(DnsMode::Pending);
-        tasks.spawn(admission::admit_forwarded(forwarded_clients, Arc::clone(&state)));
-        tasks.spawn(follow_tables(state, docker.clone(), Arc::clone(&discovery.status), discovery.opened.clone()));
-        tasks.spawn(track_local_dns_replicas(docker, Arc::clone(&discovery.local_dns_replicas)));
+        tasks.spawn_boxed(admission::admit_forwarded(forwarded_clients, Arc::clone(&state)));
+        tasks.spawn_boxed(follow_tables(
+            state,
+            docker.clone(),
+            Arc::clone(&discovery.status),
+            discovery.opened.clone(),
+        ));
+        tasks.spawn_boxed(track_local_dns_replicas(docker, Arc::clone(&discovery.local_dns_replicas)));
         discovery
     }
 
@@ -243,12 +249,12 @@ impl Discovery {
     }
 
     /// The latest result of a query from each project's network.
-    pub fn resolver_checks(&self) -> BTreeMap<Label, ResolverCheck> {
+    pub fn resolver_checks(&self) -> SortedMap<Label, ResolverCheck> {
         self.checks.borrow().clone()
     }
 
     /// Containers that resolve only this node's services.
-    pub fn local_dns_replicas(&self) -> BTreeSet<ReplicaId> {
+    pub fn local_dns_replicas(&self) -> SortedSet<ReplicaId> {
         self.local_dns_replicas.lock().clone()
     }
 
@@ -259,7 +265,7 @@ impl Discovery {
 }
 
 /// Tracks containers that do not use Orca's resolver and never will. New containers do use it, so the set only shrinks.
-async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<BTreeSet<ReplicaId>>>) {
+async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<SortedSet<ReplicaId>>>) {
     loop {
         if let Ok(replicas) = docker.replicas_without_resolver().await {
             *tracked.lock() = replicas;

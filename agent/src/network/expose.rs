@@ -10,7 +10,6 @@ mod switch;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -20,14 +19,16 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::{ClientLimiter, Services};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::network::xdp::DeviceHook;
 use orca_model::report::network::PortPath;
 use orca_model::report::port_traffic::{PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
 use orca_model::spec::{ExposedPort, Transport};
+use orca_task::{SpawnBoxed as _, spawn_blocking};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -56,7 +57,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct Config {
     /// Orca's own TCP ports, which no service can expose.
-    pub own_ports: BTreeSet<u16>,
+    pub own_ports: SortedSet<u16>,
     /// The file that records which exposed ports Orca serves, and which another process of the host uses.
     pub port_holders_file: Option<PathBuf>,
     pub http_limit: HttpLimit,
@@ -81,7 +82,7 @@ pub struct ExposedPorts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortsStatus {
     /// Ports that are not open, though they should be, and why.
-    pub closed: BTreeMap<ExposedPort, String>,
+    pub closed: SortedMap<ExposedPort, String>,
     /// A description of how connections are forwarded to replicas; `None` if there are no ports.
     pub forwarding_description: Option<String>,
     pub hooks: Vec<DeviceHook>,
@@ -91,8 +92,8 @@ pub struct PortsStatus {
 #[derive(Debug, Default)]
 struct Reported {
     status: PortsStatus,
-    paths: BTreeMap<ExposedPort, PortPath>,
-    host_ports: BTreeSet<ExposedPort>,
+    paths: SortedMap<ExposedPort, PortPath>,
+    host_ports: SortedSet<ExposedPort>,
 }
 
 /// A request to apply routing tables, with a channel for the acknowledgement.
@@ -113,7 +114,7 @@ impl ExposedPorts {
         let (requests, receiver) = mpsc::channel(1);
         let reported = Arc::default();
         let switch = config.switch.clone();
-        tasks.spawn(run(receiver, services, kernel, config, Arc::clone(&reported)));
+        tasks.spawn_boxed(run(receiver, services, kernel, config, Arc::clone(&reported)));
         ExposedPorts { requests: Some(requests), reported, switch }
     }
 
@@ -146,12 +147,12 @@ impl ExposedPorts {
     }
 
     /// The path of new clients on each open port.
-    pub fn paths(&self) -> BTreeMap<ExposedPort, PortPath> {
+    pub fn paths(&self) -> SortedMap<ExposedPort, PortPath> {
         self.reported.lock().paths.clone()
     }
 
     /// The ports that processes of the host use or recently used, without the open exposed ports.
-    pub fn host_ports(&self) -> BTreeSet<ExposedPort> {
+    pub fn host_ports(&self) -> SortedSet<ExposedPort> {
         self.reported.lock().host_ports.clone()
     }
 }
@@ -166,7 +167,7 @@ async fn run(
 ) {
     let tables = watch::Sender::<Arc<Tables>>::default();
     let mut retry_at = None;
-    let mut open: BTreeMap<ExposedPort, OpenPort> = BTreeMap::new();
+    let mut open: SortedMap<ExposedPort, OpenPort> = SortedMap::new();
     let is_ebpf_disabled = || config.switch.as_ref().is_some_and(EbpfSwitch::is_ebpf_disabled);
     let mut was_ebpf_disabled = false;
     let mut poll_ticks = interval(POLL_INTERVAL);
@@ -230,8 +231,8 @@ async fn run(
 
         let current = Arc::clone(&tables.borrow());
         open.retain(|port, _| current.exposed.contains_key(port));
-        let mut failed = BTreeMap::new();
-        let mut occupied = BTreeSet::new();
+        let mut failed = SortedMap::new();
+        let mut occupied = SortedSet::new();
         for &port in current.exposed.keys() {
             if open.contains_key(&port) {
                 continue;
@@ -276,7 +277,7 @@ async fn run(
             false => None,
         };
 
-        let ports: BTreeSet<ExposedPort> = open.keys().copied().collect();
+        let ports: SortedSet<ExposedPort> = open.keys().copied().collect();
         match was_ebpf_disabled {
             true => kernel.switch_off().await,
             false => kernel.apply(&current, &ports, config.http_limit.ports()).await,
@@ -313,7 +314,7 @@ fn subscribe_to_host_changes() -> Option<HostChanges> {
 
 /// Records the traffic that the ports have received so far.
 fn record_traffic(
-    open: &BTreeMap<ExposedPort, OpenPort>,
+    open: &SortedMap<ExposedPort, OpenPort>,
     mut kernel_traffic: PortsTraffic,
     reported: &Mutex<Reported>,
 ) {
@@ -373,10 +374,10 @@ async fn listen(
     let sharing = PortSharing::WithOtherOrcaProcess;
     let opened = match port.transport {
         Transport::Tcp => socket::bind_wildcard(port.number.get(), |address| socket::bind_tcp(address, sharing))
-            .map(|listener| drop(tasks.spawn(forwarder.serve_connections(listener)))),
+            .map(|listener| drop(tasks.spawn_boxed(forwarder.serve_connections(listener)))),
         Transport::Udp => socket::bind_wildcard(port.number.get(), |address| socket::bind_udp(address, sharing))
             .and_then(Datagrams::new)
-            .map(|socket| drop(tasks.spawn(forwarder.serve_datagrams(socket)))),
+            .map(|socket| drop(tasks.spawn_boxed(forwarder.serve_datagrams(socket)))),
     };
 
     match opened {

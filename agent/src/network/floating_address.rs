@@ -1,6 +1,5 @@
 //! Executes the node's [`Claim`] to the floating address, and reports the result. Without an assignment, it has no timer.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -8,8 +7,10 @@ use std::time::Duration;
 use orca_cluster::floating_claim::{Claim, ClaimInputs, ConflictPolicy, Holding, RENEWAL_INTERVAL, delays_stop};
 use orca_dataplane::DataPlane;
 use orca_dataplane::floating_address::{self, Binding, BindingError};
+use orca_model::collections::SortedSet;
 use orca_model::floating_address::{FloatingAssignment, FloatingReport, FloatingRole, FloatingStatus};
 use orca_model::time::Timestamp;
+use orca_task::SpawnBoxed as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -49,7 +50,7 @@ struct AddressTask {
     dataplane: DataPlane,
     claim: Claim,
     /// The addresses of the last assignment, which are removed when the next one lacks them.
-    addresses: BTreeSet<IpAddr>,
+    addresses: SortedSet<IpAddr>,
     /// `None` if the rule could not be removed.
     is_paused: Option<bool>,
     /// The last failure to hold the addresses, and its time.
@@ -62,12 +63,12 @@ impl FloatingAddress {
         let task = AddressTask {
             dataplane,
             claim: Claim::default(),
-            addresses: BTreeSet::new(),
+            addresses: SortedSet::new(),
             is_paused: None,
             failure: None,
         };
 
-        tasks.spawn(task.run(handle.clone()));
+        tasks.spawn_boxed(task.run(handle.clone()));
         handle
     }
 
@@ -289,7 +290,7 @@ fn remove(address: IpAddr) {
 }
 
 /// If the connections cannot be listed, the release waits for its timeout.
-fn has_connections(addresses: &BTreeSet<IpAddr>) -> bool {
+fn has_connections(addresses: &SortedSet<IpAddr>) -> bool {
     let Ok(connections) = query_connections() else { return true };
     connections.iter().any(|local| addresses.contains(&local.ip().to_canonical()))
 }

@@ -38,6 +38,7 @@ use orca_model::report::symptoms::{ConnectResult, Observation};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::route::{BackendLocation, Exposed, Tables};
 use orca_model::spec::{ExposedPort, Transport};
+use orca_task::SpawnBoxed as _;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
@@ -211,8 +212,8 @@ impl Forwarder {
         // Orca's proxy may listen on this port on all addresses. A listener on a specific address takes precedence.
         let (connections, datagrams) = socket::bind_tcp_and_udp(address, PortSharing::WithOtherOrcaProcess)?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().serve_connections(connections));
-        tasks.spawn(self.clone().serve_datagrams(Datagrams::new(datagrams)?));
+        tasks.spawn_boxed(self.clone().serve_connections(connections));
+        tasks.spawn_boxed(self.clone().serve_datagrams(Datagrams::new(datagrams)?));
         Ok(tasks)
     }
 
@@ -235,7 +236,7 @@ impl Forwarder {
 
     fn spawn_connection(&self, caller: TcpStream, from: SocketAddr) {
         let unassigned = self.forwarded.unassigned.token();
-        self.forwarded.connections.spawn(self.clone().forward(caller, from, unassigned));
+        self.forwarded.connections.spawn_boxed(self.clone().forward(caller, from, unassigned));
     }
 
     async fn forward(self, caller: TcpStream, from: SocketAddr, unassigned: TaskTrackerToken) {
@@ -595,7 +596,7 @@ async fn copy_remote(
         io::Result::Ok(())
     };
     match runtime {
-        Some(runtime) => AbortOnDropHandle::new(runtime.spawn(copying)).await?,
+        Some(runtime) => AbortOnDropHandle::new(runtime.spawn_boxed(copying)).await?,
         None => copying.await,
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use orca_dataplane::bridges;
 use orca_dataplane::nftables::Table;
-use tokio::task::spawn_blocking;
+use orca_task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 

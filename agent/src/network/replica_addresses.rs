@@ -4,20 +4,20 @@
 //! Addresses are in the upper half of the service range and are derived from the replica's ID. They need no state, and are
 //! the same after a restart.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::Tables;
 
 /// The container at each address. If two IDs map to one address, the older replica keeps it.
-pub fn assign(tables: &Tables) -> BTreeMap<Ipv4Addr, (&ServiceName, ReplicaId)> {
-    let mut assigned = BTreeMap::new();
+pub fn assign(tables: &Tables) -> SortedMap<Ipv4Addr, (&ServiceName, ReplicaId)> {
+    let mut assigned = SortedMap::new();
     let Some(range) = tables.service_cidr else { return assigned };
     let last = range.broadcast().to_bits() - 1;
     let capacity = range.hostmask().to_bits() / 2;
 
-    let mut service_addresses = BTreeSet::new();
+    let mut service_addresses = SortedSet::new();
     let mut replicas = Vec::new();
     for (service, upstream) in &tables.services {
         service_addresses.extend(upstream.endpoint.address);
@@ -25,7 +25,7 @@ pub fn assign(tables: &Tables) -> BTreeMap<Ipv4Addr, (&ServiceName, ReplicaId)> 
             replicas.extend(upstream.replicas().map(|backend| (backend.replica, service)));
         }
     }
-    replicas.sort_unstable();
+    replicas.stable_sort();
 
     for (replica, service) in replicas {
         let preferred = (replica.0 % u64::from(capacity)) as u32;

@@ -16,15 +16,16 @@ mod probe;
 mod store;
 mod task;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Label, NodeId, ReplicaId};
 use orca_model::report::network::NetworkReport;
 use orca_model::report::peers::PeerLink;
+use orca_task::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -50,7 +51,7 @@ struct Channels {
     desired: watch::Sender<Option<Arc<DesiredTunnel>>>,
     scan_requested: Notify,
     /// The replicas that the next scan attaches again.
-    reconnected: Mutex<BTreeSet<ReplicaId>>,
+    reconnected: Mutex<SortedSet<ReplicaId>>,
     routing: watch::Sender<Routing>,
     attached: watch::Sender<AttachedContainers>,
     report: watch::Sender<NetworkReport>,
@@ -62,10 +63,10 @@ pub struct Routing {
     /// The tunnel is open, and the containers with routed addresses are attached to it.
     is_open: bool,
     /// The peers whose probes pass.
-    reachable: BTreeSet<NodeId>,
+    reachable: SortedSet<NodeId>,
 }
 
-pub(crate) type AttachedContainers = BTreeMap<Ipv4Addr, AttachedContainer>;
+pub(crate) type AttachedContainers = SortedMap<Ipv4Addr, AttachedContainer>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AttachedContainer {
@@ -87,7 +88,7 @@ impl TunnelHandle {
         let (requests, requested) = mpsc::channel(1);
         let started = docker.started_containers();
         let task = TunnelTask::new(directory, switch, docker, Arc::clone(&channels));
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             handed_over.run_until_cancelled(Box::pin(task.run(started, requested))).await;
         });
         TunnelHandle { channels, requests: Some(requests) }
@@ -122,7 +123,7 @@ impl TunnelHandle {
     }
 
     /// The peers whose probes pass, or `None` if the tunnel is closed.
-    pub(crate) fn reachable_peers(&self) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn reachable_peers(&self) -> Option<SortedSet<NodeId>> {
         let routing = self.channels.routing.borrow();
         routing.is_open.then(|| routing.reachable.clone())
     }

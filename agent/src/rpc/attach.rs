@@ -11,12 +11,12 @@ mod history;
 mod input;
 mod source;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
@@ -39,7 +39,7 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// The containers whose output is being relayed; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Attachments {
-    relays: Arc<Mutex<BTreeMap<ReplicaId, mpsc::Sender<Client>>>>,
+    relays: Arc<Mutex<SortedMap<ReplicaId, mpsc::Sender<Client>>>>,
 }
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl Attachments {
         let mut relays = self.relays.lock();
         let relay = relays.entry(replica).or_insert_with(|| {
             let (sender, clients) = mpsc::channel(1);
-            tokio::spawn(self.clone().relay(docker, replica, node, clients));
+            orca_task::spawn(self.clone().relay(docker, replica, node, clients));
             sender
         });
         relay.clone()

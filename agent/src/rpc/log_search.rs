@@ -4,7 +4,7 @@
 mod memory;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join_all, select_all};
 use orca_logs::matcher::{Matcher, TIME_LIMIT_MESSAGE, remaining_time};
 use orca_logs::{Filter, Line, LogName, Logs, Query, Reader, Request, Source};
+use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::time::Timestamp;
 use orca_wire::Stream;
@@ -72,7 +73,7 @@ enum Stop {
 struct SearchFilter {
     matcher: Arc<Matcher>,
     /// Selects the requests that these replicas served. An empty set selects all lines.
-    replicas: BTreeSet<ReplicaId>,
+    replicas: SortedSet<ReplicaId>,
     is_cancelled: Arc<AtomicBool>,
 }
 
@@ -130,7 +131,7 @@ async fn search(
     stream: &mut Stream,
 ) -> Result<(), Stop> {
     let selection = request.selection.clone();
-    let compiled = tokio::task::spawn_blocking(move || Matcher::new(&selection)).await;
+    let compiled = orca_task::spawn_blocking(move || Matcher::new(&selection)).await;
     let matcher = Arc::new(compiled.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?);
     let cancellation = CancelOnDrop::default();
 

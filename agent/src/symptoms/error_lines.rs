@@ -1,10 +1,10 @@
 //! Counts the error lines of replicas as the log store receives them, so that no log is read twice.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use orca_logs::{Observer, Source};
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::error_lines::LineCounts;
 use orca_model::time::Timestamp;
@@ -15,7 +15,7 @@ const LINE_AGE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct LineCounter {
-    counts: Mutex<BTreeMap<ReplicaId, LineCounts>>,
+    counts: Mutex<SortedMap<ReplicaId, LineCounts>>,
     /// The wall-clock time of the last sample, which saves a clock read for each line.
     sampled_at: AtomicU64,
 }
@@ -26,7 +26,7 @@ impl LineCounter {
     }
 
     /// The lines of each replica that has logged any since the last call.
-    pub(super) fn take(&self, wall_time: Timestamp) -> BTreeMap<ReplicaId, LineCounts> {
+    pub(super) fn take(&self, wall_time: Timestamp) -> SortedMap<ReplicaId, LineCounts> {
         self.sampled_at.store(wall_time.0, Ordering::Relaxed);
         std::mem::take(&mut *self.counts.lock())
     }

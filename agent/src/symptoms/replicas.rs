@@ -1,9 +1,9 @@
 //! Samples CPU throttling and OOM kills from the cgroups of running containers. Docker is asked for a container's process
 //! once after each start; a sample then reads two files.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::symptoms::{Observation, Observations, ReplicaSymptoms};
@@ -19,7 +19,7 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaMeter {
-    containers: BTreeMap<ReplicaId, Container>,
+    containers: SortedMap<ReplicaId, Container>,
     has_sampled: bool,
 }
 
@@ -73,7 +73,7 @@ impl ReplicaMeter {
     }
 
     /// Sets the values that were read and have no recent counts to zero, which distinguishes them from unknown ones.
-    pub(super) fn mark_measured(&self, replicas: &mut BTreeMap<ReplicaId, ReplicaSymptoms>) {
+    pub(super) fn mark_measured(&self, replicas: &mut SortedMap<ReplicaId, ReplicaSymptoms>) {
         for (id, Container { counters, .. }) in &self.containers {
             if counters.cpu_periods.is_some() && counters.throttled_periods.is_some() {
                 replicas.entry(*id).or_default().throttling.get_or_insert_default();
@@ -122,7 +122,7 @@ mod tests {
             }
             assert_eq!(observations.count(&Observation::OomKill(id)), expected);
 
-            let mut replicas = BTreeMap::new();
+            let mut replicas = SortedMap::new();
             ReplicaMeter { containers: [(id, container)].into(), has_sampled: true }.mark_measured(&mut replicas);
             assert_eq!(replicas[&id], ReplicaSymptoms { throttling: None, oom_kills: Some(Default::default()) });
         }

@@ -1,18 +1,18 @@
 //! Stores the latest requests of each service for the next Orca process. Without them, a broken site with few visitors
 //! would look healthy after a reload. The file is only informational, so a missing or corrupt one is ignored.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::report::requests::{RequestHistory, ServiceRequests};
 use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
+use orca_task::{BlockingTask, spawn_blocking};
 use orca_wire::identity::file;
 use serde::{Deserialize, Serialize};
-use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::debug;
 
 use crate::clock::{monotonic_now, now};
@@ -29,7 +29,7 @@ pub(super) struct RequestFile {
     path: PathBuf,
     written: Reported,
     written_at: Timestamp,
-    write: Option<JoinHandle<()>>,
+    write: Option<BlockingTask<()>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ struct StoredRequests {
     /// Both clocks at the time of the write, because each process has its own monotonic clock.
     wall_time: Timestamp,
     monotonic_time: Timestamp,
-    services: BTreeMap<ServiceName, ServiceRequests>,
+    services: SortedMap<ServiceName, ServiceRequests>,
 }
 
 impl RequestFile {
@@ -56,7 +56,7 @@ impl RequestFile {
     /// Starts a write if the requests have changed and one is due. A slow disk does not delay the caller.
     pub(super) fn update(&mut self, requests: &Reported) {
         let is_due = monotonic_now().since(self.written_at) >= WRITE_INTERVAL_MIN
-            && self.write.as_ref().is_none_or(JoinHandle::is_finished);
+            && self.write.as_ref().is_none_or(BlockingTask::is_finished);
         if !is_due || requests.is_shared_with(&self.written) || (requests.is_empty() && self.written.is_empty()) {
             return;
         }

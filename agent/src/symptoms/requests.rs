@@ -1,10 +1,10 @@
 //! Collects the proxy's samples of requests. While no request is open, only the services whose counters have changed
 //! are visited, so idle ones cost nothing.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use orca_dataplane::DataPlane;
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::report::requests::{RequestHistory, ServiceRequests};
 use orca_model::report::traffic::Traffic;
@@ -15,12 +15,12 @@ use orca_model::time::Timestamp;
 pub(super) struct RequestMeter {
     history: RequestHistory,
     /// The services that had requests in the last sample. Their buffers are freed when they are visited without any.
-    active: BTreeSet<ServiceName>,
+    active: SortedSet<ServiceName>,
 }
 
 impl RequestMeter {
     pub(super) fn new(history: RequestHistory) -> RequestMeter {
-        RequestMeter { history, active: BTreeSet::new() }
+        RequestMeter { history, active: SortedSet::new() }
     }
 
     pub(super) fn sample(

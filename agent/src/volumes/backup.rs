@@ -16,7 +16,6 @@ mod state;
 mod wal;
 mod workspace;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -25,10 +24,12 @@ use orca_backup::{
     Access, CreateRequest, Job, Outcome, RunningJob, Secret, SetMember, Task, WorkerInput, WorkerMessage,
 };
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::BackupSettings;
 use orca_model::volume::Location;
+use orca_task::spawn_blocking;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup as message;
@@ -36,7 +37,6 @@ use orca_wire::message::backup::{BackupRpc, BackupStep, BackupTask};
 use orca_wire::stream::StreamError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::warn;
 
@@ -122,7 +122,7 @@ pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream:
         workspace.release_claims();
         let docker = docker.clone();
         // Deleting the data that a restore replaced may take long.
-        tokio::spawn(async move { remove_temporary_data(&docker).await });
+        orca_task::spawn(async move { remove_temporary_data(&docker).await });
     }
 
     result.unwrap_or(Ok(()))
@@ -369,8 +369,8 @@ impl Backups<'_> {
     async fn create(
         &self,
         mut creation: CreateRequest,
-        volumes: BTreeSet<VolumeName>,
-        sources: &BTreeMap<VolumeName, (Location, Lineage)>,
+        volumes: SortedSet<VolumeName>,
+        sources: &SortedMap<VolumeName, (Location, Lineage)>,
         pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
     ) -> Result<(), BackupError> {
         // The files are stored even if a command fails, because they may be all that a restore needs.
@@ -480,7 +480,7 @@ impl Backups<'_> {
 
     async fn stage(
         &self,
-        volumes: &BTreeSet<VolumeName>,
+        volumes: &SortedSet<VolumeName>,
         snapshot_id: Option<&str>,
         host: &str,
     ) -> Result<(), BackupError> {
@@ -504,7 +504,7 @@ impl Backups<'_> {
         Ok(())
     }
 
-    async fn swap(&self, volumes: &BTreeSet<VolumeName>) -> Result<(), BackupError> {
+    async fn swap(&self, volumes: &SortedSet<VolumeName>) -> Result<(), BackupError> {
         let mut exchanges = Vec::new();
         for volume in volumes {
             self.docker.check_volume_free(volume).await?;
@@ -520,7 +520,7 @@ impl Backups<'_> {
     }
 
     /// Tests that each volume can be restored. With `check`, it also checks the integrity of the repository.
-    async fn drill(&self, volumes: &BTreeSet<VolumeName>, check: bool, host: &str) -> Result<(), BackupError> {
+    async fn drill(&self, volumes: &SortedSet<VolumeName>, check: bool, host: &str) -> Result<(), BackupError> {
         let mut drills = Vec::new();
         for volume in volumes {
             let at = now();

@@ -4,23 +4,24 @@
 //! The work stops when the stream ends. The leader records a copy before it is
 //! created, and has an incomplete one deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredReplica;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
+use orca_task::spawn_blocking;
 use orca_transfer::directory::{self, ChunkConsumer, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::timeout_at;
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -97,9 +98,9 @@ async fn measure(docker: &Docker, locations: &[Location]) -> Result<TransferRepl
 
 async fn prepare(
     docker: &Docker,
-    volumes: &BTreeMap<VolumeName, BTreeSet<Location>>,
+    volumes: &SortedMap<VolumeName, SortedSet<Location>>,
     replicas: &[DesiredReplica],
-    secrets: &BTreeMap<SecretName, OpaqueBytes>,
+    secrets: &SortedMap<SecretName, OpaqueBytes>,
 ) -> Result<TransferReply, TransferError> {
     let unseal = |name: &SecretName| {
         let value = secrets.get(name).ok_or(UnsealError::Absent)?;
@@ -115,7 +116,7 @@ async fn prepare(
         })?;
     }
 
-    let mut locations = BTreeMap::new();
+    let mut locations = SortedMap::new();
     for (volume, used_locations) in volumes {
         locations.insert(volume.clone(), docker.unused_location(volume, used_locations).await?);
     }

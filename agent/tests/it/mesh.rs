@@ -1,8 +1,8 @@
 //! Runs the proxies of several nodes on one machine, each with its own mesh. A client of any proxy reaches every
 //! replica.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,7 @@ use orca_agent::{Mesh, MeshConfig};
 use orca_dataplane::mesh::{Channel, MeshConnector as _, RESTARTING};
 use orca_dataplane::{Body, CallResult, Config, DataPlane, DecryptedSecrets, ModuleError, Modules, WhenBusy};
 use orca_model::certificate::KeyName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
 use orca_model::report::peers::{LinkFailure, LinkStatus};
 use orca_model::route::{BackendLocation, Upstream};
@@ -58,9 +59,9 @@ struct Node {
 
 struct Cluster {
     authority: CertificateAuthority,
-    nodes: BTreeMap<u64, Node>,
+    nodes: SortedMap<u64, Node>,
     /// The nodes that the tables list as behind NAT, with their public addresses.
-    behind_nat: BTreeMap<u64, SocketAddr>,
+    behind_nat: SortedMap<u64, SocketAddr>,
 }
 
 /// A replica's number, its node's number, and how it is reached on that node.
@@ -101,7 +102,7 @@ impl Cluster {
                 (number, Node::start(issue_identity(&authority, number), ANY_PORT, SealingKey::generate().reset_key()))
             })
             .collect();
-        Cluster { authority, nodes, behind_nat: BTreeMap::new() }
+        Cluster { authority, nodes, behind_nat: SortedMap::new() }
     }
 
     /// Applies tables with these replicas to one node.
@@ -123,7 +124,7 @@ impl Cluster {
         let target = &self.nodes[&node];
         target.mesh.apply(&tables);
         // Sticky sessions need a key.
-        let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
+        let keys = SortedMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
         target
             .dataplane
             .apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() }))
@@ -282,7 +283,7 @@ async fn new_sticky_sessions_go_to_other_nodes_too() {
     cluster.apply_tables(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
 
     let mut client = cluster.client(1).await;
-    let mut bodies = BTreeSet::new();
+    let mut bodies = SortedSet::new();
     for _ in 0..64 {
         bodies.insert(client.get("/").await.text().to_owned());
     }
@@ -577,7 +578,7 @@ async fn a_node_that_is_not_a_member_cannot_connect() {
 
     // Node 1 is removed from node 2's tables, but still has a certificate.
     let mut tables = tables_with_upstream(upstream(&[]));
-    tables.mesh_peers = BTreeMap::new();
+    tables.mesh_peers = SortedMap::new();
     cluster.nodes[&2].mesh.apply(&tables);
 
     let connect = || cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None);

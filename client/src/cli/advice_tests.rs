@@ -1,13 +1,13 @@
 //! Checks that the real parsers accept every `orca` command, flag, TOML key and TOML table that a piece of advice names.
 //! The advice is read from the string literals of the diagnosis and of the usage hints, so that no rule is omitted.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use orca_config::toml::{Kind, Problem, SourceFile};
+use orca_model::collections::SortedSet;
 
 /// The source files and directories with advice, relative to this crate.
 const SOURCES: [&str; 2] = ["../crates/diagnose/src", "src/cli/hints.rs"];
@@ -30,7 +30,7 @@ const PLACEHOLDER: &str = "PLACEHOLDER";
 #[test]
 fn every_command_in_advice_is_accepted() {
     let tree = without_value_checks(super::Cli::command());
-    let commands: BTreeSet<String> = advice_texts().iter().flat_map(|text| commands_in(text, &tree)).collect();
+    let commands: SortedSet<String> = advice_texts().iter().flat_map(|text| commands_in(text, &tree)).collect();
     assert!(commands.len() > 60, "{commands:?}");
 
     let problems: Vec<String> = commands.iter().filter_map(|command| command_problem(command, &tree)).collect();

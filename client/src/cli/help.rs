@@ -4,6 +4,7 @@
 //! from the parser; only the assignment to groups is written here.
 
 use clap::ArgAction;
+use orca_model::collections::StableSort as _;
 
 use super::examples::examples;
 use crate::exit::Exit;
@@ -193,7 +194,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
     }
 
     exits.push(Exit::Interrupted);
-    exits.sort();
+    exits.stable_sort();
     exits
 }
 

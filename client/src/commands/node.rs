@@ -6,11 +6,11 @@ pub mod dataplane;
 pub mod rebalance;
 mod standby;
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::id::{Generation, ServiceName};
 use orca_model::state::Availability;
@@ -138,7 +138,7 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
 
     let change =
         session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Drain }).await?;
-    let volume_users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
+    let volume_users = if args.move_volumes { SortedSet::new() } else { named_volume_users(&volumes) };
     let mut limit = WaitLimit::start(global.timeout);
 
     if args.move_volumes {
@@ -173,7 +173,7 @@ async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, 
     Ok(volumes)
 }
 
-fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
+fn named_volume_users(volumes: &[ListedVolume]) -> SortedSet<ServiceName> {
     let named_volumes = volumes.iter().filter(|volume| volume.kind == VolumeKind::Named);
     named_volumes.flat_map(|volume| volume.services.iter().cloned()).collect()
 }
@@ -182,7 +182,7 @@ fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
 fn blocking_services(
     services: &[ServiceStatus],
     node: &str,
-    volume_users: &BTreeSet<ServiceName>,
+    volume_users: &SortedSet<ServiceName>,
 ) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for service in services {
@@ -358,7 +358,7 @@ struct NodeDrain<'a> {
     /// The generation that stored the request. An older status does not show the drain yet.
     request_generation: Generation,
     /// The services that mount one of the node's named volumes.
-    volume_users: BTreeSet<ServiceName>,
+    volume_users: SortedSet<ServiceName>,
 }
 
 impl NodeDrain<'_> {
@@ -513,7 +513,7 @@ mod tests {
             node: &node,
             availability: requested,
             request_generation: Generation(request_generation),
-            volume_users: BTreeSet::new(),
+            volume_users: SortedSet::new(),
         }
         .is_cancelled(&status)
     }
@@ -536,7 +536,7 @@ mod tests {
 
     #[test]
     fn a_drain_stops_waiting_when_only_services_with_volumes_remain() {
-        let volume_users = BTreeSet::from([service_name("shop/db")]);
+        let volume_users = SortedSet::from([service_name("shop/db")]);
         let mut services = [running_service("shop/db"), running_service("shop/web")];
         assert_eq!(blocking_services(&services, "n1", &volume_users), None, "web has not moved yet");
         services[1].replicas[0].node_name = "n2".to_owned();

@@ -5,10 +5,10 @@ pub mod import;
 pub mod init;
 pub mod preview;
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::status::{ServiceState, ServiceStatus};
 use serde::Serialize;
@@ -46,14 +46,14 @@ struct Project<'a> {
     desired_replicas: u32,
     /// The state of each service that is neither running nor stopped.
     #[serde(rename = "unsettled")]
-    unsettled_services: BTreeMap<&'a Label, ServiceState>,
+    unsettled_services: SortedMap<&'a Label, ServiceState>,
 }
 
 pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
     let status = session.status(None).await?;
 
-    let mut services: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
+    let mut services: SortedMap<&Label, Vec<&ServiceStatus>> = SortedMap::new();
     for service in &status.services {
         services.entry(&service.name.project).or_default().push(service);
     }

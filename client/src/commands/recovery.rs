@@ -11,7 +11,6 @@ mod readiness;
 mod services;
 mod volumes;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use std::time::Duration;
 use clap::Args;
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::collections::SortedMap;
 use orca_model::state::NodeRole;
 use serde::Serialize;
 
@@ -69,7 +69,7 @@ struct RecoveryReport<'a> {
     rehearsal: bool,
     state_backup: &'a StateBackup,
     /// The host of each node.
-    nodes: BTreeMap<&'a str, String>,
+    nodes: SortedMap<&'a str, String>,
     /// The volumes that have returned in this run.
     restored: &'a [VolumeName],
 }

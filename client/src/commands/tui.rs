@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::time::Timestamp;
+use orca_task::SpawnBoxed as _;
 use orca_tui::{DisplayOptions, Intent, Load, Model, ModelUpdate};
 use ratatui::crossterm::event::Event as Input;
 use tokio::signal::unix::{SignalKind, signal};
@@ -91,10 +92,10 @@ impl<'a> Dashboard<'a> {
         let connection = Arc::new(FeedConnection::new(session, context));
         let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_MAX);
         let mut feeds = JoinSet::new();
-        feeds.spawn(feed::stream_cluster_changes(connection.clone(), sender.clone()));
-        feeds.spawn(feed::stream_events(connection.clone(), sender.clone()));
-        feeds.spawn(feed::poll_nodes(connection.clone(), sender.clone()));
-        feeds.spawn(feed::poll_health(connection.clone(), sender.clone()));
+        feeds.spawn_boxed(feed::stream_cluster_changes(connection.clone(), sender.clone()));
+        feeds.spawn_boxed(feed::stream_events(connection.clone(), sender.clone()));
+        feeds.spawn_boxed(feed::poll_nodes(connection.clone(), sender.clone()));
+        feeds.spawn_boxed(feed::poll_health(connection.clone(), sender.clone()));
 
         let pages = Pages::default();
         let loads = RunningLoads::default();
@@ -247,21 +248,25 @@ impl<'a> Dashboard<'a> {
                 // An earlier revision must be neither shown nor written while the current one is loading.
                 self.pages.export.take_if(|(service, _)| load_request == Load::Spec(service.clone()));
                 if self.loads.request(&load_request) {
-                    self.feeds.spawn(load::load(connection, sender, load_request));
+                    self.feeds.spawn_boxed(load::load(connection, sender, load_request));
                 }
             }
             Intent::Change(service, change) => {
-                drop(self.feeds.spawn(action::request_change(connection, sender, service, change)))
+                drop(self.feeds.spawn_boxed(action::request_change(connection, sender, service, change)))
             }
-            Intent::Node(change) => drop(self.feeds.spawn(action::change_node(connection, sender, change))),
+            Intent::Node(change) => drop(self.feeds.spawn_boxed(action::change_node(connection, sender, change))),
             Intent::Backup(operation) => {
-                drop(self.feeds.spawn(action::run_backup_action(connection, sender, operation)))
+                drop(self.feeds.spawn_boxed(action::run_backup_action(connection, sender, operation)))
             }
-            Intent::CancelOperation(id) => drop(self.feeds.spawn(action::cancel_operation(connection, sender, id))),
+            Intent::CancelOperation(id) => {
+                drop(self.feeds.spawn_boxed(action::cancel_operation(connection, sender, id)))
+            }
             Intent::Webhook(name, change) => {
-                drop(self.feeds.spawn(action::run_webhook_action(connection, sender, name, change)))
+                drop(self.feeds.spawn_boxed(action::run_webhook_action(connection, sender, name, change)))
             }
-            Intent::SwitchContext(name) => drop(self.feeds.spawn(action::connect(sender, name, self.global.timeout))),
+            Intent::SwitchContext(name) => {
+                drop(self.feeds.spawn_boxed(action::connect(sender, name, self.global.timeout)))
+            }
             Intent::Export(service, directory) => {
                 let export = self.pages.export_of(&service).ok_or(ExportError::NotLoaded(service));
                 let result = export.and_then(|export| write_export(export, Path::new(&directory)));
@@ -272,7 +277,7 @@ impl<'a> Dashboard<'a> {
             }
             Intent::StreamLogs(selector) => {
                 self.stop_log_stream();
-                self.log_task = Some(self.feeds.spawn(feed::stream_logs(connection, sender, selector)));
+                self.log_task = Some(self.feeds.spawn_boxed(feed::stream_logs(connection, sender, selector)));
             }
             Intent::StopLogStream => self.stop_log_stream(),
             Intent::Quit | Intent::Shell(..) => {}

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
+use orca_task::SpawnBoxed as _;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -76,7 +77,7 @@ pub async fn run(args: &WebArgs, global: &GlobalOptions, output: &Output) -> Res
                 Ok(None) | Err(_) => reads_terminal = false,
             },
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((socket, _)) => drop(connections.spawn(Arc::clone(&server).serve(socket))),
+                Ok((socket, _)) => drop(connections.spawn_boxed(Arc::clone(&server).serve(socket))),
                 Err(error) => return Err(Failure::general("cannot accept connections").with_cause(error.to_string())),
             },
             Some(closed) = connections.join_next() => {

@@ -1,10 +1,10 @@
 //! The requests that `orca backup recover` sends over SSH to the binary on a new machine.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use orca_model::backup::state::StateBackup;
+use orca_model::collections::SortedMap;
 use orca_model::id::{ClusterId, ServiceName};
 use orca_model::spec::Placement;
 use orca_model::state::{Availability, NodeRole, State};
@@ -51,7 +51,7 @@ pub struct SelectedBackup {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ClusterActivity {
     /// The address of each of its servers that responds, by name.
-    pub running_servers: BTreeMap<String, String>,
+    pub running_servers: SortedMap<String, String>,
     /// The time of the newest backup of the cluster, or of any restored copy.
     pub last_backup_at: Timestamp,
 }
@@ -65,10 +65,10 @@ pub struct BackupContents {
     /// In the order in which they joined.
     pub nodes: Vec<FormerNode>,
     /// The services that require a node or labels.
-    pub placements: BTreeMap<ServiceName, Placement>,
+    pub placements: SortedMap<ServiceName, Placement>,
     /// The `min_healthy_secs` of the services that set it.
     #[serde(default)]
-    pub min_healthy: BTreeMap<ServiceName, Duration>,
+    pub min_healthy: SortedMap<ServiceName, Duration>,
     /// One message for each bad file of the repository. A skipped snapshot may be a newer backup.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -79,7 +79,7 @@ pub struct FormerNode {
     pub name: String,
     pub role: NodeRole,
     pub is_witness: bool,
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
 }
 
 impl BackupContents {

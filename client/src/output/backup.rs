@@ -4,9 +4,8 @@
 
 pub mod image;
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::{CopyConsistency, Drill, Record, Snapshot};
+use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::status::ServiceStatus;
 use orca_model::status::backup::{StateBackups, UnprotectedVolume, VolumeBackup, VolumeBackups};
@@ -167,10 +166,10 @@ pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
     let backups = services.iter().flat_map(|service| &service.backups);
     let volumes = backups.filter(|backup| backup.record.current_error().is_some()).map(|backup| &backup.volume);
     // Services can share a volume.
-    let failing_count = volumes.collect::<BTreeSet<_>>().len() as u64;
+    let failing_count = volumes.collect::<SortedSet<_>>().len() as u64;
     if failing_count == 0 {
         let backups = services.iter().flat_map(|service| &service.backups);
-        let inconsistent: BTreeSet<_> =
+        let inconsistent: SortedSet<_> =
             backups.filter_map(|backup| backup_warning(backup).map(|_| &backup.volume)).collect();
         let text =
             format!("  the last backup of {} is not a point-in-time copy", count(inconsistent.len() as u64, "volume"));
@@ -187,7 +186,7 @@ pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
 pub fn unprotected_line(services: &[ServiceStatus]) -> Option<Text> {
     let service = services.iter().find(|service| !service.unprotected_volumes.is_empty())?;
     let unprotected = services.iter().flat_map(|service| &service.unprotected_volumes);
-    let volumes: BTreeSet<_> = unprotected.map(|unprotected| &unprotected.volume).collect();
+    let volumes: SortedSet<_> = unprotected.map(|unprotected| &unprotected.volume).collect();
 
     let text = match volumes.len() {
         1 => format!("  {} has no backup that another node can read", service.unprotected_volumes[0].volume),

@@ -3,9 +3,8 @@
 
 mod result;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::verdict::{AwaitedChange, Verdict, verdicts};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::diagnosis::phase_label;
 use orca_model::human::{age, count};
 use orca_model::id::{ReplicaId, ServiceName};
@@ -20,15 +19,15 @@ use super::{Screen, SizeUnits, status};
 use crate::time;
 
 /// For each service, the services that must be ready before it starts.
-pub type ServiceDependencies = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
+pub type ServiceDependencies = SortedMap<ServiceName, SortedSet<ServiceName>>;
 
 /// The observed state of one service's rollout.
 #[derive(Debug)]
 struct TrackedRollout {
     awaited: AwaitedChange,
     /// The replicas that existed before the rollout.
-    old: BTreeSet<ReplicaId>,
-    replicas: BTreeMap<ReplicaId, TrackedReplica>,
+    old: SortedSet<ReplicaId>,
+    replicas: SortedMap<ReplicaId, TrackedReplica>,
     latest_status: Option<ServiceStatus>,
     verdict: Verdict,
     /// Whether the rollout's failure has already been printed.
@@ -50,7 +49,7 @@ struct TrackedReplica {
 #[derive(Debug)]
 pub struct Tracker {
     started: Timestamp,
-    rollouts: BTreeMap<ServiceName, TrackedRollout>,
+    rollouts: SortedMap<ServiceName, TrackedRollout>,
     dependencies: ServiceDependencies,
     size_units: SizeUnits,
 }
@@ -75,7 +74,7 @@ impl Tracker {
         let mut lines = Vec::new();
         let verdicts =
             verdicts(self.rollouts.iter().map(|(name, rollout)| (name, rollout.awaited)), &progress.services);
-        let services: BTreeMap<&ServiceName, &ServiceStatus> =
+        let services: SortedMap<&ServiceName, &ServiceStatus> =
             progress.services.iter().map(|service| (&service.name, service)).collect();
 
         for (name, rollout) in self.rollouts.iter_mut().filter(|(_, rollout)| !rollout.is_final()) {
@@ -131,8 +130,8 @@ impl TrackedRollout {
     fn new(awaited: AwaitedChange) -> TrackedRollout {
         TrackedRollout {
             awaited,
-            old: BTreeSet::new(),
-            replicas: BTreeMap::new(),
+            old: SortedSet::new(),
+            replicas: SortedMap::new(),
             latest_status: None,
             verdict: Verdict::InProgress,
             is_failure_reported: false,
@@ -291,8 +290,8 @@ impl TrackedRollout {
                 self.old.contains(&tracked.status.id) && (tracked.status.leaving || tracked.stopped_at.is_some())
             })
             .collect();
-        new.sort_by_key(|tracked| (tracked.first_seen, tracked.status.id));
-        old.sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
+        new.stable_sort_by_key(|tracked| (tracked.first_seen, tracked.status.id));
+        old.stable_sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
 
         let rows = (0..new.len().max(old.len()))
             .map(|index| replica_row(screen, service, new.get(index).copied(), old.get(index).copied()));

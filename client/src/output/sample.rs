@@ -1,9 +1,8 @@
 //! Sample data for tests: a shop with an API that is being updated and a worker that crashes.
 
-use std::collections::BTreeMap;
-
 use jiff::tz::TimeZone;
 use orca_model::backup;
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, PullSummary, ReplicaError, ReplicaUsage};
@@ -88,7 +87,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         replicas: Vec::new(),
         routes: Vec::new(),
         https_routes: Vec::new(),
-        ports: BTreeMap::new(),
+        ports: SortedMap::new(),
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
@@ -100,7 +99,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         recent_traffic: Window::default(),
         requests: None,
         last_receipt: None,
-        schedules: BTreeMap::new(),
+        schedules: SortedMap::new(),
         backups: Vec::new(),
         unprotected_volumes: Vec::new(),
     }

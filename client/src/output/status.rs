@@ -3,11 +3,11 @@
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. A witness
 //! is a server that votes in Raft but runs no services.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use Align::{Left, Right};
 use orca_diagnose::why::describe_probe_failure;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::human::age;
@@ -69,7 +69,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         return lines;
     }
 
-    let mut projects: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
+    let mut projects: SortedMap<&Label, Vec<&ServiceStatus>> = SortedMap::new();
     for service in &status.services {
         projects.entry(&service.name.project).or_default().push(service);
     }
@@ -126,7 +126,7 @@ fn is_cause_of(finding: &HealthFinding, service: &ServiceStatus) -> bool {
 /// The checks that passed, and the checks that could not run, grouped by reason.
 pub fn render_checks(checks: &[HealthCheck]) -> Vec<Text> {
     let mut passed = Vec::new();
-    let mut unknown: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut unknown: SortedMap<&str, Vec<&str>> = SortedMap::new();
     for check in checks {
         match check.outcome {
             CheckOutcome::Passed => passed.push(check.name.as_str()),
@@ -985,7 +985,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
     lines.push(Text::new());
 
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
-    services.sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent_traffic.requests)));
+    services.stable_sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent_traffic.requests)));
 
     let mut rows = vec![header_row(match screen.is_piped {
         true => ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"],
@@ -1023,9 +1023,9 @@ fn total_cpu(service: &ServiceStatus) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use expect_test::expect;
+    use orca_model::collections::SortedMap;
     use orca_model::id::{ReplicaId, Revision};
     use orca_model::report::replica::PullProgress;
     use orca_model::report::waiting::NodeRejection;
@@ -1371,8 +1371,8 @@ mod tests {
             NodeRejection::Memory { required: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
         let reasons = [
             WaitReason::ForReady { replica: ReplicaId(7), since: seconds_ago(12), current_error: None },
-            WaitReason::ForCapacity { refused: BTreeMap::from([(NodeId(1), rejection)]) },
-            WaitReason::ForCapacity { refused: BTreeMap::new() },
+            WaitReason::ForCapacity { refused: SortedMap::from([(NodeId(1), rejection)]) },
+            WaitReason::ForCapacity { refused: SortedMap::new() },
             WaitReason::ForNode { node: NodeId(2), last_contact_at: Some(seconds_ago(90)) },
             WaitReason::ForDependency { service: Label::new("db").unwrap() },
             WaitReason::ForAttempt { number: 4 },

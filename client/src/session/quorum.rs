@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use orca_task::SpawnBoxed as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -48,7 +49,7 @@ where
     let task = |server: S, is_repeated: bool| run_probe(server.clone(), probe(server), is_repeated);
 
     let mut probes = JoinSet::new();
-    probes.spawn(task(first, false));
+    probes.spawn_boxed(task(first, false));
     let mut without_quorum: Option<S> = None;
     let mut is_probing_all = false;
 
@@ -60,7 +61,7 @@ where
                 Ok((server, ProbeResult::Quorum)) => return Outcome::Quorum(server),
                 Ok((server, ProbeResult::NoQuorum)) => {
                     without_quorum = without_quorum.or_else(|| Some(server.clone()));
-                    probes.spawn(task(server, true));
+                    probes.spawn_boxed(task(server, true));
                 }
                 Ok((_, ProbeResult::Failed)) | Err(_) => {
                     if probes.is_empty() && without_quorum.is_none() {
@@ -71,7 +72,7 @@ where
             () = sleep_until(start + OTHER_PROBES_DELAY), if !is_probing_all => {
                 is_probing_all = true;
                 for server in others() {
-                    probes.spawn(task(server, false));
+                    probes.spawn_boxed(task(server, false));
                 }
             }
             () = sleep_until(end) => return without_quorum.map_or(Outcome::TimedOut, Outcome::NoQuorum),

@@ -84,7 +84,7 @@ impl SshRoute {
             Endpoint::relayed(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
 
         // The task must not keep the endpoint, whose end stops it.
-        tokio::spawn(SshRoute { endpoint: Arc::default(), ..self.clone() }.forward(relay, datagrams));
+        orca_task::spawn(SshRoute { endpoint: Arc::default(), ..self.clone() }.forward(relay, datagrams));
         Ok(endpoint)
     }
 
@@ -132,7 +132,7 @@ impl Relay {
         let mut child = command.spawn().map_err(spawn_failure)?;
         let input = child.stdin.take().expect("standard input is piped");
         let mut output = BufReader::new(child.stdout.take().expect("standard output is piped"));
-        let messages = tokio::spawn(child.wait_with_output());
+        let messages = orca_task::spawn(child.wait_with_output());
 
         let limit = if is_interactive { INTERACTIVE_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT };
         let login = async {

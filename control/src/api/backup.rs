@@ -4,12 +4,12 @@
 pub mod files;
 pub mod snapshot;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use orca_cluster::operation::locks::uses_repository;
 use orca_cluster::plan::backup::restore::recovery::{History, whole_seconds};
 use orca_diagnose::status;
+use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::id::ServiceName;
@@ -50,7 +50,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     volumes.retain(|entry| caller.project.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
     volumes.retain(|entry| caller.can_see(state.owner(&entry.backup.volume.project)));
     for entry in &mut volumes {
-        let periods = History::new(&state, &entry.snapshots, &BTreeSet::from([entry.backup.volume.clone()])).periods();
+        let periods = History::new(&state, &entry.snapshots, &SortedSet::from([entry.backup.volume.clone()])).periods();
         entry.recoverable = periods.into_iter().map(whole_seconds).collect();
     }
 
@@ -211,7 +211,7 @@ fn spawn_steps<F: Future<Output = Result<(), Refused>> + Send + 'static>(
     let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let running = Box::pin(run(core.clone(), caller.clone(), progress.clone()));
 
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         if let Err(refused) = running.await {
             // The client may have disconnected.
             let _ = progress.send(Err(refused)).await;

@@ -12,7 +12,7 @@ mod node;
 pub mod repository;
 mod webhook;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use orca_cluster::image::{has_service_with_image, running_service};
 use orca_model::build::{Manifest, is_built_for, is_built_image};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::command::requirement::{BUILDS, MODULE_BUILDS};
@@ -32,6 +33,7 @@ use orca_model::spec::{Service, Settings, Source};
 use orca_model::state::{DeployedService, RevisionRecord, State};
 use orca_model::version::ClusterVersion;
 use orca_source::Context;
+use orca_task::spawn_blocking;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::build::{
@@ -40,7 +42,7 @@ use orca_wire::message::build::{
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::stream::StreamError;
 use tokio::sync::{OwnedMutexGuard, mpsc};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tracing::instrument;
 
 pub use self::checkout::{Checkout, CommitSelector};
@@ -132,7 +134,7 @@ pub async fn build_missing_images(
     put: &mut PutServices,
     settings: Option<&Settings>,
 ) -> Result<Vec<String>, Refused> {
-    let mut warnings = BTreeSet::new();
+    let mut warnings = SortedSet::new();
     for service in put.services.values_mut() {
         let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
         let state = core.raft.state();
@@ -212,7 +214,7 @@ impl<'a> Build<'a> {
             manifest: None,
             dry_run,
             rebuild: false,
-            allow_hosts: BTreeSet::new(),
+            allow_hosts: SortedSet::new(),
             module: service.source.module_path().map(str::to_owned),
         };
         Build::new(core, caller, request, None).await.map(Some)
@@ -389,7 +391,7 @@ impl<'a> Build<'a> {
 
     /// The architecture of the image, if a node has it.
     async fn find_architecture(&self, state: &State, image: &str) -> Option<String> {
-        let node_images = image::look_up(self.core, state, &BTreeSet::from([image.to_owned()])).await;
+        let node_images = image::look_up(self.core, state, &SortedSet::from([image.to_owned()])).await;
         let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(image)).collect();
         if let Some(copy) = newest(&copies).filter(|copy| copy.content.is_some()) {
             return Some(copy.architecture.clone().unwrap_or_default());
@@ -421,14 +423,14 @@ impl<'a> Build<'a> {
         let service = self.request.service.clone();
         let state = self.core.read().await?;
 
-        let mut secrets = BTreeMap::new();
+        let mut secrets = SortedMap::new();
         for (id, name) in &self.request.spec.secrets {
             let value = secret::open_project_secret(self.core, &state, &service.project, name)?;
             secrets.insert(id.clone(), OpaqueBytes(value.expose().to_vec()));
         }
 
         let logins = state.registry_logins(&service.project);
-        let mut login_passwords = BTreeMap::new();
+        let mut login_passwords = SortedMap::new();
         for name in logins.values().filter_map(RegistryLogin::secret) {
             let opened = self.core.vault.open_secret(&state, name);
             // The node reports a missing password in the output of the build.

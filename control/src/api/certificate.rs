@@ -1,11 +1,10 @@
 //! Lists the proxies' TLS certificates, retries orders, and validates user-provided certificates before they are
 //! served.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::plan::certificate::trusted_certificate_expiry;
 use orca_diagnose::status::certificate::certificates;
 use orca_model::certificate::{CertificateUpdate, UntrustedReason, wildcard_of};
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::SecretName;
@@ -26,7 +25,7 @@ use crate::pki::chain::{Chain, ChainError};
 use crate::refusal::{conflict, invalid_request, not_found};
 
 /// Secrets that are about to be set.
-pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;
+pub type PendingSecrets<'a> = SortedMap<&'a SecretName, &'a str>;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
@@ -134,7 +133,7 @@ pub fn check_services(
     core: &Core,
     state: &State,
     project: &Label,
-    services: &BTreeMap<Label, Service>,
+    services: &SortedMap<Label, Service>,
 ) -> Result<(), Refused> {
     for (label, service) in services {
         let name = ServiceName::new(project.clone(), label.clone());

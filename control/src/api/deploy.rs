@@ -5,7 +5,6 @@ pub mod ownership;
 pub mod replication;
 mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
@@ -13,6 +12,7 @@ use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::Restriction;
 use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, CommandDetail, Refusal};
 use orca_model::id::{Label, ServiceName};
@@ -212,7 +212,7 @@ fn take_context(deploy: &mut Deploy) -> Result<Box<DeployContext>, Refused> {
 }
 
 /// The requested settings, or else the current ones, with these additions to `[policy] allow_host`.
-fn add_allowed_hosts(state: &State, settings: Option<Settings>, entries: &BTreeSet<Allowance>) -> Option<Settings> {
+fn add_allowed_hosts(state: &State, settings: Option<Settings>, entries: &SortedSet<Allowance>) -> Option<Settings> {
     if entries.is_empty() {
         return settings;
     }
@@ -276,7 +276,7 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         return Err(invalid_request(message, Some("use only one of the two")));
     }
 
-    let only: BTreeSet<Label> = only.into_iter().collect();
+    let only: SortedSet<Label> = only.into_iter().collect();
     if let Some(unknown) = only.iter().find(|name| !project.services.contains_key(*name)) {
         return Err(not_found(format!("project {} has no service {unknown}", project.name), None));
     }
@@ -294,9 +294,9 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         allocates_addresses: true,
         record: None,
         secrets: None,
-        images: BTreeMap::new(),
-        built_images: BTreeMap::new(),
-        resolved_images: BTreeMap::new(),
+        images: SortedMap::new(),
+        built_images: SortedMap::new(),
+        resolved_images: SortedMap::new(),
     })
 }
 
@@ -315,7 +315,7 @@ pub(super) async fn resolve_node_images(
         return Box::pin(image::selection::select_for_deploy(core, state, put, &original)).await;
     }
 
-    let mut names: BTreeSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
+    let mut names: SortedSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
     let copies_images = state.version >= ClusterVersion::V2;
     if copies_images || core.sessions.workers().await.len() > 1 {
         // Any of these images may exist only on nodes, and in no registry.
@@ -331,7 +331,7 @@ pub(super) async fn resolve_node_images(
 
     put.images = image::look_up(core, state, &names).await;
     // The images become part of the log entry.
-    for image in put.images.values_mut().flat_map(BTreeMap::values_mut) {
+    for image in put.images.values_mut().flat_map(SortedMap::values_mut) {
         *image = std::mem::take(image).into_stored();
     }
 

@@ -7,6 +7,7 @@ pub mod copy;
 use std::sync::Arc;
 
 use orca_cluster::host_inputs::own_host_access;
+use orca_model::collections::StableSort as _;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
@@ -110,7 +111,7 @@ async fn find_running_replica(
             is_running.then_some((!is_serving, report.phase != Phase::Ready, id, placement.node))
         })
         .collect();
-    running.sort_unstable();
+    running.stable_sort();
 
     let Some(&(_, _, id, node)) = running.first() else {
         return Err(match replica {

@@ -2,11 +2,11 @@
 
 mod logs;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_diagnose::health::{self, DiskProbe, Evaluation, Inputs, Scope};
 use orca_diagnose::why::hung_disk_diagnosis;
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
 use orca_model::replication::ReplicationReport;
@@ -30,7 +30,7 @@ const BRIEF_DISK_WAIT: Duration = Duration::from_millis(100);
 struct Measurements {
     replication: Option<ReplicationReport>,
     disk: DiskProbe,
-    expiries: BTreeMap<ServiceName, Option<Timestamp>>,
+    expiries: SortedMap<ServiceName, Option<Timestamp>>,
     /// With a later time, the nodes in the overview would appear unreachable after a wait for logs.
     at: Timestamp,
 }

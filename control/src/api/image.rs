@@ -3,10 +3,10 @@
 
 pub mod selection;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::command::Command;
 use orca_model::command::image::{ImageCommand, ResolvedImage, replacement_image, resolve};
 use orca_model::command::requirement::{IMAGE_COMMANDS, IMAGE_OWNERS};
@@ -41,7 +41,7 @@ const OFFER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The minimum age of images that `orca cleanup` removes. A deploy may be about to use a newer one.
 const CLEANUP_AGE_MIN: Duration = Duration::from_secs(10 * 60);
 
-type NodeImages = BTreeMap<String, LocalImage>;
+type NodeImages = SortedMap<String, LocalImage>;
 
 /// The failure to list the images of a node, or to copy one to it.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ impl Transfer<'_> {
     async fn distribute(
         &self,
         nodes: Vec<NodeId>,
-        nodes_using_image: &BTreeSet<NodeId>,
+        nodes_using_image: &SortedSet<NodeId>,
     ) -> Result<Vec<NodeId>, ImageError> {
         let (user_nodes, others): (Vec<NodeId>, Vec<NodeId>) =
             nodes.into_iter().partition(|node| nodes_using_image.contains(node));
@@ -112,13 +112,13 @@ impl Transfer<'_> {
 }
 
 /// The images that these names refer to on each node. Nodes that do not respond are omitted.
-pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BTreeMap<NodeId, NodeImages> {
+pub async fn look_up(core: &Core, state: &State, names: &SortedSet<String>) -> SortedMap<NodeId, NodeImages> {
     let requests = core.sessions.workers().await.into_iter().map(|node| {
         let names = names.clone();
         async move { (node, timeout(IMAGES_WAIT_MAX, images_on(core, node, names)).await) }
     });
 
-    let mut node_images = BTreeMap::new();
+    let mut node_images = SortedMap::new();
     for (node, result) in join_all(requests).await {
         match result {
             Ok(Ok(images)) => drop(node_images.insert(node, images)),
@@ -140,14 +140,14 @@ pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BT
             let content = Some(local.content.clone());
             let architecture = Some(local.architecture.clone());
             // The replacement may be another project's image, so only the projects that run it may select it.
-            let access = ImageAccess::Restricted(BTreeSet::new());
+            let access = ImageAccess::Restricted(SortedSet::new());
             *image = LocalImage { id: local.content.clone(), content, architecture, access, ..LocalImage::default() };
         }
     }
     node_images
 }
 
-async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<NodeImages, ImageError> {
+async fn images_on(core: &Core, node: NodeId, names: SortedSet<String>) -> Result<NodeImages, ImageError> {
     let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await?;
     match stream.next::<Images>().await? {
         Some(Images::Found(images)) => Ok(images),
@@ -167,7 +167,7 @@ pub async fn redeploy_command(core: &Core, state: &State, service: &ServiceName)
             return Box::pin(selection::select_for_redeploy(core, state, service, deployed, name)).await;
         }
 
-        let node_images = look_up(core, state, &BTreeSet::from([name.clone()])).await;
+        let node_images = look_up(core, state, &SortedSet::from([name.clone()])).await;
         let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(name)).collect();
         if let Some(ResolvedImage::Local(local)) = resolve(&copies) {
             return Command::Image(ImageCommand::Redeploy { service: service.clone(), local });
@@ -228,11 +228,11 @@ async fn store(
     nodes.retain(|node| connected.contains(node));
 
     // A node with an earlier version needs the fewest layers.
-    let earlier = look_up(core, &state, &BTreeSet::from([name.to_owned()])).await;
+    let earlier = look_up(core, &state, &SortedSet::from([name.to_owned()])).await;
     let mut nodes_using_image =
         nodes_running(&state, |record| matches!(&record.spec.source, Source::Image(image) if image == name));
     nodes_using_image.extend(earlier.iter().filter(|(_, images)| !images.is_empty()).map(|(node, _)| *node));
-    nodes.sort_by_key(|node| !nodes_using_image.contains(node));
+    nodes.stable_sort_by_key(|node| !nodes_using_image.contains(node));
     let Some((&first, others)) = nodes.split_first() else {
         let message = format!("{name} is for {}, and no available node has that architecture", offer.architecture);
         return Err(invalid_request(
@@ -292,8 +292,8 @@ pub async fn replicate(core: &Core, local: &LocalSource) -> Result<(), String> {
 }
 
 /// The nodes with a replica, of any revision, of the services whose target revision matches.
-fn nodes_running(state: &State, matches: impl Fn(&RevisionRecord) -> bool) -> BTreeSet<NodeId> {
-    let mut nodes = BTreeSet::new();
+fn nodes_running(state: &State, matches: impl Fn(&RevisionRecord) -> bool) -> SortedSet<NodeId> {
+    let mut nodes = SortedSet::new();
     for (name, _) in state.services.iter().filter(|(_, deployed)| matches(deployed.target_record())) {
         nodes.extend(state.placements_of(name).map(|(_, placement)| placement.node));
     }

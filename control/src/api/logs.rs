@@ -45,7 +45,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, query: LogsQuery) -> Result
     let mut records = Box::pin(search(core, caller, request)).await?;
 
     let (sender, lines) = mpsc::channel(QUEUE_CAPACITY);
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         loop {
             let record = tokio::select! {
                 record = records.recv() => record,
@@ -76,7 +76,7 @@ pub async fn search(core: &Arc<Core>, caller: &Caller, request: LogSearch) -> Re
     let search = Search { core: core.clone(), selection, matcher, source: scope.source, started: now() };
 
     let (sender, records) = mpsc::channel(QUEUE_CAPACITY);
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         tokio::select! {
             () = Box::pin(merge::run(Arc::new(search), scope.locations, &sender)) => {}
             () = sender.closed() => {}
@@ -102,7 +102,7 @@ fn validate(source: &LogSource, selection: &LogSelection) -> Result<(), Refused>
 
 /// A large regular expression takes milliseconds to compile.
 async fn compile(selection: LogSelection) -> Result<Matcher, Refused> {
-    match tokio::task::spawn_blocking(move || Matcher::new(&selection)).await {
+    match orca_task::spawn_blocking(move || Matcher::new(&selection)).await {
         Ok(compiled) => compiled.map_err(|error| invalid_request(error.to_string(), Some(error.hint()))),
         Err(error) => Err(operation_failed(format!("cannot compile the pattern: {error}"))),
     }

@@ -3,16 +3,15 @@
 
 pub mod registry;
 
-use std::collections::BTreeMap;
-
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::spec::{Service, Source};
 use orca_source::component::describe_invalid;
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Response};
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use crate::auth::{Caller, Object, Verb};
@@ -24,7 +23,7 @@ use crate::store::blob::{Upload, referenced_modules};
 const DIGESTS_MAX: usize = 1_000;
 
 /// Refuses services whose module or files this server does not have.
-pub fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(), Refused> {
+pub fn check_modules(core: &Core, services: &SortedMap<Label, Service>) -> Result<(), Refused> {
     let mut missing = Vec::new();
     for (label, service) in services {
         let Source::Module(module) = &service.source else { continue };

@@ -3,7 +3,6 @@
 mod data;
 mod secrets;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use orca_cluster::plan::certificate::preview_quota_note;
 use orca_cluster::preview;
 use orca_cluster::preview::address::Addresses;
 use orca_cluster::preview::{Preview, PreviewServices};
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::command::put::{PutOutcome, PutPreview, PutServices};
 use orca_model::command::requirement::{preview_data, preview_secrets};
 use orca_model::command::{Command, CommandDetail, Refusal};
@@ -62,7 +62,7 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
     // A separate task, so that the copy continues if the client disconnects.
     let core = core.clone();
     let caller = caller.clone();
-    let task = tokio::spawn(async move { Box::pin(put_with_copies(&core, &caller, &request)).await });
+    let task = orca_task::spawn(async move { Box::pin(put_with_copies(&core, &caller, &request)).await });
     task.await.map_err(|error| operation_failed(format!("copying the volumes failed: {error}")))?
 }
 
@@ -139,9 +139,9 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         allocates_addresses: true,
         record: None,
         secrets: None,
-        images: BTreeMap::new(),
-        built_images: BTreeMap::new(),
-        resolved_images: BTreeMap::new(),
+        images: SortedMap::new(),
+        built_images: SortedMap::new(),
+        resolved_images: SortedMap::new(),
     };
     notes.extend(resolve_node_images(core, &state, &mut put, Some(&params.from)).await?);
 
@@ -174,7 +174,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let name = params.name.clone();
     let from = params.from.clone();
     let lifetime = params.lifetime;
-    let command = PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets, volumes: BTreeMap::new() };
+    let command = PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets, volumes: SortedMap::new() };
     Ok(Plan { command, outcome, notes, inherited_secrets: Vec::from_iter(inherited.names) })
 }
 
@@ -229,7 +229,7 @@ pub fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
     let routes = services().flat_map(|(_, deployed)| deployed.spec().served_routes());
     let mut hosts: Vec<String> =
         routes.filter(|route| route.host != Host::Any).map(|route| route.host.to_string()).collect();
-    hosts.sort();
+    hosts.stable_sort();
     hosts.dedup();
 
     PreviewInfo {

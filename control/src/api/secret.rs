@@ -1,10 +1,9 @@
 //! Secret management. Values are sealed (encrypted) by the vault before they are proposed. No function here returns a
 //! value.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::try_join_all;
 use orca_cluster::host_inputs::HostInputs;
+use orca_model::collections::SortedMap;
 use orca_model::command::requirement::{BINARY_SECRET, SECRET_BATCH};
 use orca_model::command::{Command, Refusal};
 use orca_model::id::{Generation, Label};
@@ -62,7 +61,7 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
     certificate::check_secrets(core, &state, &pending)?;
 
     // If a name is repeated, its last value counts.
-    let mut changed: BTreeMap<SecretName, Secret> = secrets.into_iter().collect();
+    let mut changed: SortedMap<SecretName, Secret> = secrets.into_iter().collect();
     // A new version would mark the replicas that have this value as outdated.
     changed.retain(|name, secret| open(core, &state, name).is_none_or(|stored| stored.expose() != secret.expose()));
 
@@ -131,8 +130,8 @@ async fn seal_all(
     core: &Core,
     caller: &Caller,
     secrets: &[(SecretName, Secret)],
-) -> Result<BTreeMap<SecretName, SealedValue>, Refused> {
-    let mut values = BTreeMap::new();
+) -> Result<SortedMap<SecretName, SealedValue>, Refused> {
+    let mut values = SortedMap::new();
     for (name, secret) in secrets {
         let key = data_key(core, caller, name.scope()).await?;
         let version = core.raft.state().secrets.get(name).map_or(0, |record| record.version) + 1;

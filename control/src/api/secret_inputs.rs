@@ -3,11 +3,10 @@
 
 mod decision;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::apply::put::find_undefined_variable;
 use orca_cluster::apply::secret_warning::url_encoding_warnings;
 use orca_cluster::host_inputs::HostInputs;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutOutcome, PutSecrets, PutServices};
 use orca_model::project::DeployInputs;
 use orca_model::project::inputs::{RecordedSecret, SecretInput, SecretInputs, SecretUpdate, SecretValue};
@@ -29,7 +28,7 @@ use crate::refusal::invalid_request;
 pub struct SecretReport {
     warnings: Vec<String>,
     /// The secrets that changed in the files and keep their stored values.
-    changed: BTreeSet<String>,
+    changed: SortedSet<String>,
 }
 
 /// The secrets of one deploy in one state.
@@ -44,8 +43,8 @@ struct SecretDeploy<'a> {
 
 #[derive(Default)]
 struct Changes {
-    values: BTreeMap<SecretName, String>,
-    records: BTreeMap<String, RecordedSecret>,
+    values: SortedMap<SecretName, String>,
+    records: SortedMap<String, RecordedSecret>,
     report: SecretReport,
 }
 
@@ -122,7 +121,7 @@ impl SecretDeploy<'_> {
         });
 
         let services = self.put.services.values();
-        let used: BTreeSet<&str> =
+        let used: SortedSet<&str> =
             services.flat_map(|service| service.secrets().into_iter().chain(service.build_secrets())).collect();
 
         let mut changes = Changes { records, ..Changes::default() };
@@ -196,13 +195,13 @@ impl SecretDeploy<'_> {
     }
 
     /// Warns if the file of a key or certificate is missing, while its service gets a new certificate or key.
-    fn incomplete_pair_warnings(&self, values: &BTreeMap<SecretName, String>) -> BTreeSet<String> {
+    fn incomplete_pair_warnings(&self, values: &SortedMap<SecretName, String>) -> SortedSet<String> {
         const PEM_START: &str = "-----BEGIN ";
         let renewed =
             values.iter().filter(|(name, value)| self.state.secrets.contains_key(*name) && value.contains(PEM_START));
-        let renewed: BTreeSet<&str> = renewed.map(|(name, _)| name.name()).collect();
+        let renewed: SortedSet<&str> = renewed.map(|(name, _)| name.name()).collect();
 
-        let mut warnings = BTreeSet::new();
+        let mut warnings = SortedSet::new();
         for spec in self.put.services.values().filter(|_| self.may_compare) {
             let has_renewed_secret = spec.container.secrets().any(|name| renewed.contains(name));
             for name in spec.container.secrets() {
@@ -222,7 +221,7 @@ impl SecretDeploy<'_> {
         warnings
     }
 
-    fn unselected_user_warnings(&self, values: &BTreeMap<SecretName, String>) -> Vec<String> {
+    fn unselected_user_warnings(&self, values: &SortedMap<SecretName, String>) -> Vec<String> {
         let mut warnings = Vec::new();
         for name in values.keys().filter(|_| !self.put.prune) {
             let mut users = self.state.secret_users(name);
@@ -234,7 +233,7 @@ impl SecretDeploy<'_> {
         warnings
     }
 
-    fn seal(&self, values: BTreeMap<SecretName, String>) -> Result<Option<Box<PutSecrets>>, Refused> {
+    fn seal(&self, values: SortedMap<SecretName, String>) -> Result<Option<Box<PutSecrets>>, Refused> {
         if values.is_empty() {
             return Ok(None);
         }
@@ -247,7 +246,7 @@ impl SecretDeploy<'_> {
             None => vault.new_data_key(scope.clone(), self.state.next_data_key(&scope), now()),
         };
 
-        let mut sealed = BTreeMap::new();
+        let mut sealed = SortedMap::new();
         for (name, value) in values {
             let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
             let value = vault.seal(&key, &SealContext::secret(&name, version), &Secret::new(value.into_bytes()));

@@ -2,7 +2,6 @@
 
 pub mod events;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use orca_cluster::verdict::trace;
 use orca_diagnose::health::{DiskProbe, Evaluation, Scope};
 use orca_diagnose::status;
 use orca_diagnose::status::certificate::HttpsHosts;
+use orca_model::collections::SortedMap;
 use orca_model::command::Refusal;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
@@ -265,7 +265,7 @@ pub async fn watch(
 
     let (sender, progress) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         tokio::select! {
             () = send_updates(&core, &target, only_changes, &sender) => {}
             () = sender.closed() => {}
@@ -325,12 +325,12 @@ async fn send_updates(
 /// The status last sent to a watch for each service.
 #[derive(Debug, Default)]
 struct SentProgress {
-    services: BTreeMap<ServiceName, ServiceStatus>,
+    services: SortedMap<ServiceName, ServiceStatus>,
     has_scanned: bool,
     /// Whether changed counters also trigger a periodic update.
     tracks_counters: bool,
     /// The counters last sent for each service, and the time at which they were sent.
-    sent_counters: BTreeMap<ServiceName, (Timestamp, Window)>,
+    sent_counters: SortedMap<ServiceName, (Timestamp, Window)>,
     /// The latest findings. A watch of named services follows a rollout, and has none.
     evaluation: Evaluation,
 }

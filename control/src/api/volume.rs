@@ -111,7 +111,7 @@ pub fn start_move(
     let caller = caller.clone();
 
     // The move has its own task, so that a client that disconnects leaves no service stopped.
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         let moved = Box::pin(mover::run(&core, &caller, &volume, &to, &steps)).await;
         // The client may have disconnected.
         let _ = steps.send(moved.map(MoveStep::Moved)).await;

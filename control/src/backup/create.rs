@@ -1,12 +1,11 @@
 //! Creates backups and applies the retention policy.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures_util::future::BoxFuture;
 use orca_cluster::operation::steps::has_work;
 use orca_cluster::plan::backup;
 use orca_cluster::plan::backup::{Batch, PreBackupCommand};
 use orca_model::backup::{BackupUpdate, CopyConsistency, Lineage, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::operation::{OperationKind, OperationStep};
@@ -47,7 +46,7 @@ enum BatchError {
 pub struct BackupSteps<'a> {
     progress: &'a ProgressSender,
     /// The nodes that have written to their repository.
-    nodes: BTreeSet<NodeId>,
+    nodes: SortedSet<NodeId>,
     /// The snapshots of the last volumes, which are reported after the images: programs read the last result.
     deferred_results: Vec<BackupStep>,
     applies_retention: bool,
@@ -75,7 +74,7 @@ impl Steps for BackupSteps<'_> {
 
 impl<'a> BackupSteps<'a> {
     pub fn new(progress: &'a ProgressSender) -> BackupSteps<'a> {
-        BackupSteps { progress, nodes: BTreeSet::new(), deferred_results: Vec::new(), applies_retention: true }
+        BackupSteps { progress, nodes: SortedSet::new(), deferred_results: Vec::new(), applies_retention: true }
     }
 
     async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
@@ -210,7 +209,7 @@ async fn access_for_writing(core: &Core) -> Result<Access, Refused> {
 
 /// Removes the volumes that must not be backed up from their batches.
 fn skipped_volumes(state: &State, batches: &mut Vec<Batch>, scope: BackupScope<'_>) -> Vec<(ServiceName, VolumeName)> {
-    let mut skipped = BTreeSet::new();
+    let mut skipped = SortedSet::new();
     for batch in batches.iter() {
         let volumes = batch.volumes.iter().filter(|volume| skip_reason(state, &batch.service, volume, scope).is_some());
         skipped.extend(volumes.cloned());
@@ -223,9 +222,9 @@ fn has_failed_backup(state: &State, volume: &VolumeName) -> bool {
 }
 
 /// Fails for a name that matches no volume, which is probably a typing error.
-fn excluded_volumes(sets: &[BTreeSet<VolumeName>], scope: BackupScope<'_>) -> Result<BTreeSet<VolumeName>, Refused> {
-    let all: BTreeSet<&VolumeName> = sets.iter().flatten().collect();
-    let mut excluded = BTreeSet::new();
+fn excluded_volumes(sets: &[SortedSet<VolumeName>], scope: BackupScope<'_>) -> Result<SortedSet<VolumeName>, Refused> {
+    let all: SortedSet<&VolumeName> = sets.iter().flatten().collect();
+    let mut excluded = SortedSet::new();
     for name in scope.exclude {
         let matching = Vec::from_iter(all.iter().copied().filter(|volume| matches_name(volume, name)));
         let (message, names): (_, Vec<&VolumeName>) = match matching.len() {
@@ -291,8 +290,8 @@ async fn back_up(
     let mut remaining = batch.volumes.clone();
     let mut has_stored = false;
     let skipped_command = skipped_command_cause(&batch);
-    let mut incomplete_volumes = BTreeMap::new();
-    let mut bases = BTreeSet::new();
+    let mut incomplete_volumes = SortedMap::new();
+    let mut bases = SortedSet::new();
 
     let result = match backup_task(state, &batch) {
         Err(error) => Err(error.to_string()),
@@ -345,7 +344,7 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
     let mut commands = batch.pre_backup_commands.iter().filter_map(replica_command);
     let has_skipped_command = skipped_command_cause(batch).is_some();
 
-    let mut sources = BTreeMap::new();
+    let mut sources = SortedMap::new();
     for (volume, record) in batch.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)) {
         // The batch's node may have a superseded copy at the same location.
         if record.node != batch.node {

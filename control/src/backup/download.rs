@@ -1,13 +1,12 @@
 //! Finds a node that can read a backup, and relays the backup's files from it to a client. A download changes nothing
 //! and stores nothing, so it is not an operation: it ends with the client's connection.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::restore::recreated_volume_warning;
 use orca_model::backup::Snapshot;
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::set::{Selection, SnapshotQuery};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -50,7 +49,7 @@ pub async fn locate(
     nodes.retain(|node| Some(*node) != preferred);
 
     let mut all: Vec<Snapshot> = Vec::new();
-    let mut readers = BTreeMap::new();
+    let mut readers = SortedMap::new();
     let mut read_errors = Vec::new();
     for node in preferred.into_iter().chain(nodes) {
         match snapshots_on(core, node, &access).await {
@@ -73,7 +72,7 @@ pub async fn locate(
         return Err(conflict(message, "`orca doctor` checks the nodes; repeat the command when one can read it"));
     }
 
-    let volumes = BTreeSet::from([source.volume.clone()]);
+    let volumes = SortedSet::from([source.volume.clone()]);
     let cluster = cluster_name(&state);
     let recovery = recovery_query.map(|query| query.select(&state, &all)).transpose()?.flatten();
     let id = recovery.as_ref().map(|recovery| recovery.base.id.as_str()).or(source.snapshot.as_deref());

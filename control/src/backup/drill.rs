@@ -1,13 +1,12 @@
 //! Drills: test restores, which verify backups without changing any volume.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup::restore::recovery::History;
 use orca_cluster::plan::backup::{Batch, restore};
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::backup::set::Unavailable;
 use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
@@ -45,7 +44,7 @@ enum SelectionError {
 pub struct DrillSteps<'a> {
     progress: &'a ProgressSender,
     /// The findings in the repositories that were read completely: that of a node, or `None` for a bucket.
-    checked_repositories: BTreeMap<Option<NodeId>, RepositoryReport>,
+    checked_repositories: SortedMap<Option<NodeId>, RepositoryReport>,
 }
 
 impl Steps for DrillSteps<'_> {
@@ -69,7 +68,7 @@ impl Steps for DrillSteps<'_> {
 
 impl<'a> DrillSteps<'a> {
     pub fn new(progress: &'a ProgressSender) -> DrillSteps<'a> {
-        DrillSteps { progress, checked_repositories: BTreeMap::new() }
+        DrillSteps { progress, checked_repositories: SortedMap::new() }
     }
 
     async fn drill_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
@@ -97,7 +96,7 @@ impl<'a> DrillSteps<'a> {
         let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, checks_repository, self.progress)).await;
 
         let mut failure = tasks.as_ref().err().map(|error| error_chain(error));
-        let mut results = BTreeMap::<VolumeName, Drill>::new();
+        let mut results = SortedMap::<VolumeName, Drill>::new();
         for task in tasks.unwrap_or_default() {
             let mut call = call_node_for(context, node, access, task).await;
             while let Some(step) = call.next().await {
@@ -168,7 +167,7 @@ pub async fn drill(
 
 /// Identifies the repository that a node reads: `None` for a bucket, and otherwise the first node that shares its
 /// directory.
-fn repository_reader(state: &State, access: &Access, volumes: &BTreeSet<VolumeName>, node: NodeId) -> Option<NodeId> {
+fn repository_reader(state: &State, access: &Access, volumes: &SortedSet<VolumeName>, node: NodeId) -> Option<NodeId> {
     let records = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume));
     let mut readers = records.filter(|record| record.readers.contains(&node)).flat_map(|record| &record.readers);
     access.repository.is_directory().then(|| readers.next().copied().unwrap_or(node))
@@ -186,7 +185,7 @@ async fn drill_tasks(
     state: &State,
     access: &Access,
     node: NodeId,
-    volumes: &BTreeSet<VolumeName>,
+    volumes: &SortedSet<VolumeName>,
     check_repository: bool,
     progress: &ProgressSender,
 ) -> Result<Vec<BackupTask>, SelectionError> {
@@ -220,7 +219,7 @@ async fn drill_tasks(
         }
     }
 
-    let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
+    let services: SortedSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
     if commands.is_empty() {
         commands.push(None);
@@ -239,12 +238,12 @@ async fn drill_tasks(
 fn bases_to_replay(
     state: &State,
     all: &[Snapshot],
-    volumes: &BTreeSet<VolumeName>,
-    tested: &BTreeMap<VolumeName, String>,
+    volumes: &SortedSet<VolumeName>,
+    tested: &SortedMap<VolumeName, String>,
 ) -> Result<Vec<Snapshot>, SelectionError> {
     let mut bases = Vec::new();
     for volume in volumes {
-        let base = History::new(state, all, &BTreeSet::from([volume.clone()])).newest_base().cloned();
+        let base = History::new(state, all, &SortedSet::from([volume.clone()])).newest_base().cloned();
         let base = base.filter(|base| base.recoverable_period().is_some());
 
         if state.wal_archiving_of(volume).is_some() {

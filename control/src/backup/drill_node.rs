@@ -1,10 +1,9 @@
 //! Prepares another node for the drill of a set of volumes. [`orca_cluster::plan::backup::drill_node`] selects the
 //! candidates.
 
-use std::collections::BTreeSet;
-
 use orca_cluster::plan::backup::{drill_node, restore};
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
@@ -24,7 +23,7 @@ const RESERVE_BYTES: u64 = 1 << 30;
 pub async fn select(
     core: &Core,
     access: &Access,
-    volumes: &BTreeSet<VolumeName>,
+    volumes: &SortedSet<VolumeName>,
     own: NodeId,
     progress: &ProgressSender,
 ) -> NodeId {
@@ -51,7 +50,7 @@ async fn prepare(
     core: &Core,
     state: &State,
     access: &Access,
-    volumes: &BTreeSet<VolumeName>,
+    volumes: &SortedSet<VolumeName>,
     node: NodeId,
 ) -> Result<(), Refused> {
     // The readers of a directory are already known.

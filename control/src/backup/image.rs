@@ -5,10 +5,9 @@ pub mod create;
 pub mod drill;
 pub mod restore;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::BackupUpdate;
 use orca_model::backup::image::{ImageBackup, ImageUpdate};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
@@ -52,13 +51,13 @@ async fn check_backups(
     core: &Core,
     node: NodeId,
     access: &Access,
-    contents: BTreeSet<String>,
+    contents: SortedSet<String>,
     reads_data: bool,
-) -> Result<BTreeMap<String, CheckedBackup>, TaskError> {
+) -> Result<SortedMap<String, CheckedBackup>, TaskError> {
     let task = BackupTask::CheckImages { host: cluster_name(&core.raft.state()), contents, reads_data };
     let mut call = call_node(core, node, access, task).await;
 
-    let mut checked = BTreeMap::new();
+    let mut checked = SortedMap::new();
     while let Some(step) = call.next().await {
         if let BackupStep::ImageChecked { backup, error } = step {
             checked.insert(backup.content.clone(), CheckedBackup { backup, error });

@@ -1,11 +1,11 @@
 //! Finds out which nodes can read the backups in a repository directory. A node that lacks the share writes to its own
 //! disk without any error, so only the other nodes can reveal that.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_model::backup::{BackupUpdate, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::requirement::BACKUP_READERS;
 use orca_model::id::NodeId;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
@@ -19,17 +19,17 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries every node for the newest backups of these volumes, and records the result. A node that does not respond
 /// keeps its previous result.
-pub async fn update(core: &Core, access: &Access, volumes: &BTreeSet<VolumeName>) {
+pub async fn update(core: &Core, access: &Access, volumes: &SortedSet<VolumeName>) {
     let state = core.raft.state();
     if !access.repository.is_directory() || BACKUP_READERS.check(state.version).is_err() {
         return;
     }
 
     let records = Vec::from_iter(volumes.iter().filter_map(|volume| state.backups.volumes.get_key_value(volume)));
-    let snapshots: BTreeSet<String> =
+    let snapshots: SortedSet<String> =
         records.iter().filter_map(|(_, record)| Some(record.last.as_ref()?.id.clone())).collect();
     let queries = core.sessions.workers().await.into_iter().map(|node| find(core, access, node, &snapshots));
-    let found_by_node: BTreeMap<NodeId, BTreeSet<String>> = join_all(queries).await.into_iter().flatten().collect();
+    let found_by_node: SortedMap<NodeId, SortedSet<String>> = join_all(queries).await.into_iter().flatten().collect();
 
     for (volume, record) in records {
         let Some(last) = &record.last else { continue };
@@ -38,7 +38,7 @@ pub async fn update(core: &Core, access: &Access, volumes: &BTreeSet<VolumeName>
             None => record.readers.contains(node),
         });
 
-        let nodes: BTreeSet<NodeId> = readers.collect();
+        let nodes: SortedSet<NodeId> = readers.collect();
         if nodes != record.readers {
             record_update(core, BackupUpdate::Readers { volume: volume.clone(), nodes }).await;
         }
@@ -50,8 +50,8 @@ async fn find(
     core: &Core,
     access: &Access,
     node: NodeId,
-    snapshots: &BTreeSet<String>,
-) -> Option<(NodeId, BTreeSet<String>)> {
+    snapshots: &SortedSet<String>,
+) -> Option<(NodeId, SortedSet<String>)> {
     let response = async {
         let mut call = call_node(core, node, access, BackupTask::Find { snapshots: snapshots.clone() }).await;
         call.next().await

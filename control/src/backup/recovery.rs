@@ -1,10 +1,9 @@
 //! The leader's part of a point-in-time recovery: it selects the base backup, and describes the replay to the node.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::plan::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
 use orca_cluster::plan::volume_move;
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
 use orca_wire::message::backup::WalReplay;
@@ -20,9 +19,9 @@ use crate::volume::{pull_credentials, relay};
 /// Which backup a restore uses, and whether it replays WAL.
 #[derive(Debug, Clone, Copy)]
 pub struct RecoveryQuery<'a> {
-    pub volumes: &'a BTreeSet<VolumeName>,
+    pub volumes: &'a SortedSet<VolumeName>,
     /// The volumes that have no data to return to. Without a target or an ID, they get all archived WAL.
-    pub lost: &'a BTreeSet<VolumeName>,
+    pub lost: &'a SortedSet<VolumeName>,
     pub target: Option<RecoveryTarget>,
     pub id: Option<&'a str>,
     pub is_cluster_admin: bool,
@@ -114,7 +113,7 @@ impl Recovery {
         }
 
         // The node may have the image anyway.
-        if let Err(refused) = Box::pin(pull_images(core, state, node, &BTreeSet::from([service]))).await {
+        if let Err(refused) = Box::pin(pull_images(core, state, node, &SortedSet::from([service]))).await {
             report_note(progress, format!("warning: {}", refused.message));
         }
 
@@ -141,7 +140,7 @@ pub(super) fn unused_wal_warning(snapshot: &Snapshot) -> Option<String> {
 }
 
 /// Returns a warning for each volume whose most recent WAL may not be in the repository.
-pub(super) async fn flush(core: &Core, volumes: &BTreeSet<VolumeName>) -> Vec<String> {
+pub(super) async fn flush(core: &Core, volumes: &SortedSet<VolumeName>) -> Vec<String> {
     let mut warnings = Vec::new();
     for volume in volumes {
         if let Err(reason) = Box::pin(wal::flush(core, volume)).await {
@@ -156,13 +155,13 @@ pub(super) async fn pull_images(
     core: &Core,
     state: &State,
     node: NodeId,
-    services: &BTreeSet<ServiceName>,
+    services: &SortedSet<ServiceName>,
 ) -> Result<u64, Refused> {
     let replicas =
         Vec::from_iter(services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)));
     let secrets = pull_credentials(core, state, &replicas)?;
 
-    let request = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas, secrets };
+    let request = TransferRpc::Prepare { volumes: SortedMap::new(), replicas, secrets };
     let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
         return Err(relay::unexpected_reply(&state.node_name(node)).into());
     };

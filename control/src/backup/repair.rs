@@ -1,11 +1,10 @@
 //! Repairs the backup repository. With a directory, the repository of each node is repaired once.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_model::backup::BackupUpdate;
 use orca_model::backup::repository::RepositoryReport;
+use orca_model::collections::SortedSet;
 use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
@@ -87,7 +86,7 @@ async fn repair_repositories(core: &Core, progress: &ProgressSender) -> Result<(
     nodes.extend(disconnected.filter(|node| state.backups.expects_repository(*node, &access.repository)));
 
     let mut report = RepositoryReport::default();
-    let mut repaired = BTreeSet::new();
+    let mut repaired = SortedSet::new();
     let mut failures = Vec::new();
     for node in nodes {
         if shares_repository(&state, &access, node, &repaired) {
@@ -126,7 +125,7 @@ async fn repair_repositories(core: &Core, progress: &ProgressSender) -> Result<(
 }
 
 /// Whether the node is known to use the same repository as one of `others`.
-fn shares_repository(state: &State, access: &Access, node: NodeId, others: &BTreeSet<NodeId>) -> bool {
+fn shares_repository(state: &State, access: &Access, node: NodeId, others: &SortedSet<NodeId>) -> bool {
     if !access.repository.is_directory() {
         return !others.is_empty();
     }

@@ -7,7 +7,6 @@ mod services;
 mod switch;
 pub mod volume;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -18,6 +17,7 @@ use orca_cluster::plan::backup::restore::selection::{self as selecting, Selectio
 use orca_cluster::plan::backup::restore::{self as planning, Restore};
 use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
 use orca_model::backup::{BackupUpdate, Snapshot};
+use orca_model::collections::SortedSet;
 use orca_model::command::Command;
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
@@ -87,7 +87,7 @@ pub struct RestoreSteps<'a> {
     staged: Option<StagedRestore>,
     /// The results of the switch, which the client gets after the services have started.
     results: Vec<BackupStep>,
-    started_services: BTreeSet<ServiceName>,
+    started_services: SortedSet<ServiceName>,
 }
 
 impl Steps for RestoreSteps<'_> {
@@ -126,7 +126,7 @@ impl<'a> RestoreSteps<'a> {
             single_volume: None,
             staged: None,
             results: Vec::new(),
-            started_services: BTreeSet::new(),
+            started_services: SortedSet::new(),
         }
     }
 
@@ -297,8 +297,9 @@ impl<'a> RestoreSteps<'a> {
 
         // The services may have changed while the backup was read.
         let state = core.read().await?;
-        let services_to_stop =
-            BTreeSet::from_iter(plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?);
+        let services_to_stop = SortedSet::from_iter(
+            plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?,
+        );
         check_locked(context, &state, plan)?;
         if let RestoreSubject::Service(service) = subject
             && self.is_lost_only

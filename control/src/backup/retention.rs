@@ -1,8 +1,7 @@
 //! Applies the retention policy after a backup, and reports the backups that it deletes.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::repository::{BackupReference, RetentionRequest, list_first};
+use orca_model::collections::SortedSet;
 use orca_model::command::requirement::RETENTION_REPORTS;
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
@@ -24,7 +23,7 @@ const ANNOUNCED_BACKUPS_MAX: usize = 10;
 /// Deletes the backups that `keep` does not retain from the repositories of these nodes.
 pub async fn apply(
     context: &StepContext<'_>,
-    nodes: &BTreeSet<NodeId>,
+    nodes: &SortedSet<NodeId>,
     progress: &ProgressSender,
 ) -> Result<(), Refused> {
     let core = context.core;

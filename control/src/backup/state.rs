@@ -1,12 +1,12 @@
 //! Backups of the cluster state. Only servers write and read them, because servers already hold the state. If each
 //! server has its own repository, each gets a copy, so any surviving disk is sufficient for recovery.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use orca_cluster::plan::backup::restore::node::RestoreSubject;
 use orca_model::backup::state::{StateBackup, choose};
 use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::{NodeRole, State};
 use orca_model::time::Timestamp;
@@ -49,7 +49,7 @@ enum StateFileError {
 }
 
 /// Backs the state up. Returns the nodes whose repository has it now.
-pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> BTreeSet<NodeId> {
+pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> SortedSet<NodeId> {
     let state = core.raft.state();
     let at = now();
     let mut created = Vec::<(NodeId, StateBackup)>::new();
@@ -109,7 +109,7 @@ pub(super) async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId>
     let mut servers = core.sessions.workers().await;
     servers.retain(|node| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server));
     // This server comes first, which avoids a network transfer.
-    servers.sort_by_key(|node| *node != core.raft.id().node());
+    servers.stable_sort_by_key(|node| *node != core.raft.id().node());
     servers
 }
 
@@ -213,7 +213,7 @@ async fn read_state(
 /// A drill (test restore): reads the newest backup back, in each repository that has one.
 pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
-    let mut newest = BTreeMap::<NodeId, StateBackup>::new();
+    let mut newest = SortedMap::<NodeId, StateBackup>::new();
     let listing = list(core).await?;
     // A restored cluster depends on the backups of an ancestor until it has its own.
     let mut hosts = state.backup_hosts().into_iter();
@@ -227,7 +227,7 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
 
     let at = now();
     let started = Instant::now();
-    let mut tested_ids = BTreeSet::new();
+    let mut tested_ids = SortedSet::new();
     let mut snapshot = None;
     let mut failure = None;
     for (node, backup) in newest {

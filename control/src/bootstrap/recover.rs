@@ -3,12 +3,12 @@
 //! It authenticates with the node's own certificate, so it needs read access to the data directory and no token. The
 //! server process keeps running, and its proxy keeps serving.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::time::Timestamp;
 use orca_model::version::Unsupported;
@@ -122,7 +122,7 @@ impl SurvivingServer {
 /// `others` are the servers that responded.
 fn plan(local: &Status, others: &[Status]) -> Result<RecoveryPlan, RecoverError> {
     let statuses = others.iter().chain([local]);
-    let responding: BTreeSet<RaftId> = statuses.clone().map(|status| status.id).collect();
+    let responding: SortedSet<RaftId> = statuses.clone().map(|status| status.id).collect();
     let has_leader = statuses.clone().any(|status| status.is_leader);
     let voters = &local.membership.voters;
     if has_leader || (!voters.is_empty() && voters.iter().all(|voters| is_majority(&responding, voters))) {
@@ -141,11 +141,11 @@ fn plan(local: &Status, others: &[Status]) -> Result<RecoveryPlan, RecoverError>
 
     admin::RECOVER.check(local.version).map_err(RecoverError::Unsupported)?;
     let dropped = nodes.iter().filter(|(id, _)| id.node() != local.id.node()).map(|(_, peer)| peer.name.clone());
-    let dropped: BTreeSet<String> = dropped.collect();
+    let dropped: SortedSet<String> = dropped.collect();
     Ok(RecoveryPlan { index: local.last.map_or(0, |last| last.index), dropped: dropped.into_iter().collect() })
 }
 
-fn is_majority(responding: &BTreeSet<RaftId>, voters: &BTreeSet<RaftId>) -> bool {
+fn is_majority(responding: &SortedSet<RaftId>, voters: &SortedSet<RaftId>) -> bool {
     voters.intersection(responding).count() * 2 > voters.len()
 }
 

@@ -7,16 +7,17 @@
 pub mod original;
 mod repository;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use orca_model::backup::incarnation::RestoreKind;
+use orca_model::collections::SortedSet;
 use orca_model::command::NewNode;
 use orca_model::id::{ClusterId, Label, NodeId, ServiceName};
 use orca_model::state::State;
 use orca_model::time::Timestamp;
+use orca_task::BoxFuture;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
 use orca_wire::message::recovery::RecoveryFile;
@@ -81,9 +82,9 @@ pub struct RestoreSummary {
     /// Services whose module is not in the file.
     pub without_module: Vec<ServiceName>,
     /// Images that were in no registry.
-    pub local_images: BTreeSet<String>,
+    pub local_images: SortedSet<String>,
     /// Those of `local_images` of which the state records no backup.
-    pub images_without_backup: BTreeSet<String>,
+    pub images_without_backup: SortedSet<String>,
     /// The DNS names and floating addresses that the cluster takes over when it starts.
     pub public_addresses: Vec<String>,
 }
@@ -107,7 +108,19 @@ pub fn read_state(config: &Config, input: RestoreInput<'_>) -> Result<State, Res
     Ok(state)
 }
 
-pub async fn restore(config: &Config, input: RestoreInput<'_>, now: Timestamp) -> Result<RestoreSummary, RestoreError> {
+pub fn restore<'a>(
+    config: &'a Config,
+    input: RestoreInput<'a>,
+    now: Timestamp,
+) -> BoxFuture<'a, Result<RestoreSummary, RestoreError>> {
+    Box::pin(restore_data_directory(config, input, now))
+}
+
+async fn restore_data_directory(
+    config: &Config,
+    input: RestoreInput<'_>,
+    now: Timestamp,
+) -> Result<RestoreSummary, RestoreError> {
     let RestoreInput { snapshot, kind, recovery_file, is_from_repository } = input;
     let layout = Layout::new(&config.data_dir);
     let staging = layout.restore_staging_dir();

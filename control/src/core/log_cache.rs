@@ -1,11 +1,11 @@
 //! The recent log lines of replicas that have a symptom. Every reader of the diagnosis shares them, so that all show the
 //! same cause and a polled status reads no log.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_diagnose::health::{LogSource, TimedLine};
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 
@@ -18,7 +18,7 @@ const RETENTION: Duration = Duration::from_secs(2 * 60);
 
 #[derive(Debug, Default)]
 pub struct LogCache {
-    entries: BTreeMap<ReplicaId, Entry>,
+    entries: SortedMap<ReplicaId, Entry>,
 }
 
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ pub enum Refresh {
 }
 
 impl LogCache {
-    pub fn lines(&mut self, now: Timestamp) -> BTreeMap<ReplicaId, Arc<[TimedLine]>> {
+    pub fn lines(&mut self, now: Timestamp) -> SortedMap<ReplicaId, Arc<[TimedLine]>> {
         self.entries.retain(|_, entry| now.since(entry.requested_at) < RETENTION);
         self.entries.iter().map(|(replica, entry)| (*replica, entry.lines.clone())).collect()
     }
@@ -48,7 +48,7 @@ impl LogCache {
     /// Selects the sources to read now, least recently requested first, and records the requests.
     pub fn begin_reads(&mut self, mut sources: Vec<LogSource>, refresh: Refresh, now: Timestamp) -> Vec<LogSource> {
         sources.retain(|source| self.entries.get(&source.replica).is_none_or(|entry| entry.is_due(refresh, now)));
-        sources.sort_by_key(|source| self.entries.get(&source.replica).map(|entry| entry.requested_at));
+        sources.stable_sort_by_key(|source| self.entries.get(&source.replica).map(|entry| entry.requested_at));
 
         let mut selected = Vec::new();
         for source in sources {

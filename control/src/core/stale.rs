@@ -4,10 +4,10 @@
 //! instead of waiting for a leader. Tasks that a handler spawns are outside the scope. Only the leader receives reports,
 //! so the `mask_*` functions replace every conclusion that depends on them with "unknown".
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use orca_cluster::inventory::Inventory;
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{AskResult, Cause, Confidence, Evidence, Kind};
 use orca_model::id::NodeId;
@@ -61,7 +61,7 @@ pub fn overview(core: &Core) -> Overview {
 }
 
 /// The nodes whose agents have a session with this server and still send heartbeats.
-fn connected_nodes(core: &Core) -> BTreeSet<NodeId> {
+fn connected_nodes(core: &Core) -> SortedSet<NodeId> {
     let inventory = overview(core).inventory;
     core.sessions
         .connected_nodes()

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use orca_model::collections::StableSort as _;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::{Branch, Repo};
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
 use super::lfs::{BATCH_OBJECTS_MAX, LfsError, LfsServer, POINTER_BYTES_MAX, Pointer};
@@ -244,7 +245,7 @@ impl<'a> Writer<'a> {
 
     /// Replaces the pointers with their files, starting with the smallest, so that a large one cannot displace them.
     async fn write_lfs_files(&mut self, mirror: &Mirror, worktree: &Worktree, mut files: Vec<LfsFile>) {
-        files.sort_by_key(|file| file.pointer.size);
+        files.stable_sort_by_key(|file| file.pointer.size);
         let mut pending = VecDeque::new();
         for file in files {
             match self.reserve(0, file.pointer.size) {

@@ -2,7 +2,6 @@
 //! because it would connect to any address that the repository or the host names. Here every URL is subject to the host
 //! rules, and the repository's credential is sent only to its own origin.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::process::Stdio;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::{Method, Request, Response, Uri};
+use orca_model::collections::SortedMap;
 use orca_model::spec::image::is_sha256;
 use orca_model::webhook::repo::{Repo, Scheme};
 use orca_outbound::{Client, Limits, RequestError, describe_response};
@@ -50,7 +50,7 @@ pub struct Pointer {
 pub struct LfsServer<'a> {
     request: FetchRequest<'a>,
     endpoint: Action,
-    clients: BTreeMap<IpAddr, Client>,
+    clients: SortedMap<IpAddr, Client>,
 }
 
 /// The response to a batch request.
@@ -81,7 +81,7 @@ struct ObjectError {
 struct Action {
     #[serde(default)]
     href: String,
-    header: Option<BTreeMap<String, String>>,
+    header: Option<SortedMap<String, String>>,
 }
 
 /// URLs may contain signatures, so only their hosts are shown.
@@ -132,7 +132,7 @@ impl<'a> LfsServer<'a> {
         if endpoint.href.is_empty() {
             endpoint.href = default_endpoint(request.repo);
         }
-        Ok(LfsServer { request, endpoint, clients: BTreeMap::new() })
+        Ok(LfsServer { request, endpoint, clients: SortedMap::new() })
     }
 
     /// Requests the URLs of these objects.

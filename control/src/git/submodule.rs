@@ -1,13 +1,14 @@
 //! Reads the submodules that a commit declares, and fetches their commits.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+
+use orca_model::collections::SortedMap;
 
 use super::{BRANCH_REF, FetchRequest, GitError, Mirror};
 
 /// The keys and values of a file in Git's configuration format.
 #[derive(Debug, Default)]
-pub struct ConfigFile(BTreeMap<String, String>);
+pub struct ConfigFile(SortedMap<String, String>);
 
 impl ConfigFile {
     pub fn get(&self, key: &str) -> Option<&str> {

@@ -1,6 +1,5 @@
 //! A Git host for tests. It serves repositories as a plain web server does, and LFS objects behind a redirect.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use orca_model::collections::SortedSet;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -29,7 +29,7 @@ struct Server {
     root: PathBuf,
     address: SocketAddr,
     /// Whether requests had an `Authorization` header.
-    authorization_states: Mutex<BTreeSet<bool>>,
+    authorization_states: Mutex<SortedSet<bool>>,
 }
 
 impl TestHost {

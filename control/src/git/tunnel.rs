@@ -4,6 +4,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use orca_task::SpawnBoxed as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -37,7 +38,7 @@ impl Tunnel {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((client, _)) => {
-                        connections.spawn(relay(client, self.destination));
+                        connections.spawn_boxed(relay(client, self.destination));
                     }
                     Err(error) => return error,
                 },

@@ -74,7 +74,7 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
 
     let connection_lost = |error: hyper::Error| Problem::from(leader_lost(leader, &error_chain(&error)));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(connection_lost)?;
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         if let Err(error) = connection.await {
             debug!(%error, "a request to the leader was interrupted");
         }

@@ -7,7 +7,6 @@ pub mod project;
 pub mod standby;
 pub mod storage;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +20,7 @@ use futures_util::{Stream, StreamExt};
 use orca_config::toml;
 use orca_config::toml::SourceFile;
 use orca_diagnose::why::hung_disk_diagnosis;
+use orca_model::collections::SortedMap;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
@@ -376,11 +376,11 @@ pub struct NewPreview {
     name: Label,
     lifetime_secs: Option<u64>,
     #[serde(default)]
-    images: BTreeMap<Label, String>,
+    images: SortedMap<Label, String>,
     #[serde(default)]
     schedules: bool,
     #[serde(default)]
-    secrets: BTreeMap<String, String>,
+    secrets: SortedMap<String, String>,
     #[serde(default)]
     inherit: Vec<String>,
     /// Start a new preview with copies of the project's volumes.

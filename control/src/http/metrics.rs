@@ -10,11 +10,11 @@ mod resources;
 mod standby;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::health::Health;
 use orca_model::replication::ReplicationReport;
 use orca_model::report::log_export::ExportStatus;
@@ -87,21 +87,21 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
 }
 
 /// `None` for a caller that may see the whole cluster.
-fn visible_projects(state: &State, caller: &Caller) -> Option<BTreeSet<String>> {
+fn visible_projects(state: &State, caller: &Caller) -> Option<SortedSet<String>> {
     let own = caller.project.as_ref()?;
     let projects = state.previews.keys().chain([own]);
     Some(projects.filter(|project| state.owner(project) == own).map(ToString::to_string).collect())
 }
 
 fn write_health(page: &mut MetricsWriter, health: &Health) {
-    let mut findings: BTreeMap<_, u64> = BTreeMap::new();
+    let mut findings: SortedMap<_, u64> = SortedMap::new();
     for finding in &health.findings {
         *findings
             .entry([("code", finding.code.clone()), ("severity", variant_name(&finding.severity))])
             .or_default() += 1;
     }
 
-    let mut checks: BTreeMap<_, u64> = BTreeMap::new();
+    let mut checks: SortedMap<_, u64> = SortedMap::new();
     for check in &health.checks {
         *checks.entry([("check", check.name.clone()), ("outcome", variant_name(&check.outcome))]).or_default() += 1;
     }
@@ -160,7 +160,7 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
         }
     }
 
-    let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut refused: SortedMap<&str, u64> = SortedMap::new();
     for (_, observed) in overview.inventory.all() {
         for (reason, count) in &observed.traffic.refused {
             let total = refused.entry(reason).or_default();
@@ -250,8 +250,8 @@ fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
 }
 
 fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
-    let mut ready: BTreeMap<_, u64> = BTreeMap::new();
-    let mut in_flight: BTreeMap<_, u64> = BTreeMap::new();
+    let mut ready: SortedMap<_, u64> = SortedMap::new();
+    let mut in_flight: SortedMap<_, u64> = SortedMap::new();
     let view = overview.view(overview.at);
     for (id, placement) in &overview.state.placements {
         let report = overview.inventory.replica(placement.node, *id);
@@ -339,7 +339,7 @@ fn write_module_memory(page: &mut MetricsWriter, overview: &Overview) {
         }
     }
 
-    let mut refused: BTreeMap<_, u64> = BTreeMap::new();
+    let mut refused: SortedMap<_, u64> = SortedMap::new();
     for (_, memory) in &nodes {
         for (name, refusals) in &memory.refused {
             *refused.entry(name).or_default() += refusals.count;

@@ -3,12 +3,13 @@
 //! connections is evicted. Each token has its own limit, and when the second pool is full, the token with the most
 //! connections loses one to a token with fewer.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use orca_model::collections::SortedMap;
 use orca_model::secret::TokenId;
 use orca_wire::endpoint::network;
 use parking_lot::Mutex;
@@ -52,7 +53,7 @@ pub struct Slots {
 #[derive(Debug, Default)]
 struct Table {
     /// Ordered by age, because the keys only increase.
-    entries: BTreeMap<u64, SlotEntry>,
+    entries: SortedMap<u64, SlotEntry>,
     next_id: u64,
 }
 

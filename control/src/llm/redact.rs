@@ -1,10 +1,9 @@
 //! Redacts secrets from text that leaves the cluster: the values in the vault, in their common encodings, and anything
 //! that looks like a credential.
 
-use std::collections::BTreeSet;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::ServiceName;
 use orca_model::spec::template::url_encoded;
 use orca_model::state::State;
@@ -44,7 +43,7 @@ impl Redactor {
     /// Creates a redactor for the secrets of a service's replicas. With those of other projects, a service could test
     /// a guess by logging it. The replacement has no name, which could be mistaken for that of a missing variable.
     pub fn for_service(state: &State, vault: &Vault, service: &ServiceName) -> Result<Redactor, VaultError> {
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         if let Some(deployed) = state.services.get(service) {
             let placed =
                 state.placements_of(service).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
@@ -92,7 +91,7 @@ impl Redactor {
             add(&percent_decode_str(password).decode_utf8_lossy());
         }
 
-        self.values.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
+        self.values.stable_sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
     }
 
     pub fn redact(&self, text: &str) -> String {

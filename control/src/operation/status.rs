@@ -1,10 +1,10 @@
 //! Lists, watches and cancels operations. The caller of these functions checks permissions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::operation::{self as machine, check_cancellable};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::Actor;
 use orca_model::id::OperationId;
 use orca_model::operation::deploy::{DeployRecord, DeployStart, DeployStatus};
@@ -32,7 +32,7 @@ pub enum Audience {
 pub async fn list(core: &Core, audience: Audience) -> Result<Vec<OperationSummary>, Refused> {
     core.read().await?;
     let table = Table::read(core);
-    let mut summaries = BTreeMap::new();
+    let mut summaries = SortedMap::new();
     summaries
         .extend(table.state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, audience))));
     summaries.extend(table.operations.records.iter().map(|(id, operation)| (*id, summarize(core, &table, operation))));
@@ -51,7 +51,7 @@ pub fn get(core: &Core, id: OperationId, audience: Audience) -> Result<Operation
 pub fn watch(core: &Arc<Core>, id: OperationId, audience: Audience) -> ItemStream<OperationSummary> {
     let (sender, items) = mpsc::channel(1);
     let core = core.clone();
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         let result = tokio::select! {
             result = send_changes(&core, id, audience, &sender) => result,
             () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
@@ -173,7 +173,7 @@ fn summarize_deploy(record: &DeployRecord, audience: Audience) -> OperationSumma
         caller: record.caller.to_string(),
         status,
         step: result.is_none().then(|| "waiting for rollouts and jobs".to_owned()),
-        volumes: BTreeSet::new(),
+        volumes: SortedSet::new(),
         progress: None,
         waiting_for: None,
         is_cancellable: false,

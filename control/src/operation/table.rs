@@ -1,11 +1,11 @@
 //! Reads and changes the table of operations. It is in the cluster state, or in the leader's memory before cluster
 //! version 3.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::operation::OperationPlanner;
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::OperationId;
@@ -53,7 +53,7 @@ pub struct Registration<'a> {
 pub struct Changes {
     states: watch::Receiver<Arc<State>>,
     unstored: watch::Receiver<Operations>,
-    running: watch::Receiver<BTreeMap<OperationId, Option<OperationProgress>>>,
+    running: watch::Receiver<SortedMap<OperationId, Option<OperationProgress>>>,
 }
 
 impl Table {

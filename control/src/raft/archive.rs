@@ -5,9 +5,8 @@
 //! it is a [frame](crate::store::frame) of parts, each with its length in eight bytes before it: the snapshot, then a digest
 //! and the content of each module.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::Bytes;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
@@ -27,7 +26,7 @@ const ROLLBACK_BYTES_MAX: u64 = 64 << 20;
 pub struct Archive<'a> {
     pub store: RestoredStore,
     /// The content of each module, by digest.
-    modules: BTreeMap<&'a str, &'a [u8]>,
+    modules: SortedMap<&'a str, &'a [u8]>,
 }
 
 #[derive(Debug)]
@@ -41,7 +40,7 @@ impl<'a> Archive<'a> {
     pub fn read(file: &'a [u8]) -> Result<Archive<'a>, CodecError> {
         // The snapshot's decoder reports every kind of corruption.
         let Ok(payload) = frame::open(Kind::Archive, file) else {
-            return Ok(Archive { store: RestoredStore::read(file)?, modules: BTreeMap::new() });
+            return Ok(Archive { store: RestoredStore::read(file)?, modules: SortedMap::new() });
         };
 
         let parts = split_parts(payload).ok_or_else(malformed_error)?;
@@ -84,9 +83,9 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<ExportedArchive, Strin
     }
 
     let records = state.services.values().flat_map(|deployed| deployed.target_and_fallback_records());
-    let current_digests: BTreeSet<&str> = records.flat_map(|record| record.spec.source.module_digests()).collect();
+    let current_digests: SortedSet<&str> = records.flat_map(|record| record.spec.source.module_digests()).collect();
     let mut payload = Vec::new();
-    let mut included = BTreeSet::new();
+    let mut included = SortedSet::new();
     let mut budget = ROLLBACK_BYTES_MAX;
     push_part(&mut payload, &snapshot);
 

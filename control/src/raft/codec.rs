@@ -6,10 +6,10 @@
 //! `tests/golden` has a sample of each type.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::raft::AppendError;
 use openraft::vote::leader_id_std;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::requirement;
 use orca_model::replication::ReplicationReport;
 use orca_model::state::State;
@@ -57,8 +57,8 @@ pub struct Vote {
 /// Voters are a list of sets: while they change, a decision needs a majority of each.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    pub voters: Vec<BTreeSet<RaftId>>,
-    pub nodes: BTreeMap<RaftId, Peer>,
+    pub voters: Vec<SortedSet<RaftId>>,
+    pub nodes: SortedMap<RaftId, Peer>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -151,7 +151,7 @@ pub enum AdminRequest {
 
 /// The log floor of each member: a committed entry that it has flushed, and that its log must always contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Floors(pub BTreeMap<RaftId, LogId>);
+pub struct Floors(pub SortedMap<RaftId, LogId>);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -334,7 +334,7 @@ impl From<Vote> for RaftVote {
 impl From<&RaftMembership> for Membership {
     fn from(membership: &RaftMembership) -> Membership {
         Membership {
-            voters: membership.get_joint_config().clone(),
+            voters: membership.get_joint_config().iter().map(|voters| voters.iter().copied().collect()).collect(),
             nodes: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
         }
     }
@@ -347,7 +347,10 @@ impl TryFrom<Membership> for RaftMembership {
         if membership.voters.is_empty() && membership.nodes.is_empty() {
             return Ok(RaftMembership::default());
         }
-        RaftMembership::new(membership.voters, membership.nodes).map_err(|_| CodecError::Contradiction {
+        let voters = membership.voters.into_iter().map(|voters| voters.into_iter().collect()).collect();
+        #[expect(clippy::disallowed_types, reason = "openraft requires it")]
+        let nodes = std::collections::BTreeMap::from_iter(membership.nodes);
+        RaftMembership::new(voters, nodes).map_err(|_| CodecError::Contradiction {
             subject: "membership",
             reason: "a voter is unknown, or a set of voters is empty",
         })

@@ -13,9 +13,9 @@
 //!
 //! Floors go only to servers that have those entries, so Raft itself denies their votes to a candidate below its floor.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file;
 use parking_lot::Mutex;
@@ -54,8 +54,8 @@ pub struct Fence {
 #[derive(Debug, Default)]
 struct Followers {
     /// The leader's term, and the highest index that the follower has acknowledged in it.
-    acknowledged: BTreeMap<RaftId, (u64, u64)>,
-    reverted: BTreeSet<RaftId>,
+    acknowledged: SortedMap<RaftId, (u64, u64)>,
+    reverted: SortedSet<RaftId>,
     floors: Floors,
 }
 
@@ -120,7 +120,7 @@ impl Fence {
     }
 
     /// Keeps the highest floor of each of `members`, and returns the result.
-    pub async fn raise_floors(&self, new: Floors, members: BTreeSet<RaftId>) -> Floors {
+    pub async fn raise_floors(&self, new: Floors, members: SortedSet<RaftId>) -> Floors {
         let (floors, has_changed) = {
             let mut followers = self.followers.lock();
             let highest = members.into_iter().filter_map(|id| Some((id, highest_floor(id, &followers.floors, &new)?)));
@@ -133,7 +133,7 @@ impl Fence {
         if has_changed {
             let path = self.dir.join(FLOORS_FILE);
             let bytes = codec::encode(&floors);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file::replace(&path, &bytes)).await {
+            if let Ok(Err(error)) = orca_task::spawn_blocking(move || file::replace(&path, &bytes)).await {
                 warn!(error = error_chain(&error), "cannot save the log positions of the servers");
             }
         }
@@ -166,13 +166,13 @@ mod tests {
         let floor = LogId { term: 3, index: 40 };
         let fence = Fence::new(dir.path());
         for floor in [floor, LogId { term: 3, index: 39 }] {
-            fence.raise_floors(Floors(BTreeMap::from([(id, floor)])), BTreeSet::from([id])).await;
+            fence.raise_floors(Floors(SortedMap::from([(id, floor)])), SortedSet::from([id])).await;
         }
 
         let fence = Fence::new(dir.path());
         fence.load_floors();
         assert_eq!([2, 3, 4, next_epoch(3)].map(|term| fence.floor(id, term)), [None, Some(floor), Some(floor), None]);
         assert_eq!(fence.floor(id.next(), 4), None);
-        assert_eq!(fence.raise_floors(Floors::default(), BTreeSet::new()).await, Floors::default());
+        assert_eq!(fence.raise_floors(Floors::default(), SortedSet::new()).await, Floors::default());
     }
 }

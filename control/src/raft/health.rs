@@ -1,12 +1,12 @@
 //! The leader's measurements of each server: replication progress, a hash of the applied state, and the log floor,
 //! which is a committed entry that the server has flushed and must not lose.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use openraft::async_runtime::watch::WatchReceiver as _;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::replication::{ReplicationReport, ServerReplication};
 use orca_model::version::ClusterVersion;
 use tracing::error;
@@ -29,7 +29,7 @@ impl Raft {
         let current = members.iter().filter(|member| !members.iter().any(|other| other.id.supersedes(member.id)));
         let mut servers: Vec<ServerReplication> =
             current.map(|member| self.server_replication(member, &metrics)).collect();
-        servers.sort_by_key(|server| server.node);
+        servers.stable_sort_by_key(|server| server.node);
 
         Some(ReplicationReport { leader: metrics.id.node(), term: term.0, voters: metrics.voters.len(), servers })
     }
@@ -57,7 +57,7 @@ impl Raft {
     /// The hash of the state that is applied here. It serializes the whole state, so do not call it for each entry.
     pub(super) async fn state_hash(&self) -> Option<StateHash> {
         let (index, state, _) = self.inner.applied.borrow().clone()?;
-        let hashed = tokio::task::spawn_blocking(move || {
+        let hashed = orca_task::spawn_blocking(move || {
             let json = serde_json::to_vec(&*state).expect("our types have string keys and no fallible serialisers");
             digest(&SHA256, &json).as_ref().to_vec()
         });
@@ -102,7 +102,7 @@ pub async fn replication_report(raft: &Raft, peers: &impl PeerTransport) -> Opti
 }
 
 pub async fn compare_periodically(raft: Raft, peers: impl PeerTransport) -> Infallible {
-    let mut compared = BTreeMap::new();
+    let mut compared = SortedMap::new();
     loop {
         tokio::time::sleep(COMPARE_INTERVAL).await;
         if raft.leadership().borrow().is_some() {
@@ -115,7 +115,7 @@ pub async fn compare_periodically(raft: Raft, peers: impl PeerTransport) -> Infa
 
 /// Compares this server's state with each server that was not compared at the current index yet. A server that is at
 /// another index is left for the next round. These servers also receive the floors.
-pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut BTreeMap<RaftId, u64>) {
+pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut SortedMap<RaftId, u64>) {
     // Measured first, so that no floor is above the applied index below.
     let floors = raft.measure_floors();
     let metrics = raft.metrics();

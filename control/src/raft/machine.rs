@@ -3,7 +3,6 @@
 //! Applying an entry writes nothing to disk, because the log already has it (see [`store`](crate::store)). Readers
 //! watch an immutable [`Arc`], which is replaced after every batch.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use openraft::OptionalSend;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use orca_cluster::apply::Apply as _;
+use orca_model::collections::SortedSet;
 use orca_model::state::State;
 use tokio::sync::watch;
 
@@ -22,7 +22,7 @@ use super::{RaftId, RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, Raft
 use crate::store::{Store, StoredSnapshot};
 
 /// The last applied index, with the state and the members at that index.
-pub type AppliedState = Option<(u64, Arc<State>, BTreeSet<RaftId>)>;
+pub type AppliedState = Option<(u64, Arc<State>, SortedSet<RaftId>)>;
 
 #[derive(Debug)]
 pub struct StateMachine {
@@ -54,7 +54,7 @@ impl StateMachine {
     }
 
     fn publish(&self) {
-        let members: BTreeSet<RaftId> = self.membership.nodes().map(|(id, _)| *id).collect();
+        let members: SortedSet<RaftId> = self.membership.nodes().map(|(id, _)| *id).collect();
         self.applied_sender.send_replace(self.last_applied.map(|last| (last.index, self.state.clone(), members)));
         self.state_sender.send_replace(self.state.clone());
     }

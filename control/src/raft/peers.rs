@@ -99,7 +99,7 @@ impl Peers {
         dials.insert((to, purpose), (Instant::now(), outcome.clone()));
         let peers = self.clone();
         let address = address.to_owned();
-        tokio::spawn(async move {
+        orca_task::spawn(async move {
             sender.send_replace(Some(peers.connect(to, &address, purpose).await.map_err(Arc::new)));
         });
         outcome

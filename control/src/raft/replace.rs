@@ -3,12 +3,12 @@
 //! The new file is completed in a subdirectory and renamed into place, so an interruption never leaves a store without
 //! an identity. The old file is kept beside it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Entry;
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub(super) struct RecoveryRequest {
     /// The new ID of this server.
     pub id: RaftId,
     /// The dropped servers stay as learners, so that the leader contacts them and they discard their stores.
-    pub nodes: BTreeMap<RaftId, Peer>,
+    pub nodes: SortedMap<RaftId, Peer>,
     /// The event that records the recovery. Its timestamp is the time of the request.
     pub event: Entry,
     /// The kernel's boot ID when the request was written. After a reboot, the clock does not prove the age of the request.
@@ -125,7 +125,7 @@ async fn rebuild(store: &Store, cluster: &str, request: RecoveryRequest) -> Resu
     store.save(RecordKey::Identity, codec::encode(&Identity { cluster: cluster.to_owned(), id })).await?;
     store.save(RecordKey::Vote, codec::encode(&codec::Vote { term, node: id, committed: false })).await?;
 
-    let membership = codec::Membership { voters: vec![BTreeSet::from([id])], nodes };
+    let membership = codec::Membership { voters: vec![SortedSet::from([id])], nodes };
     let end = LogId { term, index: last.index + 2 };
     let entries = vec![
         encode_entry(term, last.index + 1, Payload::Membership(membership)),

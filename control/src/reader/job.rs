@@ -1,13 +1,13 @@
 //! The jobs of the reader, which run in the child process. A result is one line of JSON, followed by the bytes of the
 //! Wasm modules that it lists.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use orca_compose::SeedSource;
 use orca_compose::checkout::{CheckoutError, CheckoutProject, ConvertedCheckout};
 use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions, summarize_problems};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{BuildSpec, Project, Settings};
@@ -43,7 +43,7 @@ pub(super) struct ComposeSummary {
     /// The directory to which the paths of its builds are relative.
     pub directory: PathBuf,
     pub inputs: DeployInputs,
-    pub seeds: BTreeMap<String, SeedSource>,
+    pub seeds: SortedMap<String, SeedSource>,
 }
 
 struct FoundConfig {
@@ -105,7 +105,8 @@ fn write_error(root: &Path, message: &str, fix: Option<String>, output: &mut imp
 }
 
 fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl Write) -> io::Result<()> {
-    serde_json::to_writer(&mut *output, &result)?;
+    // `to_writer` would compile the serializers of the specification again for this writer.
+    output.write_all(&serde_json::to_vec(&result)?)?;
     output.write_all(b"\n")
 }
 

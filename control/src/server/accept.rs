@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use orca_task::SpawnBoxed as _;
 use orca_wire::{Connection, Listener, Plane};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
@@ -53,12 +54,12 @@ pub(super) async fn accept(
                 match connection.plane() {
                     Plane::Peer => {
                         let serving = peer_requests::serve(core.raft.clone(), Some(forwarded.clone()), connection.clone());
-                        nodes.spawn(serve_until_stopped(stop, connection, serving))
+                        nodes.spawn_boxed(serve_until_stopped(stop, connection, serving))
                     }
-                    Plane::Agent => nodes.spawn(serve_until_stopped(stop, connection.clone(), agent_server.clone().serve(connection))),
+                    Plane::Agent => nodes.spawn_boxed(serve_until_stopped(stop, connection.clone(), agent_server.clone().serve(connection))),
                     Plane::Client => {
                         let serving = serve_client(core.clone(), slots.clone(), connection.clone());
-                        clients.spawn(serve_until_stopped(stop, connection, serving))
+                        clients.spawn_boxed(serve_until_stopped(stop, connection, serving))
                     }
                     // The mesh, which carries application traffic between nodes, has its own endpoint.
                     Plane::Mesh => continue,

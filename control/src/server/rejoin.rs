@@ -3,13 +3,13 @@
 //!
 //! Such a server cannot renew its certificate with the CA in its store, so another server renews an expired one first.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::secret::OpaqueBytes;
 use orca_wire::cause::error_chain;
@@ -160,7 +160,7 @@ async fn request_certificate(
 }
 
 /// Only the leader grants the request.
-async fn request_id(peers: &Peers, servers: &BTreeMap<NodeId, String>) -> Option<RaftId> {
+async fn request_id(peers: &Peers, servers: &SortedMap<NodeId, String>) -> Option<RaftId> {
     let mut requests = FuturesUnordered::new();
     for (node, address) in servers {
         requests.push(admin::call(peers, *node, address, AdminRequest::Rejoin, REJOIN_TIMEOUT));
@@ -179,7 +179,7 @@ async fn request_id(peers: &Peers, servers: &BTreeMap<NodeId, String>) -> Option
 }
 
 /// Empty if the file is missing or corrupt, which the agent reports.
-fn known_servers(data_dir: &Path) -> BTreeMap<NodeId, String> {
+fn known_servers(data_dir: &Path) -> SortedMap<NodeId, String> {
     let file = std::fs::read(data_dir.join(SERVERS_FILE)).ok();
     file.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use orca_cluster::metrics::{MetricRecorder, MetricStore};
 use orca_model::id::NodeId;
 use orca_model::state::Cluster;
+use orca_task::BoxFuture;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::{LocalError, STARTING_MESSAGE};
 use orca_wire::message::agent::CLONE_MARKER;
@@ -42,7 +43,19 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Control {
     /// Opens the data directory, or bootstraps a cluster in it if it is empty, and listens.
-    pub async fn start(config: Config) -> Result<(Control, Handle), StartError> {
+    pub fn start(config: Config) -> BoxFuture<'static, Result<(Control, Handle), StartError>> {
+        Box::pin(Control::bind_and_open(config))
+    }
+
+    /// Opens the control plane of a bootstrapped cluster on ports that are already open.
+    pub fn open<'a>(
+        config: &'a Config,
+        api_listener: &'a ApiListener,
+    ) -> BoxFuture<'a, Result<(Control, Handle), StartError>> {
+        Box::pin(Control::open_data_directory(config, api_listener))
+    }
+
+    async fn bind_and_open(config: Config) -> Result<(Control, Handle), StartError> {
         let http = HttpPorts::bind(&config).await?;
         let layout = Layout::new(&config.data_dir);
 
@@ -66,8 +79,7 @@ impl Control {
         Ok((control, handle))
     }
 
-    /// Opens the control plane of a bootstrapped cluster on ports that are already open.
-    pub async fn open(config: &Config, api_listener: &ApiListener) -> Result<(Control, Handle), StartError> {
+    async fn open_data_directory(config: &Config, api_listener: &ApiListener) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
         if layout.node_dir().join(CLONE_MARKER).exists() {
             return Err(StartError::Cloned);
@@ -233,7 +245,7 @@ async fn wait_for_cluster(
                 Plane::Peer => {
                     let stopped = raft.fatal();
                     let raft = raft.clone();
-                    tokio::spawn(async move {
+                    orca_task::spawn(async move {
                         tokio::select! {
                             () = peer_requests::serve(raft, None, connection.clone()) => {}
                             _ = stopped => connection.close("the control plane has stopped; try again"),

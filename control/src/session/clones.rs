@@ -3,9 +3,9 @@
 //! A node whose agent connects with a new instance ID (from another boot or data directory) has usually restarted.
 //! It is a clone only if the session that it would replace still responds.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
@@ -67,7 +67,7 @@ impl AgentServer {
         let raft = self.raft.clone();
         let sessions = self.sessions.clone();
         // Closing the connection stops the calling task.
-        tokio::spawn(async move {
+        orca_task::spawn(async move {
             if raft.propose(Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command }).await.is_err() {
                 sessions.with_table(|table| table.reported_clones.remove(&(node, address)));
             }
@@ -78,6 +78,6 @@ impl AgentServer {
 async fn is_responsive(session: Option<Connection>) -> bool {
     let Some(session) = session else { return false };
     // An agent responds to this request without querying Docker.
-    let probed: Result<Images, _> = session.request(&AgentRpc::Images(BTreeSet::new()), PROBE_TIMEOUT).await;
+    let probed: Result<Images, _> = session.request(&AgentRpc::Images(SortedSet::new()), PROBE_TIMEOUT).await;
     probed.is_ok()
 }

@@ -1,8 +1,7 @@
 //! Input from agent sessions to the leader. It keeps only the newest report of each node, so it cannot overflow.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::inventory::Restart;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::report::replica::NodeReport;
 use orca_model::time::Timestamp;
@@ -23,15 +22,15 @@ struct Shared {
     term: Option<Term>,
     pending: PendingInput,
     /// The last contact with each node, whether or not this server was the leader.
-    contacts: BTreeMap<NodeId, Timestamp>,
+    contacts: SortedMap<NodeId, Timestamp>,
     /// Each node's restart notice, until its next session starts.
-    restarts: BTreeMap<NodeId, Restart>,
+    restarts: SortedMap<NodeId, Restart>,
 }
 
 #[derive(Debug, Default)]
 pub struct PendingInput {
-    pub reports: BTreeMap<NodeId, NodeReport>,
-    pub connected: BTreeSet<NodeId>,
+    pub reports: SortedMap<NodeId, NodeReport>,
+    pub connected: SortedSet<NodeId>,
 }
 
 impl Inbox {
@@ -57,7 +56,7 @@ impl Inbox {
     }
 
     /// The last contact with each node.
-    pub fn contacts(&self) -> BTreeMap<NodeId, Timestamp> {
+    pub fn contacts(&self) -> SortedMap<NodeId, Timestamp> {
         self.with_shared(|shared| shared.contacts.clone())
     }
 
@@ -89,7 +88,7 @@ impl Inbox {
     }
 
     /// The nodes that are restarting.
-    pub fn restarts(&self) -> BTreeMap<NodeId, Restart> {
+    pub fn restarts(&self) -> SortedMap<NodeId, Restart> {
         self.with_shared(|shared| shared.restarts.clone())
     }
 
@@ -139,11 +138,14 @@ mod tests {
         let inbox = Inbox::default();
         let node = NodeId(2);
         inbox.record_admission(node, Timestamp(1));
-        assert_eq!(inbox.restarts(), BTreeMap::from([(node, Restart { announced: Timestamp(1), is_handover: false })]));
+        assert_eq!(
+            inbox.restarts(),
+            SortedMap::from([(node, Restart { announced: Timestamp(1), is_handover: false })])
+        );
 
         inbox.record_session_start(node, Timestamp(2));
         inbox.record_admission(node, Timestamp(3));
-        assert_eq!(inbox.restarts(), BTreeMap::new());
+        assert_eq!(inbox.restarts(), SortedMap::new());
     }
 
     #[test]

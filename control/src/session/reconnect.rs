@@ -1,9 +1,9 @@
 //! The agents that have yet to connect to a server that has just started. The server can be the leader before they do,
 //! so a request that needs an agent waits for it instead of treating its node as unreachable.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -14,13 +14,13 @@ pub const RECONNECT_WAIT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone)]
 pub struct ExpectedAgents {
-    nodes: watch::Sender<BTreeSet<NodeId>>,
+    nodes: watch::Sender<SortedSet<NodeId>>,
     /// Counted from the server's start, so a node that is down delays only the first requests.
     deadline: Instant,
 }
 
 impl ExpectedAgents {
-    pub fn new(nodes: BTreeSet<NodeId>, wait: Duration) -> ExpectedAgents {
+    pub fn new(nodes: SortedSet<NodeId>, wait: Duration) -> ExpectedAgents {
         ExpectedAgents { nodes: watch::Sender::new(nodes), deadline: Instant::now() + wait }
     }
 
@@ -33,10 +33,10 @@ impl ExpectedAgents {
     }
 
     pub async fn wait_for_all(&self) {
-        self.wait(BTreeSet::is_empty).await;
+        self.wait(SortedSet::is_empty).await;
     }
 
-    async fn wait(&self, is_done: impl FnMut(&BTreeSet<NodeId>) -> bool) {
+    async fn wait(&self, is_done: impl FnMut(&SortedSet<NodeId>) -> bool) {
         // After the deadline, the caller reports the nodes that are missing.
         let _ = timeout_at(self.deadline, self.nodes.subscribe().wait_for(is_done)).await;
     }

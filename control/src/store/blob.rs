@@ -1,7 +1,6 @@
 //! The content-addressed store for Wasm modules. The SHA-256 digest is verified when a module is written, and again by
 //! the node that runs it. Replication between servers is part of the API layer.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::{fs, io};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use orca_model::collections::SortedSet;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::state::State;
 use tokio::fs::File;
@@ -103,7 +103,7 @@ impl Blobs {
     }
 
     /// Starts an upload, if it fits within the limit for unreferenced modules.
-    pub async fn receive(&self, digest: &str, size: u64, referenced: &BTreeSet<&str>) -> Result<Upload, BlobError> {
+    pub async fn receive(&self, digest: &str, size: u64, referenced: &SortedSet<&str>) -> Result<Upload, BlobError> {
         let destination = self.path(digest)?;
         if size > MODULE_BYTES_MAX {
             return Err(BlobError::TooLarge(size));
@@ -141,12 +141,12 @@ impl Blobs {
     }
 
     /// The total size of unreferenced modules and of uploads in progress.
-    fn pending_bytes(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
+    fn pending_bytes(&self, referenced: &SortedSet<&str>) -> Result<u64, BlobError> {
         Ok(self.unused_bytes(referenced)?.saturating_add(self.incoming_bytes.load(Ordering::Relaxed)))
     }
 
     /// The total size of complete, unreferenced modules.
-    fn unused_bytes(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
+    fn unused_bytes(&self, referenced: &SortedSet<&str>) -> Result<u64, BlobError> {
         let mut bytes = 0u64;
         for entry in fs::read_dir(&self.directory).map_err(|source| self.read_error(source))? {
             let entry = entry.map_err(|source| self.read_error(source))?;
@@ -160,7 +160,7 @@ impl Blobs {
     }
 
     /// Removes unreferenced modules.
-    pub fn sweep(&self, referenced: &BTreeSet<&str>) -> Result<(), BlobError> {
+    pub fn sweep(&self, referenced: &SortedSet<&str>) -> Result<(), BlobError> {
         self.remove_matching(|name| {
             !referenced.contains(name) && !name.ends_with(PARTIAL_SUFFIX) && self.is_expired(name)
         })
@@ -264,7 +264,7 @@ impl Upload {
             self.file.sync_all().await?;
             tokio::fs::rename(&self.temporary, &self.destination).await?;
             let destination = self.destination.clone();
-            tokio::task::spawn_blocking(move || orca_files::sync_parent(&destination)).await?
+            orca_task::spawn_blocking(move || orca_files::sync_parent(&destination)).await?
         };
         published.await.map_err(|source| BlobError::Write { path: self.destination.clone(), source })?;
         self.is_finished = true;
@@ -282,7 +282,7 @@ impl Drop for Upload {
 }
 
 /// The digests of all modules, and of their files, that a retained revision references.
-pub fn referenced_modules(state: &State) -> BTreeSet<&str> {
+pub fn referenced_modules(state: &State) -> SortedSet<&str> {
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values());
     revisions.flat_map(|record| record.spec.source.module_digests()).collect()
 }
@@ -295,7 +295,7 @@ mod tests {
     async fn unreferenced_modules_cannot_fill_the_disk() {
         let directory = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(directory.path().join("modules")).unwrap();
-        let no_references = BTreeSet::new();
+        let no_references = SortedSet::new();
         let digest = "a".repeat(64);
         let mut uploads = Vec::new();
         for _ in 0..UNUSED_BYTES_MAX / MODULE_BYTES_MAX {
@@ -309,7 +309,7 @@ mod tests {
         assert!(matches!(blobs.receive(&digest, 1, &no_references).await, Err(BlobError::Full(_))));
 
         let used = "b".repeat(64);
-        blobs.receive(&digest, 1, &BTreeSet::from([used.as_str()])).await.unwrap();
+        blobs.receive(&digest, 1, &SortedSet::from([used.as_str()])).await.unwrap();
         leftover.set_modified(SystemTime::now() - UNUSED_RETENTION).unwrap();
         blobs.receive(&digest, 1, &no_references).await.unwrap();
         assert!(!blobs.has(&used).unwrap(), "an expired module is deleted to free space");
@@ -326,7 +326,7 @@ mod tests {
         }
 
         assert!(blobs.reserve(&digests[0]).unwrap());
-        blobs.sweep(&BTreeSet::new()).unwrap();
+        blobs.sweep(&SortedSet::new()).unwrap();
         assert_eq!(digests.map(|digest| blobs.reserve(&digest).unwrap()), [true, false]);
     }
 }

@@ -12,7 +12,6 @@ pub(super) mod dns;
 pub(super) mod error;
 mod renewal;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -32,6 +31,7 @@ use orca_model::certificate as model;
 use orca_model::certificate::{
     CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, IssuedCertificate, KeyName, Problem,
 };
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::secret::{Scope, SealedDataKey, SealedValue};
@@ -40,6 +40,7 @@ use orca_model::spec::template::Template;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_outbound as outbound;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::sync::watch;
@@ -115,7 +116,7 @@ impl AcmeIssuer {
     async fn lead(self: &Arc<Self>) {
         let mut states = self.raft.watch();
         let mut orders = JoinSet::new();
-        let mut order_hosts = BTreeMap::new();
+        let mut order_hosts = SortedMap::new();
         let mut renewal_queries = JoinSet::new();
         let mut query_schedule = QuerySchedule::default();
         let mut checks = JoinSet::new();
@@ -138,7 +139,7 @@ impl AcmeIssuer {
                 };
                 self.propose_update(CertificateUpdate::StartOrder { host: host.clone() }).await;
                 let order = Box::pin(self.clone().run_order(host.clone(), challenge_kind));
-                order_hosts.insert(orders.spawn(order).id(), host);
+                order_hosts.insert(orders.spawn_boxed(order).id(), host);
             }
 
             while let Some(host) = reachability.poll_check(monotonic_now()) {
@@ -149,17 +150,17 @@ impl AcmeIssuer {
                 check_client = Some(client.clone());
                 let state = state.clone();
                 let target = self.check_address;
-                checks.spawn(async move {
+                checks.spawn_boxed(async move {
                     let passed = Box::pin(check::is_reachable(&client.0, &state, &host, target)).await;
                     (host, passed)
                 });
             }
 
-            let renewable_hosts: BTreeSet<&str> = certificate::renewable(&state).map(|(host, _)| host).collect();
+            let renewable_hosts: SortedSet<&str> = certificate::renewable(&state).map(|(host, _)| host).collect();
             query_schedule.set_hosts(&renewable_hosts, Instant::now(), rand::random::<f64>);
             let next_query_at = query_schedule.next_query_at().unwrap_or_else(|| Instant::now() + SLEEP_MAX);
             if let Some(host) = query_schedule.due_host(Instant::now()).filter(|_| renewal_queries.is_empty()) {
-                renewal_queries.spawn(Box::pin(self.clone().query_renewal_time(host)));
+                renewal_queries.spawn_boxed(self.clone().query_renewal_time(host));
             }
 
             let delay =
@@ -197,7 +198,7 @@ impl AcmeIssuer {
 
     /// Work that needs no ACME CA: creates the edge CA (which signs the proxies' fallback certificates), and cleans up
     /// interrupted orders and obsolete certificates.
-    async fn maintain_state(&self, state: &State, order_hosts: &BTreeMap<task::Id, String>, wall_time: Timestamp) {
+    async fn maintain_state(&self, state: &State, order_hosts: &SortedMap<task::Id, String>, wall_time: Timestamp) {
         if certificate::internal_credentials(state).is_none()
             && let Err(error) = self.create_edge_ca(state).await
         {
@@ -479,7 +480,7 @@ impl AcmeIssuer {
     async fn client(&self) -> Client {
         let root = self.root.clone();
         // Creating the client reads files.
-        let client = task::spawn_blocking(move || Client::new(root.as_deref())).await;
+        let client = orca_task::spawn_blocking(move || Client::new(root.as_deref())).await;
         client.expect("creating a client does not panic")
     }
 

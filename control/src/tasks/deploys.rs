@@ -1,6 +1,5 @@
 //! Stores the result of each deploy. Its record has all that this needs, so a new leader simply continues.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use orca_cluster::merge_conflicts;
+use orca_model::collections::SortedSet;
 use orca_model::command::Command;
 use orca_model::event::Actor;
 use orca_model::id::{OperationId, ServiceName};
@@ -37,7 +37,7 @@ pub async fn run(core: Arc<Core>) -> Infallible {
 /// Runs for one term. Stops when dropped or when Raft stops.
 async fn lead(core: &Core) {
     let mut states = core.raft.watch();
-    let mut followed = BTreeSet::new();
+    let mut followed = SortedSet::new();
     let mut deploys = FuturesUnordered::new();
 
     loop {

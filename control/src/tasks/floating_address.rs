@@ -3,13 +3,13 @@
 //! The program is idempotent, and also runs when nothing has moved: a call of an earlier leader may have taken effect late,
 //! and the provider's setting may have been changed by hand.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::plan::floating_address::record_activation;
+use orca_model::collections::SortedSet;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
@@ -36,7 +36,7 @@ const PROPOSAL_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Route {
     program: String,
-    addresses: BTreeSet<IpAddr>,
+    addresses: SortedSet<IpAddr>,
     holder: NodeId,
     holder_name: String,
 }

@@ -1,14 +1,15 @@
 //! Schedules GitOps work on the leader: one task for each webhook with a pending push, and one that polls the
 //! `[gitops]` repository. A push stays in the cluster state until it is processed, so the next leader retries it.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::secret::TokenId;
 use orca_model::webhook::PushThrottle;
+use orca_task::SpawnBoxed as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
@@ -33,8 +34,8 @@ async fn lead(core: &Arc<Core>) {
     let mut states = core.raft.watch();
     let mut tasks = JoinSet::new();
     // The webhook of each running task. The task that polls has none.
-    let mut running: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
-    let mut throttles: BTreeMap<TokenId, PushThrottle> = BTreeMap::new();
+    let mut running: SortedMap<tokio::task::Id, Option<TokenId>> = SortedMap::new();
+    let mut throttles: SortedMap<TokenId, PushThrottle> = SortedMap::new();
     let mut poll_at = Instant::now();
 
     loop {
@@ -58,14 +59,14 @@ async fn lead(core: &Arc<Core>) {
 
             throttle.begin(now);
             let task = push_unless_suspended(core.clone(), id.clone(), webhook.clone(), pending);
-            running.insert(tasks.spawn(task).id(), Some(id.clone()));
+            running.insert(tasks.spawn_boxed(task).id(), Some(id.clone()));
         }
 
         let has_polled_repo = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
         let is_sync_requested = state.gitops_webhook().is_some_and(|polled| polled.progress.pending.is_some());
         let is_polling = running.values().any(Option::is_none);
         if has_polled_repo && !is_polling && (is_sync_requested || poll_at <= Instant::now()) {
-            running.insert(tasks.spawn(poll(core.clone())).id(), None);
+            running.insert(tasks.spawn_boxed(poll(core.clone())).id(), None);
             continue;
         }
 

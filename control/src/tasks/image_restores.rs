@@ -1,11 +1,11 @@
 //! Starts a restore when a node needs a local image that no reachable node has. Requests for one image share a restore.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use tokio::sync::oneshot;
 
@@ -15,7 +15,7 @@ use crate::session::missing_images::MissingImage;
 
 /// Runs on every server, so that a follower refuses requests instead of leaving them in the queue.
 pub async fn run(core: Arc<Core>) -> Infallible {
-    let mut waiting = BTreeMap::<String, Vec<oneshot::Sender<bool>>>::new();
+    let mut waiting = SortedMap::<String, Vec<oneshot::Sender<bool>>>::new();
     let mut restores = FuturesUnordered::new();
 
     loop {

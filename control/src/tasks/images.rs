@@ -1,13 +1,13 @@
 //! Replicates local images (those that are in no registry) to two nodes, and removes unused images. The cluster state
 //! records which images await their second copy, so the next leader continues.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use orca_model::collections::SortedSet;
 use orca_model::command::image::ImageCommand;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
@@ -44,7 +44,7 @@ async fn lead(core: &Core) {
 /// Returns when Raft stops.
 async fn replicate_new(core: &Core) {
     let mut states = core.raft.watch();
-    let mut started = BTreeSet::new();
+    let mut started = SortedSet::new();
     let mut copies = FuturesUnordered::new();
 
     loop {

@@ -1,11 +1,11 @@
 //! Applies the Raft membership changes that [`voters::next`] plans, while this server is the leader.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_cluster::plan::voters;
 use orca_cluster::plan::voters::MembershipStep;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_wire::cause::error_chain;
 use tokio::time::{Instant, sleep, timeout};
@@ -80,7 +80,7 @@ async fn remove_superseded(raft: &Raft, id: RaftId) -> Result<(), MembershipErro
 }
 
 /// The planner's view of each member. `leader_for` is how long this node has been the leader.
-fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> BTreeMap<NodeId, voters::Member> {
+fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> SortedMap<NodeId, voters::Member> {
     let metrics = raft.metrics();
     let last_index = metrics.last_index.unwrap_or(0);
 
@@ -129,7 +129,7 @@ async fn apply_step(
         MembershipStep::AddLearner { node, address } => raft.add_learner(member(node, address)).await,
         MembershipStep::Move { node, address } => raft.update_address(member(node, address)).await,
         MembershipStep::SetVoters(voters) => {
-            let voters: BTreeSet<RaftId> = voters.into_iter().map(|node| raft_id(current, node)).collect();
+            let voters: SortedSet<RaftId> = voters.into_iter().map(|node| raft_id(current, node)).collect();
             raft.set_voters(voters).await
         }
         MembershipStep::TransferLeadership { to } => {

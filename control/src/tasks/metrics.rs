@@ -1,18 +1,18 @@
 //! Maintains the [metric history](orca_cluster::metrics). The leader samples the nodes' reports. Every server copies
 //! the leader's samples and stores them, so any server can continue the history.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_cluster::metrics::MetricRecorder;
+use orca_model::collections::SortedMap;
 use orca_model::status::metrics::{MetricCursor, STEP};
 use orca_model::version::ClusterVersion;
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
@@ -53,7 +53,7 @@ async fn sample_periodically(core: &Core, changed: &Notify) {
 
 /// A follower copies from the leader, and the leader from all followers.
 async fn copy_periodically(core: &Core, changed: &Notify) -> Infallible {
-    let mut cursors: BTreeMap<RaftId, MetricCursor> = BTreeMap::new();
+    let mut cursors: SortedMap<RaftId, MetricCursor> = SortedMap::new();
     let mut leadership = core.raft.leadership();
     loop {
         leadership.mark_unchanged();

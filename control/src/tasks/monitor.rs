@@ -1,7 +1,6 @@
 //! Runs the [monitor](orca_cluster::monitor). The leader records persistent findings as events, which the notification
 //! task delivers. Without a leader nothing can be recorded, so each voter notifies the receivers directly.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use orca_cluster::monitor::{INTERVAL, Monitor, ProblemChanges, QuorumMonitor, report};
 use orca_cluster::notify::{NotificationTarget, targets};
+use orca_model::collections::SortedSet;
 use orca_model::command::{Command, Entry};
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::event::{Actor, Event, EventKind};
@@ -122,7 +122,7 @@ async fn watch_quorum(core: &Core) -> Infallible {
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };
     let mut monitor = QuorumMonitor::default();
     // The receivers whose last message from this server reported the loss of quorum.
-    let mut alerted: BTreeSet<String> = BTreeSet::new();
+    let mut alerted: SortedSet<String> = SortedSet::new();
 
     loop {
         sleep(INTERVAL).await;

@@ -3,11 +3,11 @@
 //!
 //! Dispatching stops when the term ends. The next leader resumes from the positions recorded in the cluster state.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_cluster::notify::{Delivery, LogLosses, targets};
+use orca_model::collections::SortedMap;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::text::NotifyFailureText;
 use orca_model::event::{Actor, EventKind};
@@ -15,6 +15,7 @@ use orca_model::report::log_export::ExportResult;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
+use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -38,7 +39,7 @@ impl Notifier {
     /// Runs for one term. Stops when dropped or when Raft stops.
     async fn lead(&self) {
         let mut states = self.raft.watch();
-        let mut deliveries: BTreeMap<String, Delivery> = BTreeMap::new();
+        let mut deliveries: SortedMap<String, Delivery> = SortedMap::new();
         let mut sending: JoinSet<(String, Outcome)> = JoinSet::new();
         let mut client = None;
         let mut record_at = Instant::now();
@@ -64,14 +65,14 @@ impl Notifier {
                 };
                 let notifier = self.clone();
                 let state = state.clone();
-                sending.spawn(Box::pin(async move {
+                sending.spawn_boxed(async move {
                     let target = targets(&state.settings).find(|target| target.key() == key);
                     let sent = match target {
                         Some(target) => notifier.send(&state, target, &events, &client).await,
                         None => (ExportResult::Refused, None),
                     };
                     (key, sent)
-                }));
+                });
             }
 
             // A successful `orca notify test` may have moved the stored position further.
@@ -109,7 +110,7 @@ impl Notifier {
     async fn handle_sent(
         &self,
         state: &State,
-        deliveries: &mut BTreeMap<String, Delivery>,
+        deliveries: &mut SortedMap<String, Delivery>,
         sent: Result<(String, Outcome), JoinError>,
     ) {
         let (key, (result, reason)) = match sent {

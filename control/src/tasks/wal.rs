@@ -1,7 +1,6 @@
 //! Supervises the [WAL archives](orca_model::backup::wal): gives nodes the repository's credentials, records problems,
 //! and takes bases. [`orca_cluster::plan::backup::wal`] makes the decisions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use orca_cluster::plan::backup::wal::{
 };
 use orca_model::backup::wal::{WalReport, WalSource, WalUpdate};
 use orca_model::backup::{BackupUpdate, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::message::backup::Access;
@@ -34,8 +34,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The automatic bases of this term.
 #[derive(Debug, Default)]
 struct Bases {
-    attempts: BTreeMap<WalSource, BaseAttempts>,
-    running: BTreeSet<WalSource>,
+    attempts: SortedMap<WalSource, BaseAttempts>,
+    running: SortedSet<WalSource>,
 }
 
 struct Supervisor<'a> {
@@ -43,7 +43,7 @@ struct Supervisor<'a> {
     bases: &'a Mutex<Bases>,
     base_requests: mpsc::Sender<ArchivedDatabase>,
     /// The nodes that may have a spool or the credentials. Each is notified once when it has no database any more.
-    nodes: BTreeSet<NodeId>,
+    nodes: SortedSet<NodeId>,
     /// A request names the repository even after `[backup]` was removed.
     last_access: Option<Access>,
 }
@@ -135,7 +135,7 @@ impl Supervisor<'_> {
 
     async fn collect_reports(&mut self, access: Access, databases: &[ArchivedDatabase]) -> Vec<WalReport> {
         self.nodes.extend(databases.iter().map(|database| database.node));
-        let standby_nodes = BTreeSet::from_iter(databases.iter().filter_map(|database| database.standby_node));
+        let standby_nodes = SortedSet::from_iter(databases.iter().filter_map(|database| database.standby_node));
         self.nodes.extend(&standby_nodes);
         let nodes = self.nodes.clone();
         let results = join_all(nodes.iter().map(|node| request_reports(self.core, *node, &access, databases))).await;
@@ -221,7 +221,7 @@ async fn attempt_base(core: &Core, bases: &Mutex<Bases>, database: ArchivedDatab
 }
 
 /// A node from which a database has moved may still have its last segments.
-fn nodes_with_former_copies(state: &State) -> BTreeSet<NodeId> {
+fn nodes_with_former_copies(state: &State) -> SortedSet<NodeId> {
     let records = state.wal_volumes().filter_map(|(_, volume)| state.volumes.get(&volume));
     records.flat_map(|record| &record.retained).map(|copy| copy.node).collect()
 }

@@ -3,13 +3,13 @@
 //! The cluster state validates each step (`orca_cluster::apply::volume`). Until the switch is committed, the source has
 //! the only authoritative copy.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::volume_move;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::desired::DesiredReplica;
@@ -219,7 +219,7 @@ impl Mover<'_> {
         let sources: Vec<Location> = records.iter().map(|(_, record)| record.location.clone()).collect();
         let (total, mut locations) = self.prepare(&state, &sources).await?;
 
-        let mut destinations = BTreeMap::new();
+        let mut destinations = SortedMap::new();
         for (volume, record) in records {
             let location = locations.remove(volume).ok_or_else(|| relay::unexpected_reply(&self.plan.to))?;
             destinations.insert(volume.clone(), Destination { generation: record.generation, location });
@@ -301,7 +301,7 @@ impl Mover<'_> {
         &self,
         state: &State,
         sources: &[Location],
-    ) -> Result<(u64, BTreeMap<VolumeName, Location>), Refused> {
+    ) -> Result<(u64, SortedMap<VolumeName, Location>), Refused> {
         let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
         self.report_note(format!("checking images and disk space on {to}"));
         let measured = relay::request(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await?;
@@ -369,7 +369,7 @@ impl Mover<'_> {
 }
 
 /// Whether any of these services still has a replica on a node.
-fn is_placed(state: &State, services: &BTreeSet<ServiceName>) -> bool {
+fn is_placed(state: &State, services: &SortedSet<ServiceName>) -> bool {
     services.iter().any(|service| state.placements_of(service).next().is_some())
 }
 

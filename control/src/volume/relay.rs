@@ -2,11 +2,11 @@
 //! forwards one chunk at a time, so its memory is bounded. Data is copied in passes: each sends what has changed since
 //! the previous one.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::resource::Memory;
 use orca_transfer::directory::{PassReader, TreeSender};
@@ -147,7 +147,7 @@ async fn forward(
 pub struct ServerDirectory {
     pub path: PathBuf,
     /// The paths below it that are not copied.
-    pub excluded: BTreeSet<String>,
+    pub excluded: SortedSet<String>,
 }
 
 /// Like [`copy_initial_content`], from a directory of this server.

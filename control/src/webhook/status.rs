@@ -9,16 +9,17 @@ mod host;
 mod sender;
 mod tracker;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::webhook::repo::Repo;
 use orca_model::webhook::status::{STATUS_REPORTING, StatusReporting};
 use orca_model::webhook::{Webhook, WebhookUpdate};
+use orca_task::SpawnBoxed as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -83,7 +84,7 @@ pub async fn run(core: Arc<Core>) -> Infallible {
 
 async fn report_while_leading(core: &Arc<Core>) {
     let mut states = core.raft.watch();
-    let mut reporters: BTreeMap<TokenId, Reporter> = BTreeMap::new();
+    let mut reporters: SortedMap<TokenId, Reporter> = SortedMap::new();
     let mut is_term_start = true;
 
     loop {
@@ -102,14 +103,14 @@ async fn report_while_leading(core: &Arc<Core>) {
 fn update_reporters(
     core: &Arc<Core>,
     state: &State,
-    mut previous: BTreeMap<TokenId, Reporter>,
+    mut previous: SortedMap<TokenId, Reporter>,
     is_term_start: bool,
-) -> BTreeMap<TokenId, Reporter> {
+) -> SortedMap<TokenId, Reporter> {
     let polled = state.gitops_webhook();
     let polled_id = gitops_webhook_id();
     let webhooks = state.webhooks.hooks.iter().chain(polled.iter().map(|webhook| (&polled_id, webhook)));
 
-    let mut reporters = BTreeMap::new();
+    let mut reporters = SortedMap::new();
     for (id, webhook) in webhooks {
         let Some(settings) = reporter_settings(state, webhook) else { continue };
         let mut reporter = match previous.remove(id).filter(|reporter| reporter.settings == settings) {
@@ -161,6 +162,6 @@ fn start_reporter(
 
     let (queue, statuses) = mpsc::channel(QUEUE_CAPACITY);
     let mut sender_task = JoinSet::new();
-    sender_task.spawn(StatusSender::new(Arc::clone(core), id.clone(), webhook.clone()).run(statuses));
+    sender_task.spawn_boxed(StatusSender::new(Arc::clone(core), id.clone(), webhook.clone()).run(statuses));
     Reporter { settings, tracker, queue, _sender_task: sender_task }
 }

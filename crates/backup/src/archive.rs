@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
+use orca_model::collections::StableSort as _;
 use rustic_core::jiff::{Timestamp, Zoned};
 use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, SnapshotFile, SnapshotId, SnapshotSummary};
 use rustic_core::{
@@ -248,7 +249,7 @@ impl<'a> Pass<'a> {
         // Without the previous entries, all files are read.
         let tree = json.and_then(|json| serde_json::from_slice::<PreviousTree>(&json).ok());
         let mut previous = tree.and_then(|tree| tree.nodes).unwrap_or_default();
-        previous.sort_unstable_by(|left, right| left.name.cmp(&right.name));
+        previous.stable_sort_by(|left, right| left.name.cmp(&right.name));
         let name = node.name().into_owned();
         self.stack.push(Directory { name, node, json: TREE_START.to_vec(), previous_id, previous });
     }

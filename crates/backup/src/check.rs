@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
 use orca_model::backup::repository::{BackupReference, BadFile, FileProblem, LostBackup, RepositoryReport};
+use orca_model::collections::StableSort as _;
 use orca_model::id::Label;
 use orca_model::time::Timestamp;
 use rustic_core::Id;
@@ -150,7 +151,7 @@ pub fn find_incomplete(reader: &mut TreeReader<'_>, snapshots: Vec<SnapshotFile>
         }
     }
 
-    incomplete.sort_by_key(|snapshot| Reverse(snapshot.time.timestamp()));
+    incomplete.stable_sort_by_key(|snapshot| Reverse(snapshot.time.timestamp()));
     Ok(incomplete)
 }
 

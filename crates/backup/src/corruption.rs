@@ -8,6 +8,7 @@ use std::thread;
 
 use bytes::Bytes;
 use orca_model::backup::repository::{BadFile, FileProblem, REPAIR_ADVICE};
+use orca_model::collections::StableSort as _;
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{FileType, Id, RusticResult};
 use serde::de::DeserializeOwned;
@@ -120,7 +121,7 @@ pub fn read_files<T: DeserializeOwned>(
         }
     }
 
-    bad_files.sort();
+    bad_files.stable_sort();
     Ok(bad_files)
 }
 

@@ -7,12 +7,13 @@
 pub(crate) mod verify;
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::path::PathBuf;
 
 use orca_model::backup::image::ImageBackup;
 use orca_model::backup::repository::RepositoryReport;
+use orca_model::collections::SortedSet;
+use orca_model::collections::StableSort as _;
 use orca_model::spec::image::is_sha256;
 use orca_model::time::Timestamp;
 use rustic_core::repofile::SnapshotFile;
@@ -81,7 +82,7 @@ impl OpenRepository {
     ///
     /// `host` gets its own snapshot of an image that only another cluster has stored, and may delete. That is how a
     /// restored cluster keeps the images that none of its nodes has loaded yet.
-    pub fn find_images(self, host: &str, contents: &BTreeSet<String>) -> Result<Vec<CheckedImage>> {
+    pub fn find_images(self, host: &str, contents: &SortedSet<String>) -> Result<Vec<CheckedImage>> {
         let archiver = self.archiver()?;
         let mut checked = Vec::new();
         for ImageSnapshot { mut backup, file } in archiver.repository().image_snapshots(Some(host), contents)? {
@@ -96,7 +97,7 @@ impl OpenRepository {
     }
 
     /// Reads the snapshots completely, and verifies their content IDs.
-    pub fn verify_images(self, host: &str, contents: &BTreeSet<String>) -> Result<Vec<CheckedImage>> {
+    pub fn verify_images(self, host: &str, contents: &SortedSet<String>) -> Result<Vec<CheckedImage>> {
         let _lock = self.lock_for_reading()?;
         let snapshots = self.image_snapshots(Some(host), contents)?;
         let repository = self.reopen()?.repository.to_indexed()?;
@@ -140,9 +141,9 @@ impl OpenRepository {
     }
 
     /// The newest snapshot of each of these images, preferably of `host`.
-    fn image_snapshots(&self, host: Option<&str>, contents: &BTreeSet<String>) -> Result<Vec<ImageSnapshot>> {
+    fn image_snapshots(&self, host: Option<&str>, contents: &SortedSet<String>) -> Result<Vec<ImageSnapshot>> {
         let mut files = self.all_snapshots()?;
-        files.sort_by_key(|file| Reverse((Some(file.hostname.as_str()) == host, file.time.timestamp())));
+        files.stable_sort_by_key(|file| Reverse((Some(file.hostname.as_str()) == host, file.time.timestamp())));
 
         let mut remaining = contents.clone();
         let snapshots =

@@ -4,6 +4,8 @@
 //! the size of the repository, and [`rustic_core`] panics on some errors. The worker reads one [`Job`] from its
 //! standard input and writes progress and requests to its standard output.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod archive;
 mod catalog;
 mod check;
@@ -40,7 +42,6 @@ mod view;
 pub mod wal;
 mod worker;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -49,6 +50,7 @@ use orca_model::backup::path::VolumePath;
 use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::collections::SortedSet;
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::backup::Repository;
 use orca_model::time::Timestamp;
@@ -122,14 +124,14 @@ pub enum Task {
     ApplyRetention(RetentionRequest),
     /// Backs up the cluster state, which follows on standard input. Creates the repository if there is none. Results in
     /// [`Outcome::StateCreated`].
-    CreateState { host: String, at: Timestamp, images: BTreeSet<String>, bytes: u64 },
+    CreateState { host: String, at: Timestamp, images: SortedSet<String>, bytes: u64 },
     /// Sends the state in [`WorkerMessage::Bytes`]. Results in [`Outcome::Done`].
     ReadState { id: String },
     /// Backs up the image whose archive is the rest of standard input. Creates the repository if there is none. Results
     /// in [`Outcome::ImageCreated`].
     CreateImage(NewImage),
     /// Checks this host's backups of the images with these content IDs. Results in [`Outcome::ImagesChecked`].
-    CheckImages { host: String, contents: BTreeSet<String>, reads_data: bool },
+    CheckImages { host: String, contents: SortedSet<String>, reads_data: bool },
     /// Sends the size of an image's archive in [`WorkerMessage::Progress`] and then the archive in
     /// [`WorkerMessage::Bytes`], unless the repository lacks it. Results in [`Outcome::Done`].
     ReadImage { content: String },

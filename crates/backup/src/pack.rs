@@ -3,6 +3,7 @@
 
 use std::num::NonZeroU32;
 
+use orca_model::collections::StableSort as _;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, IndexPack};
 use rustic_core::{FileType, Id, RusticResult};
@@ -89,7 +90,7 @@ impl From<&IndexPack> for Pack {
         });
 
         let mut blobs: Vec<Blob> = blobs.collect();
-        blobs.sort_by_key(|blob| blob.extent.offset);
+        blobs.stable_sort_by_key(|blob| blob.extent.offset);
         Pack { id: *pack.id, blobs, size: pack.pack_size(), written_at: pack.time }
     }
 }

@@ -1,10 +1,10 @@
 //! Writes the worker's messages to standard output and limits the rate of progress reports.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedSet;
 use parking_lot::Mutex;
 use rustic_core::{Progress, ProgressBars, ProgressType, RusticProgress};
 
@@ -26,7 +26,7 @@ pub fn send_message(message: &WorkerMessage) {
 
 /// Sends a warning, unless this process has sent it before.
 pub fn send_warning(text: String) {
-    static SENT_WARNINGS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    static SENT_WARNINGS: Mutex<SortedSet<String>> = Mutex::new(SortedSet::new());
 
     let mut sent_warnings = SENT_WARNINGS.lock();
     if sent_warnings.len() < WARNINGS_MAX && sent_warnings.insert(text.clone()) {

@@ -8,6 +8,7 @@ mod salvage;
 use std::collections::HashSet;
 
 use orca_model::backup::repository::{BadFile, FileProblem, LostBackup, RepositoryReport};
+use orca_model::collections::StableSort as _;
 use rustic_core::repofile::{BlobType, SnapshotFile};
 use rustic_core::{FileType, Id};
 
@@ -231,7 +232,7 @@ impl Repair<'_> {
     fn read_quarantined_snapshots(&self) -> Result<Vec<SnapshotFile>> {
         let quarantined = quarantine::load_snapshots(self.store, self.cipher)?;
         let mut snapshots = Vec::from_iter(quarantined.into_iter().filter_map(|snapshot| snapshot.backup));
-        snapshots.sort_by(|left, right| right.time.cmp(&left.time));
+        snapshots.stable_sort_by(|left, right| right.time.cmp(&left.time));
         Ok(snapshots)
     }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::repository::{BadFile, REPAIR_ADVICE};
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
+use orca_model::collections::StableSort as _;
 use orca_model::resource::Memory;
 use orca_model::spec::backup::Repository as RepositoryLocation;
 use orca_model::time::Timestamp;
@@ -270,7 +271,7 @@ impl OpenRepository {
     fn snapshots(&self) -> Result<Vec<SnapshotFile>> {
         let mut snapshots = self.all_snapshots()?;
         snapshots.retain(|snapshot| parse_snapshot(snapshot).is_some());
-        snapshots.sort_by(|left, right| left.time.cmp(&right.time));
+        snapshots.stable_sort_by(|left, right| left.time.cmp(&right.time));
         Ok(snapshots)
     }
 

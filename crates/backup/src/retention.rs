@@ -6,12 +6,14 @@
 
 mod pack_hold;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
 use orca_model::backup::set::protected_snapshot_ids;
+use orca_model::collections::StableSort as _;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
 use rustic_core::jiff::{Span, Timestamp, Zoned};
 use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId};
@@ -80,7 +82,7 @@ impl OpenRepository {
 
         expired.extend(expired_in_quarantine);
         expired.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG));
-        expired.sort_by_key(|snapshot| (snapshot.time.timestamp(), snapshot.id));
+        expired.stable_sort_by_key(|snapshot| (snapshot.time.timestamp(), snapshot.id));
         expired.dedup_by_key(|snapshot| snapshot.id);
         Ok(expired.into_iter().map(reference).collect())
     }
@@ -132,7 +134,7 @@ fn plan_retention<'a>(
     let backups = quarantined.iter().filter_map(|snapshot| snapshot.backup.as_ref());
     let mut all = snapshots.to_vec();
     all.extend(backups.filter(|backup| snapshots.iter().all(|other| other.id != backup.id)).cloned());
-    let expired_ids = BTreeSet::from_iter(select_expired(&all, request)?.iter().map(|snapshot| snapshot.id));
+    let expired_ids = SortedSet::from_iter(select_expired(&all, request)?.iter().map(|snapshot| snapshot.id));
 
     let mut expired = select_expired(snapshots, request)?;
     expired.retain(|snapshot| expired_ids.contains(&snapshot.id));
@@ -160,13 +162,13 @@ fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Re
 pub fn select_unkept<'a>(
     all: &'a [SnapshotFile],
     request: &RetentionRequest,
-    protected: &BTreeSet<String>,
+    protected: &SortedSet<String>,
 ) -> Result<Vec<&'a SnapshotFile>> {
     // Other clusters that share the repository may have volumes of the same name.
     let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
 
     let mut expired = Vec::new();
-    let mut by_path = BTreeMap::<String, Vec<&SnapshotFile>>::new();
+    let mut by_path = SortedMap::<String, Vec<&SnapshotFile>>::new();
     for snapshot in own {
         if is_of_removed_preview(snapshot, request) {
             expired.extend(is_old_enough(snapshot, request).then_some(snapshot));
@@ -199,9 +201,9 @@ fn select_unused_images<'a>(
     request: &RetentionRequest,
 ) -> Vec<&'a SnapshotFile> {
     let Some(needed) = request.images.as_ref().filter(|_| !request.keep.keeps_everything()) else { return Vec::new() };
-    let expired: BTreeSet<SnapshotId> = expired.iter().map(|snapshot| snapshot.id).collect();
+    let expired: SortedSet<SnapshotId> = expired.iter().map(|snapshot| snapshot.id).collect();
     let remaining = all.iter().filter(|snapshot| !expired.contains(&snapshot.id));
-    let tags: BTreeSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
+    let tags: SortedSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
 
     let candidates =
         all.iter().filter(|snapshot| snapshot.hostname == request.host && is_old_enough(snapshot, request));
@@ -226,7 +228,7 @@ fn is_old_enough(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
 }
 
 /// The snapshots of one volume, or of the cluster state, that a rule of the policy keeps. The newest is always kept.
-fn select_kept(snapshots: &[&SnapshotFile], request: &RetentionRequest) -> Result<BTreeSet<SnapshotId>> {
+fn select_kept(snapshots: &[&SnapshotFile], request: &RetentionRequest) -> Result<SortedSet<SnapshotId>> {
     let RetentionPolicy { last, hourly, daily, weekly, monthly, yearly, within } = request.keep;
     let mut options = KeepOptions::default();
     options.keep_last = keep_count(last.max(1));
@@ -238,7 +240,7 @@ fn select_kept(snapshots: &[&SnapshotFile], request: &RetentionRequest) -> Resul
 
     let decisions = options.apply(snapshots.iter().copied().cloned().collect(), &Zoned::now())?;
     let mut kept =
-        BTreeSet::from_iter(decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id));
+        SortedSet::from_iter(decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id));
 
     if let Some(period) = within {
         // As in restic, the period ends at the newest snapshot that is not in the future.
@@ -293,7 +295,7 @@ mod tests {
 
     fn request(keep: RetentionPolicy) -> RetentionRequest {
         let now = orca_model::time::Timestamp(NOW);
-        RetentionRequest { keep, host: "prod".to_owned(), previews: Some(BTreeSet::new()), images: None, now }
+        RetentionRequest { keep, host: "prod".to_owned(), previews: Some(SortedSet::new()), images: None, now }
     }
 
     /// The ages of the deleted snapshots, in hours.
@@ -343,7 +345,7 @@ mod tests {
             snapshot(["/images.orca/dd.tar", "orca-image"], 2),
         ];
         let daily = RetentionPolicy { daily: 1, ..RetentionPolicy::default() };
-        let needed = Some(BTreeSet::from(["sha256:cc".to_owned()]));
+        let needed = Some(SortedSet::from(["sha256:cc".to_owned()]));
 
         for (keep, images, expected) in [
             (daily, needed.clone(), vec![100, 102]),
@@ -399,7 +401,7 @@ mod tests {
         assert_eq!(expired_ages(PREVIEW, &[50, 60], &removed), [50, 60]);
         assert!(expired_ages([PREVIEW[0], VOLUME[1]], &[50], &removed).is_empty(), "a project had the same name");
 
-        for previews in [None, Some(BTreeSet::from([Label::new("shop-pr-1").unwrap()]))] {
+        for previews in [None, Some(SortedSet::from([Label::new("shop-pr-1").unwrap()]))] {
             assert!(expired_ages(PREVIEW, &[50, 60], &RetentionRequest { previews, ..removed.clone() }).is_empty());
         }
     }

@@ -1,12 +1,12 @@
 //! Stores the cluster state as one file in a repository. The data is streamed through the worker's standard input and
 //! output, and is never written to the node's disk.
 
-use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::iter::{Once, once};
 use std::path::{Path, PathBuf};
 
 use orca_model::backup::state::{FILE, StateBackup};
+use orca_model::collections::SortedSet;
 use orca_model::secret::OpaqueBytes;
 use orca_model::time::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
@@ -90,7 +90,7 @@ impl OpenRepository {
         self,
         host: &str,
         at: Timestamp,
-        images: &BTreeSet<String>,
+        images: &SortedSet<String>,
         bytes: u64,
         reader: impl Read + Send + 'static,
     ) -> Result<StateBackup> {

@@ -3,9 +3,8 @@
 //! All volumes of a service must be on one node, so a copy on another node is accepted only together with copies of
 //! the service's other volumes.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::{Label, NodeId};
 use orca_model::state::volume_move::VolumeGroup;
 use orca_model::state::{PlacementState, State};
@@ -51,7 +50,7 @@ pub fn unrecorded_copies(view: View<'_>) -> Vec<CopyAddress> {
 /// Finds these copies in a project, and checks that the services can run on them.
 pub fn select(view: View<'_>, project: &Label, ids: &[CopyId]) -> Result<Vec<CopyAddress>, SelectionError> {
     let mut selected: Vec<CopyAddress> = Vec::new();
-    for id in ids.iter().collect::<BTreeSet<_>>() {
+    for id in ids.iter().collect::<SortedSet<_>>() {
         let copy = find_copy(view, project, id).ok_or_else(|| SelectionError::NoCopy(id.clone()))?;
         if selected.iter().any(|other| other.volume == copy.volume) {
             let reason = format!("another copy of {} is also selected", copy.volume);
@@ -72,7 +71,7 @@ pub fn select(view: View<'_>, project: &Label, ids: &[CopyId]) -> Result<Vec<Cop
 pub fn alternative_copies(view: View<'_>, volume: &VolumeName) -> Vec<CopyAddress> {
     let retained = view.state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
     let mut retained: Vec<_> = retained.collect();
-    retained.sort_by_key(|copy| std::cmp::Reverse((copy.generation, copy.since)));
+    retained.stable_sort_by_key(|copy| std::cmp::Reverse((copy.generation, copy.since)));
 
     let retained = retained.into_iter().map(|copy| CopyAddress {
         volume: volume.clone(),

@@ -6,9 +6,9 @@ pub mod rollback;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::{Label, ServiceName};
 use orca_model::operation::deploy::{AwaitedJob, DeployResult, DeployStatus, DeployWork, ServiceChange, bounded_line};
@@ -39,7 +39,7 @@ pub struct Observation<'a> {
 
 /// The work of a deploy with this outcome. `state` includes the deploy, and none of its rollouts has progressed.
 pub fn work_of(state: &State, project: &Label, outcome: &PutOutcome) -> DeployWork {
-    let mut services = BTreeMap::new();
+    let mut services = SortedMap::new();
     for (name, service_outcome) in &outcome.services {
         if let Some(change) = change_of(service_outcome, state.services.get(name)) {
             services.insert(name.clone(), change);
@@ -121,8 +121,8 @@ pub fn decide(work: &DeployWork, mut observation: Observation<'_>) -> Option<Dep
 fn trace_conditions<'a>(
     work: &'a DeployWork,
     observation: &mut Observation<'_>,
-) -> BTreeMap<&'a ServiceName, AwaitedChange> {
-    let mut conditions: BTreeMap<&ServiceName, AwaitedChange> =
+) -> SortedMap<&'a ServiceName, AwaitedChange> {
+    let mut conditions: SortedMap<&ServiceName, AwaitedChange> =
         work.services.iter().map(|(name, change)| (name, condition_of(*change))).collect();
 
     for service in &mut observation.services {

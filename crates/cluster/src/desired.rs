@@ -6,9 +6,9 @@
 #[cfg(test)]
 mod delta_tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredModule, DesiredPhase, DesiredReplica, ProbeTimeoutPolicy, Workload};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::secret::SecretName;
@@ -26,7 +26,7 @@ pub(crate) fn desired_replica(
     template: &RevisionRecord,
     newest: &RevisionRecord,
     resolve_secret: impl Fn(&str) -> Option<SecretName>,
-    runs: BTreeMap<String, Timestamp>,
+    runs: SortedMap<String, Timestamp>,
 ) -> DesiredReplica {
     let spec = &template.spec;
     let secret_names = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
@@ -77,7 +77,7 @@ pub(crate) fn desired_attempt(desired: DesiredReplica, command: Option<&[String]
         is_udp_only: false,
         liveness: None,
         readiness: None,
-        runs: BTreeMap::new(),
+        runs: SortedMap::new(),
         ..desired
     }
 }
@@ -134,7 +134,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             command: spec.command.clone(),
             secrets_as: spec.secrets_as,
             volumes: spec.volumes.clone(),
-            mounts: BTreeMap::new(),
+            mounts: SortedMap::new(),
             host: spec.host,
             init: spec.init,
             options: Box::new(spec.container.clone()),
@@ -153,9 +153,9 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use orca_config::toml::{SourceFile, project};
+    use orca_model::collections::SortedSet;
     use orca_model::event::Actor;
     use orca_model::id::Label;
 
@@ -169,7 +169,7 @@ mod tests {
             spec,
             template: Revision(1),
             digest: None,
-            built_on: BTreeSet::new(),
+            built_on: SortedSet::new(),
             local_image: None,
             pull: false,
             at: Timestamp(1),
@@ -196,7 +196,7 @@ mod tests {
             &record,
             &record,
             |name| name.parse().ok(),
-            BTreeMap::new(),
+            SortedMap::new(),
         );
         assert_eq!(desired.pull_secret_names(), [&desired.secrets["PULL"]]);
     }
@@ -217,14 +217,14 @@ mod tests {
                 &template,
                 newest,
                 resolve_secret,
-                BTreeMap::new(),
+                SortedMap::new(),
             )
         };
 
         let DesiredReplica { readiness, secrets, .. } = desired(&newest);
         assert_eq!(readiness.unwrap().http.host.as_deref(), Some("new.test"));
         assert_eq!(secrets.keys().collect::<Vec<_>>(), ["A", "B"]);
-        assert_eq!(desired(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");
+        assert_eq!(desired(&newest).replica_secrets(), SortedSet::from([&secrets["A"]]), "only the probe uses B");
 
         // An explicit host is kept. Without a domain, the address is used.
         let explicit_host = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");

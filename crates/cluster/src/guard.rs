@@ -13,9 +13,8 @@ mod tests;
 mod versions;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::NodeReport;
@@ -37,9 +36,9 @@ pub struct Intent {
     /// `--allow-empty-volumes`.
     pub allow_empty_volumes: bool,
     /// Services that are in the files but were not selected for the deploy.
-    pub unselected: BTreeMap<Label, Service>,
+    pub unselected: SortedMap<Label, Service>,
     /// Further services in the files, which have no writable mounts.
-    pub omitted: BTreeSet<Label>,
+    pub omitted: SortedSet<Label>,
     /// The request may omit services of the files, so an absent service was not necessarily deleted from them.
     pub is_partial: bool,
 }

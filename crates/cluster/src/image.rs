@@ -9,9 +9,8 @@ pub mod identical;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use orca_model::build::is_built_image;
+use orca_model::collections::SortedMap;
 use orca_model::command::image::{ResolvedImage, newest, resolve};
 use orca_model::command::put::PutServices;
 use orca_model::desired::Container;
@@ -26,7 +25,7 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
 /// The image that each node has under one name.
-pub type Copies = BTreeMap<NodeId, LocalImage>;
+pub type Copies = SortedMap<NodeId, LocalImage>;
 
 /// The selection of an image for one name in one project.
 #[derive(Debug)]
@@ -344,7 +343,7 @@ impl<'a> Selector<'a> {
 }
 
 /// Records the selection for each name in the command.
-pub fn record_selections(state: &State, put: &mut PutServices, selections: BTreeMap<String, Selection>) {
+pub fn record_selections(state: &State, put: &mut PutServices, selections: SortedMap<String, Selection>) {
     put.images.clear();
     for (name, selection) in &selections {
         for (node, copy) in &selection.copies {

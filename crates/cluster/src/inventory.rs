@@ -5,12 +5,12 @@
 //! replicas and its replicas are removed from the routing tables; later it is declared dead. These transitions also
 //! depend on the state of the other nodes, so [`View`](crate::view::View) decides them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::autoscale::Evaluation;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::traffic::Traffic;
@@ -51,22 +51,22 @@ const EXITED_PROXIES_KEPT: usize = 4;
 pub struct Inventory {
     /// The start of the leader's term.
     term_started: Timestamp,
-    nodes: BTreeMap<NodeId, ReceivedReport>,
+    nodes: SortedMap<NodeId, ReceivedReport>,
     /// The addresses of the pinned replicas on the nodes that have not reported in this term, as their peers list them.
-    inherited_addresses: BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>>,
+    inherited_addresses: SortedMap<NodeId, SortedMap<ReplicaId, SocketAddr>>,
     /// The last contact with each node. On a new leader, it may predate the term.
-    contacts: BTreeMap<NodeId, Timestamp>,
-    restarts: BTreeMap<NodeId, Restart>,
+    contacts: SortedMap<NodeId, Timestamp>,
+    restarts: SortedMap<NodeId, Restart>,
     /// The cluster version that each node has reported in its current session.
-    supported_versions: BTreeMap<NodeId, VersionSupport>,
+    supported_versions: SortedMap<NodeId, VersionSupport>,
     /// The leader's own node, if known.
     leader: Option<NodeId>,
     /// The voting servers, if known.
-    voters: Option<BTreeSet<NodeId>>,
+    voters: Option<SortedSet<NodeId>>,
     /// For each draining replica, the time since which no reachable proxy has sent it new traffic.
-    unrouted: BTreeMap<ReplicaId, Timestamp>,
+    unrouted: SortedMap<ReplicaId, Timestamp>,
     /// The autoscaler's last evaluation of each service.
-    evaluations: Arc<BTreeMap<ServiceName, Evaluation>>,
+    evaluations: Arc<SortedMap<ServiceName, Evaluation>>,
     /// The leader's wall clock.
     clock: WallClock,
 }
@@ -101,14 +101,14 @@ impl Inventory {
     pub fn new(term_started: Timestamp) -> Inventory {
         Inventory {
             term_started,
-            nodes: BTreeMap::new(),
-            inherited_addresses: BTreeMap::new(),
-            contacts: BTreeMap::new(),
-            restarts: BTreeMap::new(),
-            supported_versions: BTreeMap::new(),
+            nodes: SortedMap::new(),
+            inherited_addresses: SortedMap::new(),
+            contacts: SortedMap::new(),
+            restarts: SortedMap::new(),
+            supported_versions: SortedMap::new(),
             leader: None,
             voters: None,
-            unrouted: BTreeMap::new(),
+            unrouted: SortedMap::new(),
             evaluations: Arc::default(),
             clock: WallClock::default(),
         }
@@ -130,7 +130,7 @@ impl Inventory {
     }
 
     /// Replaces the set of restarting nodes.
-    pub fn note_restarts(&mut self, restarts: BTreeMap<NodeId, Restart>) {
+    pub fn note_restarts(&mut self, restarts: SortedMap<NodeId, Restart>) {
         self.restarts = restarts;
     }
 
@@ -167,7 +167,7 @@ impl Inventory {
     }
 
     /// Records the voting servers. Returns whether they changed.
-    pub fn record_voters(&mut self, voters: BTreeSet<NodeId>) -> bool {
+    pub fn record_voters(&mut self, voters: SortedSet<NodeId>) -> bool {
         self.voters.replace(voters.clone()) != Some(voters)
     }
 
@@ -178,7 +178,7 @@ impl Inventory {
 
     /// The number of voting servers, or 0 if it is unknown.
     pub fn voter_count(&self) -> usize {
-        self.voters.as_ref().map_or(0, BTreeSet::len)
+        self.voters.as_ref().map_or(0, SortedSet::len)
     }
 
     /// Converts a report to the leader's monotonic time. A node that started with a wrong clock can be hours off, and an
@@ -243,7 +243,7 @@ impl Inventory {
     }
 
     /// All [inherited addresses](Inventory::inherited_address) of a node.
-    pub fn inherited_addresses(&self, node: NodeId) -> Option<&BTreeMap<ReplicaId, SocketAddr>> {
+    pub fn inherited_addresses(&self, node: NodeId) -> Option<&SortedMap<ReplicaId, SocketAddr>> {
         self.inherited_addresses.get(&node)
     }
 
@@ -291,7 +291,7 @@ impl Inventory {
 
     /// Records the draining replicas whose removal every reachable proxy has acknowledged. A replica that was already
     /// recorded keeps its timestamp. An election restarts the timers, which is safe.
-    pub fn note_unrouted(&mut self, replicas: &BTreeSet<ReplicaId>, now: Timestamp) {
+    pub fn note_unrouted(&mut self, replicas: &SortedSet<ReplicaId>, now: Timestamp) {
         self.unrouted.retain(|replica, _| replicas.contains(replica));
         for replica in replicas {
             self.unrouted.entry(*replica).or_insert(now);
@@ -304,7 +304,7 @@ impl Inventory {
     }
 
     /// Replaces the autoscaler's evaluations.
-    pub fn note_evaluations(&mut self, evaluations: BTreeMap<ServiceName, Evaluation>) {
+    pub fn note_evaluations(&mut self, evaluations: SortedMap<ServiceName, Evaluation>) {
         self.evaluations = Arc::new(evaluations);
     }
 

@@ -13,10 +13,11 @@ mod desired_state;
 mod full_plan;
 mod repairs;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Announcement, Command};
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
@@ -56,16 +57,16 @@ pub struct Leader {
     inventory: Inventory,
     /// Counts the desired states of this term.
     desired_state_count: u64,
-    desired_states: BTreeMap<NodeId, DesiredState>,
+    desired_states: SortedMap<NodeId, DesiredState>,
     table_cache: TableCache,
     change_tracker: ChangeTracker,
     /// The services that were not steady at the last decision.
-    active: BTreeSet<ServiceName>,
+    active: SortedSet<ServiceName>,
     compares_with_full_plan: bool,
     /// The version and generation of the desired state last sent to each node.
-    sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    sent: SortedMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
-    secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
+    secrets_sent: SortedMap<NodeId, SortedMap<SecretName, u32>>,
     /// Every node has reported or timed out. Never reset, because a node that joins later has no replicas yet.
     has_initial_reports: bool,
     /// The time of an input that may affect the next decision and has not been processed yet.
@@ -76,13 +77,13 @@ pub struct Leader {
     /// The oldest sample, if there is one.
     recent: Arc<dyn RecentTraffic>,
     last_decision: Timestamp,
-    waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
+    waiting: SortedMap<ServiceName, Vec<WaitReason>>,
     outages: Outages,
     spreader: Spreader,
     autoscaler: Autoscaler,
-    announced: BTreeMap<ReplicaId, Announced>,
+    announced: SortedMap<ReplicaId, Announced>,
     /// The announcements of the proposal in flight, and the announced state before it.
-    announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
+    announcing: Option<(Vec<Announcement>, SortedMap<ReplicaId, Announced>)>,
     actions: VecDeque<LeaderAction>,
 }
 
@@ -102,24 +103,24 @@ impl Leader {
             state,
             inventory: Inventory::new(now),
             desired_state_count: 0,
-            desired_states: BTreeMap::new(),
+            desired_states: SortedMap::new(),
             table_cache: TableCache::default(),
             change_tracker: ChangeTracker::default(),
-            active: BTreeSet::new(),
+            active: SortedSet::new(),
             compares_with_full_plan: false,
-            sent: BTreeMap::new(),
-            secrets_sent: BTreeMap::new(),
+            sent: SortedMap::new(),
+            secrets_sent: SortedMap::new(),
             has_initial_reports: false,
             decision_due: None,
             proposing: false,
             samples: VecDeque::new(),
-            recent: Arc::new(BTreeMap::new()),
+            recent: Arc::new(SortedMap::new()),
             last_decision: Timestamp::default(),
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
             outages: Outages::default(),
             spreader: Spreader::default(),
             autoscaler: Autoscaler::default(),
-            announced: BTreeMap::new(),
+            announced: SortedMap::new(),
             announcing: None,
             actions: VecDeque::new(),
         }
@@ -168,12 +169,12 @@ impl Leader {
     }
 
     /// Replaces the set of nodes that have announced a restart and have not reconnected.
-    pub fn handle_restarts(&mut self, restarts: BTreeMap<NodeId, Restart>) {
+    pub fn handle_restarts(&mut self, restarts: SortedMap<NodeId, Restart>) {
         self.inventory.note_restarts(restarts);
     }
 
     /// Records the voting servers. A leaving server is not removed until it has lost its vote.
-    pub fn handle_voters(&mut self, voters: BTreeSet<NodeId>, now: Timestamp) {
+    pub fn handle_voters(&mut self, voters: SortedSet<NodeId>, now: Timestamp) {
         if self.inventory.record_voters(voters) {
             self.decision_due = Some(now);
         }
@@ -274,7 +275,7 @@ impl Leader {
     }
 
     /// The wait reasons of each service that has not converged, as of the last decision.
-    pub fn waiting(&self) -> &BTreeMap<ServiceName, Vec<WaitReason>> {
+    pub fn waiting(&self) -> &SortedMap<ServiceName, Vec<WaitReason>> {
         &self.waiting
     }
 
@@ -284,11 +285,11 @@ impl Leader {
     }
 
     /// The desired states last sent, for invariant checks.
-    pub fn desired_states(&self) -> &BTreeMap<NodeId, DesiredState> {
+    pub fn desired_states(&self) -> &SortedMap<NodeId, DesiredState> {
         &self.desired_states
     }
 
-    pub fn sent_versions(&self) -> &BTreeMap<NodeId, (DesiredStateVersion, Generation)> {
+    pub fn sent_versions(&self) -> &SortedMap<NodeId, (DesiredStateVersion, Generation)> {
         &self.sent
     }
 
@@ -601,7 +602,7 @@ mod tests {
             leader.handle_proposed(now);
         }
 
-        let distinct: BTreeSet<_> = announced.iter().collect();
+        let distinct: SortedSet<_> = announced.iter().collect();
         assert_eq!((announced.len(), distinct.len()), (COUNT, COUNT));
         let announces = std::iter::from_fn(|| leader.poll_action()).any(|action| match action {
             LeaderAction::Propose(Command::Announce(announcements) | Command::ApplyPlan { announcements, .. }) => {
@@ -736,8 +737,8 @@ mod tests {
     }
 
     /// Lets the node start and stop its replicas immediately for a minute. Returns the services that were planned.
-    fn run_for_a_minute(fixture: &mut Fixture, leader: &mut Leader) -> BTreeSet<ServiceName> {
-        let mut planned = BTreeSet::new();
+    fn run_for_a_minute(fixture: &mut Fixture, leader: &mut Leader) -> SortedSet<ServiceName> {
+        let mut planned = SortedSet::new();
         for _ in 0..60 {
             fixture.now = fixture.now + Duration::from_secs(1);
             let now = fixture.now;
@@ -773,13 +774,13 @@ mod tests {
         let mut fixture = Fixture::new(&["api", "blog", "web"].map(|name| service(name, 1)).concat());
         let mut leader = fixture.leader();
         assert_eq!(run_for_a_minute(&mut fixture, &mut leader).len(), 3);
-        assert_eq!(leader.active, BTreeSet::new());
+        assert_eq!(leader.active, SortedSet::new());
 
         let before = leader.desired_states[&NODE].clone();
         let services = [service("api", 1), service("blog", 2), service("web", 1)].concat();
         fixture.apply(Command::PutServices(put("shop", &services)));
         let blog: ServiceName = "shop/blog".parse().unwrap();
-        assert_eq!(run_for_a_minute(&mut fixture, &mut leader), BTreeSet::from([blog.clone()]));
+        assert_eq!(run_for_a_minute(&mut fixture, &mut leader), SortedSet::from([blog.clone()]));
         assert_eq!((fixture.state.services[&blog].settled, leader.active.len()), (Some(Revision(2)), 0));
 
         let after = &leader.desired_states[&NODE].tables;
@@ -838,6 +839,6 @@ mod tests {
         let mut leader = fixture.leader();
         leader.handle_report(NODE, NodeReport { at: due, ..NodeReport::default() }, due);
         let desired = desired_states(&mut leader).pop().unwrap();
-        assert_eq!(desired.replicas[&r1].runs, BTreeMap::from([("0 10 * * *".to_owned(), due)]));
+        assert_eq!(desired.replicas[&r1].runs, SortedMap::from([("0 10 * * *".to_owned(), due)]));
     }
 }

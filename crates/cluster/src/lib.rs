@@ -12,6 +12,8 @@
 //! combines the state and the [`inventory`] of reports into a [`view`], computes a [`plan`](mod@plan), and derives each
 //! node's [desired state](desired). Every node runs a [`reconciler`], which turns that desired state into actions.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod apply;
 pub mod copy_selection;
 pub mod deletion;

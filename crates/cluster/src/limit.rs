@@ -9,9 +9,9 @@
 mod desired;
 mod expanded;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::limit::{Limit, LimitExcess, Limits};
 use orca_model::secret::{Scope, SecretName};
@@ -29,7 +29,7 @@ pub struct Usage {
     pub services: u64,
     pub tokens: u64,
     /// The count and total bytes for each scope.
-    pub secrets: BTreeMap<Scope, (u64, u64)>,
+    pub secrets: SortedMap<Scope, (u64, u64)>,
     /// See [`Limits::desired_state_bytes`].
     pub desired_state_bytes: u64,
 }
@@ -49,7 +49,7 @@ impl Usage {
             *bytes += record.value.value.bytes.0.len() as u64;
         }
         let service_projects = state.services.keys().map(|name| &name.project);
-        let projects: BTreeSet<&Label> =
+        let projects: SortedSet<&Label> =
             service_projects.chain(state.secrets.keys().filter_map(SecretName::project)).collect();
         usage.projects = projects.len() as u64;
         usage

@@ -10,9 +10,9 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::load::PressureResource;
 use orca_model::report::replica::{HostFacts, Phase, ReplicaReport};
@@ -41,7 +41,7 @@ pub struct MetricRecorder {
     /// The time of the last call of [`record`](MetricRecorder::record).
     recorded_at: Timestamp,
     /// The counters of the proxies that were reachable at that time.
-    proxies: BTreeMap<NodeId, ProxyCounters>,
+    proxies: SortedMap<NodeId, ProxyCounters>,
     /// The number of intervals by which the wall clock was ahead of the monotonic clock at that time.
     clock_offset: i32,
 }
@@ -98,7 +98,7 @@ impl MetricRecorder {
     fn measure(&mut self, view: View<'_>, elapsed: Duration) -> Vec<(SeriesKey, Values)> {
         let mut samples = Vec::new();
         let mut cluster = Totals::default();
-        let mut services: BTreeMap<&ServiceName, Totals> = BTreeMap::new();
+        let mut services: SortedMap<&ServiceName, Totals> = SortedMap::new();
         for (node, report) in view.inventory.all().filter(|(node, _)| is_reachable(view, *node)) {
             let mut node_totals = Totals::default();
             for replica in report.replicas.values() {
@@ -284,6 +284,6 @@ fn markers<'a>(
         }
     }
 
-    markers.sort_by_key(|marker| marker.at);
+    markers.stable_sort_by_key(|marker| marker.at);
     markers.split_off(markers.len().saturating_sub(MARKERS_MAX))
 }

@@ -1,9 +1,9 @@
 //! Decides when a finding of the diagnosis engine is reported and when it has cleared. Reported problems are in the
 //! replicated state. Only the timers are local, so a change of leader can delay a report but cannot repeat it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::problem::ProblemChange;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthFinding, HealthSeverity};
 use orca_model::state::State;
@@ -23,11 +23,11 @@ const TEXT_BYTES_MAX: usize = 600;
 #[derive(Debug, Default)]
 pub struct Monitor {
     /// The first and the last time at which each recent finding was present.
-    present: BTreeMap<String, (Timestamp, Timestamp)>,
+    present: SortedMap<String, (Timestamp, Timestamp)>,
     /// Since when each reported problem is known to be absent.
-    absent: BTreeMap<String, Timestamp>,
+    absent: SortedMap<String, Timestamp>,
     /// The code of each reported finding when it was last seen as a warning.
-    warning_codes: BTreeMap<String, String>,
+    warning_codes: SortedMap<String, String>,
 }
 
 /// The changes to propose. They are returned again until the state contains them.

@@ -3,9 +3,9 @@
 //! An agent is behind NAT if it connects to the leader from another address than it advertises for the mesh. A server
 //! never is: it can only join with an address at which the other servers reach it.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::network::nat::{NatPeer, host_of};
 use orca_model::state::NodeRole;
@@ -22,9 +22,13 @@ pub fn translated_address(view: View<'_>, node: NodeId) -> Option<SocketAddr> {
 }
 
 /// Those of a node's `mesh_peers` that NAT separates from it.
-pub fn nat_peers(view: View<'_>, node: NodeId, mesh_peers: &BTreeMap<NodeId, SocketAddr>) -> BTreeMap<NodeId, NatPeer> {
+pub fn nat_peers(
+    view: View<'_>,
+    node: NodeId,
+    mesh_peers: &SortedMap<NodeId, SocketAddr>,
+) -> SortedMap<NodeId, NatPeer> {
     let is_behind_nat = translated_address(view, node).is_some();
-    let mut peers = BTreeMap::new();
+    let mut peers = SortedMap::new();
     for (peer, advertised) in mesh_peers {
         let public_address = translated_address(view, *peer).or(is_behind_nat.then_some(*advertised));
         let Some(public_address) = public_address else { continue };
@@ -83,13 +87,13 @@ mod tests {
         check(View {
             state: &state,
             inventory: &inventory,
-            sent_versions: &BTreeMap::new(),
-            recent_traffic: &BTreeMap::new(),
+            sent_versions: &SortedMap::new(),
+            recent_traffic: &SortedMap::new(),
             now: NOW,
         });
     }
 
-    fn peers_of(view: View<'_>, node: u64) -> BTreeMap<NodeId, NatPeer> {
+    fn peers_of(view: View<'_>, node: u64) -> SortedMap<NodeId, NatPeer> {
         crate::plan::route::tables_for_node(view, &crate::plan::route::tables(view), NodeId(node)).nat_peers
     }
 
@@ -101,14 +105,14 @@ mod tests {
     fn only_links_of_an_agent_behind_nat_get_its_public_address_and_the_servers_as_relays() {
         with_view(|view| {
             let server = [NodeId(1)];
-            assert_eq!(peers_of(view, 1), BTreeMap::from([peer(3, "192.0.2.3:6882", &[])]));
-            assert_eq!(peers_of(view, 2), BTreeMap::from([peer(3, "192.0.2.3:6882", &server)]));
+            assert_eq!(peers_of(view, 1), SortedMap::from([peer(3, "192.0.2.3:6882", &[])]));
+            assert_eq!(peers_of(view, 2), SortedMap::from([peer(3, "192.0.2.3:6882", &server)]));
             let all = [
                 peer(1, "192.0.2.1:6881", &[]),
                 peer(2, "192.0.2.2:6881", &server),
                 peer(4, "192.0.2.1:7881", &server),
             ];
-            assert_eq!(peers_of(view, 3), BTreeMap::from(all));
+            assert_eq!(peers_of(view, 3), SortedMap::from(all));
         });
     }
 

@@ -1,9 +1,9 @@
 //! Checks of network settings and aliases against the cluster. They run before a command is proposed, and not when it is
 //! applied, because they depend on reports and on rules that may change.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::id::Label;
 use orca_model::network::overlay::{CONTAINER_CIDR, overlaps};
@@ -117,7 +117,7 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
         let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
         is_unlisted && !put.prune && deployed.removal.is_none()
     });
-    let mut owners: BTreeMap<&str, &Label> = BTreeMap::new();
+    let mut owners: SortedMap<&str, &Label> = SortedMap::new();
     for (name, deployed) in others {
         owners.extend(names(deployed.spec()).map(|taken| (taken, &name.service)));
     }

@@ -2,11 +2,11 @@
 //! progress in the state, from which the next leader resumes. Delivery is at least once: an event may be repeated after
 //! a change of leader.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::{DeliveryCursors, Event, EventKind};
 use orca_model::human::format_thousands;
 use orca_model::id::NodeId;
@@ -191,7 +191,7 @@ pub fn position_after_test(state: &State, target: NotificationTarget<'_>) -> Opt
 
 /// Keeps one cursor for each configured receiver. A new one starts after `index`, the log entry that adds it.
 pub(crate) fn sync_cursors(progress: &mut DeliveryCursors, settings: &Settings, index: u64) {
-    let keys: BTreeSet<String> = targets(settings).map(|target| target.key()).collect();
+    let keys: SortedSet<String> = targets(settings).map(|target| target.key()).collect();
     progress.retain(|key, _| keys.contains(key));
     for key in keys {
         progress.entry(key).or_insert((index, u32::MAX));
@@ -203,7 +203,7 @@ const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The losses of log lines that have been reported in events.
 #[derive(Debug, Default)]
-pub struct LogLosses(BTreeMap<(NodeId, String), ReportedLoss>);
+pub struct LogLosses(SortedMap<(NodeId, String), ReportedLoss>);
 
 #[derive(Debug)]
 struct ReportedLoss {

@@ -15,9 +15,8 @@ pub mod steps;
 mod tests;
 pub mod transfers;
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::{FAILURE_MESSAGE_LENGTH_MAX, VolumeName};
+use orca_model::collections::SortedSet;
 use orca_model::event::Actor;
 use orca_model::id::{OperationId, ServiceName};
 use orca_model::operation::{Operation, OperationError, OperationKind, OperationStatus, OperationStep, Operations};
@@ -39,7 +38,7 @@ pub struct OperationRequest {
     pub kind: OperationKind,
     pub caller: Actor,
     /// The volumes that it works on, one set at a time.
-    pub volume_sets: Vec<BTreeSet<VolumeName>>,
+    pub volume_sets: Vec<SortedSet<VolumeName>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,10 +168,10 @@ impl<'a> OperationPlanner<'a> {
             status: OperationStatus::Queued,
             next_steps: Vec::new(),
             volume_sets,
-            locks: BTreeSet::new(),
+            locks: SortedSet::new(),
             is_waiting: true,
             is_cleaning_up: false,
-            stopped_services: BTreeSet::new(),
+            stopped_services: SortedSet::new(),
             new_copies: Vec::new(),
             interruptions: 0,
             created_at: self.now,
@@ -221,7 +220,7 @@ impl<'a> OperationPlanner<'a> {
             status,
             next_steps: Vec::new(),
             volume_sets: Vec::new(),
-            locks: BTreeSet::new(),
+            locks: SortedSet::new(),
             is_waiting: false,
             new_copies: Vec::new(),
             finished_at: Some(self.now),
@@ -260,7 +259,7 @@ pub fn must_stop(operation: &Operation) -> bool {
 
 /// The volumes to lock for replacing `volumes`. They include all volumes of the services that must stop, so that no other
 /// operation stops or starts these services meanwhile.
-pub fn volumes_to_lock(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<VolumeName> {
+pub fn volumes_to_lock(state: &State, volumes: &SortedSet<VolumeName>) -> SortedSet<VolumeName> {
     let services = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut locked = volumes_of_services(state, &services);
     locked.extend(volumes.iter().cloned());
@@ -268,7 +267,7 @@ pub fn volumes_to_lock(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSe
     locked
 }
 
-fn volumes_of_services(state: &State, services: &BTreeSet<ServiceName>) -> BTreeSet<VolumeName> {
+fn volumes_of_services(state: &State, services: &SortedSet<ServiceName>) -> SortedSet<VolumeName> {
     services.iter().flat_map(|service| state.volumes_of(service)).collect()
 }
 

@@ -34,9 +34,9 @@ pub mod volume_move;
 pub mod voters;
 pub mod webhook;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::step::Step;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::report::waiting::WaitReason;
@@ -56,7 +56,7 @@ pub type ServiceList<'a> = [(&'a ServiceName, &'a DeployedService)];
 pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
-    pub waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
+    pub waiting: SortedMap<ServiceName, Vec<WaitReason>>,
     /// Services were not planned, so `waiting` has no information about them.
     pub is_partial: bool,
     /// The services that were planned, and have neither a step nor a reason to wait.
@@ -128,7 +128,7 @@ impl Plan {
             let step_count = self.steps.len();
             let mut next = rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
 
-            let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
+            let leaving: SortedSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
             // Report the outcomes of a service's runs before it is deleted.
             self.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
             let mut attempts = job::next(view, name, deployed, &mut capacity, explain);

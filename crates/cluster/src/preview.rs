@@ -11,8 +11,7 @@ pub mod address;
 pub mod data;
 pub mod database;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::edge::{Edge, RedirectFrom, Tls};
 use orca_model::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport, check};
@@ -52,7 +51,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
     }
 
     let mut notes = Vec::new();
-    let mut services = BTreeMap::new();
+    let mut services = SortedMap::new();
     for (original, deployed) in originals {
         // Stopping the original does not affect a running preview.
         if deployed.stopped && !active_services(state, &project).any(|(name, _)| name.service == original.service) {
@@ -86,7 +85,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         Host::Wildcard(_) | Host::Any => None,
     });
     let names = PreviewNames { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
-    let included: BTreeSet<Label> = services.keys().cloned().collect();
+    let included: SortedSet<Label> = services.keys().cloned().collect();
     let addresses = Addresses::new(state, from, name, &project);
     for spec in services.values_mut() {
         // A preview runs the image that was built for the original, and inherits none of the build's secrets.
@@ -143,14 +142,14 @@ fn without_workload(spec: &Service) -> Service {
     Service {
         replicas: 0,
         autoscale: None,
-        routes: BTreeSet::new(),
+        routes: SortedSet::new(),
         main_domain: None,
-        aliases: BTreeSet::new(),
-        dotted_aliases: BTreeSet::new(),
+        aliases: SortedSet::new(),
+        dotted_aliases: SortedSet::new(),
         edge: Edge { protocol: spec.edge.protocol, ..Edge::default() },
         schedules: Vec::new(),
-        depends_on: BTreeSet::new(),
-        conditions: BTreeMap::new(),
+        depends_on: SortedSet::new(),
+        conditions: SortedMap::new(),
         ..spec.clone()
     }
 }
@@ -161,7 +160,7 @@ struct PreviewNames<'a> {
     project: &'a Label,
     settings: &'a Settings,
     /// Every name at which the original is reached.
-    hosts: BTreeSet<String>,
+    hosts: SortedSet<String>,
 }
 
 impl PreviewNames<'_> {
@@ -293,7 +292,7 @@ mod tests {
     }
 
     fn default_params() -> PreviewParams {
-        let images = BTreeMap::new();
+        let images = SortedMap::new();
         let schedules = false;
         PreviewParams { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
     }
@@ -337,7 +336,7 @@ mod tests {
     #[test]
     fn a_copy_has_its_own_names_and_one_replica_and_does_not_conflict_with_its_original() {
         let state = shop(&without_secrets(SHOP));
-        let images = BTreeMap::from([(label("api"), "api:pr-1".to_owned())]);
+        let images = SortedMap::from([(label("api"), "api:pr-1".to_owned())]);
         let copied = copy(&state, &PreviewParams { images, ..default_params() }).unwrap();
         assert_eq!(copied.project.name, label("shop-pr-1"));
         assert_eq!(
@@ -471,8 +470,8 @@ mod tests {
         copy(state, &params).unwrap_err()
     }
 
-    fn image_override(name: &str) -> BTreeMap<Label, String> {
-        BTreeMap::from([(label(name), "x:1".to_owned())])
+    fn image_override(name: &str) -> SortedMap<Label, String> {
+        SortedMap::from([(label(name), "x:1".to_owned())])
     }
 
     #[test]

@@ -9,11 +9,11 @@ pub mod report;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use orca_model::backoff::Backoff;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::public_dns::RecordType;
 use orca_model::time::Timestamp;
 
@@ -38,7 +38,7 @@ pub struct Target {
 /// The records of a [`Target`] at the provider.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordSet {
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     /// The highest TTL, unless the provider does not report it or does not let it be set.
     pub ttl_secs: Option<u32>,
 }
@@ -48,8 +48,8 @@ pub struct RecordSet {
 pub struct Controller {
     target: Target,
     nodes: NodeAddresses,
-    serving_since: BTreeMap<IpAddr, Timestamp>,
-    impaired_since: BTreeMap<IpAddr, Timestamp>,
+    serving_since: SortedMap<IpAddr, Timestamp>,
+    impaired_since: SortedMap<IpAddr, Timestamp>,
     /// The result of the last attempt, if it succeeded.
     published: Option<RecordSet>,
     next_read_at: Timestamp,
@@ -67,8 +67,8 @@ impl Controller {
         Controller {
             target,
             nodes: NodeAddresses::default(),
-            serving_since: BTreeMap::new(),
-            impaired_since: BTreeMap::new(),
+            serving_since: SortedMap::new(),
+            impaired_since: SortedMap::new(),
             published: None,
             next_read_at: Timestamp::default(),
             backoff: RETRY_BACKOFF,
@@ -97,7 +97,7 @@ impl Controller {
     }
 
     /// The addresses that must replace these records, if any. The result is never empty.
-    pub fn plan(&self, current: &RecordSet, now: Timestamp) -> Option<BTreeSet<IpAddr>> {
+    pub fn plan(&self, current: &RecordSet, now: Timestamp) -> Option<SortedSet<IpAddr>> {
         let mut desired = current.addresses.clone();
         desired.retain(|address| self.nodes.may_serve(*address));
         if !self.serving_since.is_empty() {
@@ -119,7 +119,7 @@ impl Controller {
     }
 
     /// The addresses of running nodes for the case that none serves. Those that are already published are preferred.
-    fn fallback_addresses(&self, current: &RecordSet) -> BTreeSet<IpAddr> {
+    fn fallback_addresses(&self, current: &RecordSet) -> SortedSet<IpAddr> {
         let record_type = self.target.record_type;
         let running = self.nodes.select(record_type, |node| node.fallback != Fallback::Unavailable);
         let kept = &running & &current.addresses;
@@ -138,7 +138,7 @@ impl Controller {
     }
 }
 
-fn update_start_times(times: &mut BTreeMap<IpAddr, Timestamp>, addresses: &BTreeSet<IpAddr>, now: Timestamp) {
+fn update_start_times(times: &mut SortedMap<IpAddr, Timestamp>, addresses: &SortedSet<IpAddr>, now: Timestamp) {
     times.retain(|address, _| addresses.contains(address));
     for address in addresses {
         times.entry(*address).or_insert(now);

@@ -12,10 +12,10 @@ pub mod primary;
 mod tests;
 pub mod withdrawal;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::network::overlay::TunnelPeer;
 use orca_model::report::network::PeerPathKind;
@@ -43,9 +43,9 @@ pub struct PeerReachability {
 /// How one node reaches each of its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Reachability {
-    mesh: BTreeMap<NodeId, PathStatus>,
+    mesh: SortedMap<NodeId, PathStatus>,
     /// The peers that respond through the tunnel; `None` if the node has no tunnel.
-    tunnel_peers: Option<BTreeSet<NodeId>>,
+    tunnel_peers: Option<SortedSet<NodeId>>,
 }
 
 impl PeerReachability {
@@ -57,7 +57,7 @@ impl PeerReachability {
 
 impl Reachability {
     /// `tunnel_peers` are the peers that respond through the tunnel, or `None` if the node has no tunnel.
-    pub fn new(links: &[PeerLink], tunnel_peers: Option<BTreeSet<NodeId>>) -> Reachability {
+    pub fn new(links: &[PeerLink], tunnel_peers: Option<SortedSet<NodeId>>) -> Reachability {
         let mesh = links.iter().map(|link| (link.node, mesh_status(&link.status))).collect();
         Reachability { mesh, tunnel_peers }
     }
@@ -116,8 +116,8 @@ impl Reachability {
 
 /// The overlay addresses of the ready pinned replicas on each other node. A node reports them, so that a new leader can
 /// keep routing to a node from which it has no report.
-pub fn pinned_addresses(tables: &Tables) -> BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>> {
-    let mut addresses: BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>> = BTreeMap::new();
+pub fn pinned_addresses(tables: &Tables) -> SortedMap<NodeId, SortedMap<ReplicaId, SocketAddr>> {
+    let mut addresses: SortedMap<NodeId, SortedMap<ReplicaId, SocketAddr>> = SortedMap::new();
     let pinned_services = tables.services.values().filter(|upstream| upstream.is_pinned);
 
     for backend in pinned_services.flat_map(|upstream| &upstream.backends) {

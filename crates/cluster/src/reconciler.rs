@@ -26,12 +26,13 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId};
 pub use orca_model::report::replica::ProbeKind;
@@ -66,7 +67,7 @@ const DRAIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const APPLY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Local replicas that are unreachable at their address in the leader's tables, with their actual address, if any.
-type AddressCorrections = BTreeMap<ReplicaId, Option<SocketAddr>>;
+type AddressCorrections = SortedMap<ReplicaId, Option<SocketAddr>>;
 
 type ReplicaReports = CowMap<ReplicaId, Arc<ReplicaReport>>;
 
@@ -74,7 +75,7 @@ type ReplicaReports = CowMap<ReplicaId, Arc<ReplicaReport>>;
 pub struct Reconciler {
     desired: DesiredState,
     /// The replicas that are backends in the desired state's tables.
-    serving: BTreeSet<ReplicaId>,
+    serving: SortedSet<ReplicaId>,
     /// Shared by every action created from this desired state.
     secrets: Arc<Secrets>,
     replicas: Replicas,
@@ -83,7 +84,7 @@ pub struct Reconciler {
     /// When operations were last started.
     reconciled_at: Timestamp,
     /// The replica of each action in progress.
-    pending_actions: BTreeMap<ActionId, ReplicaId>,
+    pending_actions: SortedMap<ActionId, ReplicaId>,
     actions: VecDeque<Action>,
     last_action: u64,
     /// The action that is applying tables, if one is in progress.
@@ -93,7 +94,7 @@ pub struct Reconciler {
     /// The version and generation of the tables in use.
     applied_tables: (DesiredStateVersion, Generation),
     /// The addresses of this node's containers in the tables of the desired state.
-    table_addresses: BTreeMap<ReplicaId, SocketAddr>,
+    table_addresses: SortedMap<ReplicaId, SocketAddr>,
     /// The differences between the leader's tables and the tables in use. See [`AddressCorrections`].
     corrections: AddressCorrections,
     /// The same differences for the tables that are being applied.
@@ -126,18 +127,18 @@ impl Reconciler {
     pub fn new(checkpoint: Option<DesiredState>, now: Timestamp) -> Reconciler {
         let mut reconciler = Reconciler {
             desired: DesiredState::default(),
-            serving: BTreeSet::new(),
+            serving: SortedSet::new(),
             secrets: Arc::default(),
             replicas: Replicas::default(),
             reports: ReplicaReports::default(),
             reconciled_at: now,
-            pending_actions: BTreeMap::new(),
+            pending_actions: SortedMap::new(),
             actions: VecDeque::new(),
             last_action: 0,
             apply_action: None,
             apply_after: None,
             applied_tables: Default::default(),
-            table_addresses: BTreeMap::new(),
+            table_addresses: SortedMap::new(),
             corrections: AddressCorrections::new(),
             pending_corrections: AddressCorrections::new(),
             has_path_changed: false,
@@ -257,7 +258,7 @@ impl Reconciler {
 
     /// Records the progress of pulls. It is sampled for each report but never triggers one, because it changes
     /// continuously.
-    pub fn handle_pulls(&mut self, pulls: &BTreeMap<ActionId, PullProgress>) {
+    pub fn handle_pulls(&mut self, pulls: &SortedMap<ActionId, PullProgress>) {
         for (action, pulling) in pulls {
             let replica = self.pending_actions.get(action).and_then(|replica| self.replicas.get_mut(replica));
             if let Some(replica) = replica {
@@ -267,7 +268,7 @@ impl Reconciler {
     }
 
     /// Records the periodically measured resource usage of each replica.
-    pub fn handle_usage(&mut self, usage: BTreeMap<ReplicaId, ReplicaUsage>) {
+    pub fn handle_usage(&mut self, usage: SortedMap<ReplicaId, ReplicaUsage>) {
         for (id, usage) in usage {
             if let Some(replica) = self.replicas.get_mut(&id) {
                 replica.usage = usage;
@@ -510,7 +511,7 @@ impl Reconciler {
         self.table_addresses = addresses.filter(|(id, _)| desired.replicas.contains_key(id)).collect();
 
         let backends = desired.tables.services.values().flat_map(|upstream| &upstream.backends);
-        let serving: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
+        let serving: SortedSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         for id in self.serving.difference(&serving) {
             self.replicas.activate(*id);
         }
@@ -523,7 +524,7 @@ impl Reconciler {
     /// Handles a runtime's complete list of replicas. Unlisted replicas do not exist in that runtime.
     fn handle_replica_list(&mut self, discovered: Vec<DiscoveredReplica>, now: Timestamp) {
         self.has_replica_list = true;
-        let mut missing: BTreeSet<ReplicaId> =
+        let mut missing: SortedSet<ReplicaId> =
             self.replicas.iter().filter(|(_, replica)| replica.is_container()).map(|(id, _)| *id).collect();
 
         for replica in discovered {

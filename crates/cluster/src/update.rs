@@ -3,9 +3,9 @@
 //! Each node stores its own progress, and every step is derived from the current status of all nodes. A lost response
 //! or a rerun of the command therefore needs no special handling. Only one node changes its binary at a time.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::ReplicaId;
 use orca_model::release::installation::{InstallPhase, NodeUpdate};
 use orca_model::report::replica::{Engine, Phase};
@@ -66,9 +66,9 @@ pub struct Update {
     switching_at: Duration,
     healthy_since: Option<Duration>,
     /// Nodes that may run the new binary.
-    changed_nodes: BTreeSet<String>,
+    changed_nodes: SortedSet<String>,
     /// Nodes that the rollback no longer waits for.
-    skipped: BTreeSet<String>,
+    skipped: SortedSet<String>,
 }
 
 /// The problem on one node that makes the update fail.
@@ -125,7 +125,7 @@ impl Update {
         self.skipped.insert(node.to_owned());
     }
 
-    pub fn skipped(&self) -> &BTreeSet<String> {
+    pub fn skipped(&self) -> &SortedSet<String> {
         &self.skipped
     }
 
@@ -257,7 +257,7 @@ fn node_in_phase(nodes: &[NodeView], phase: InstallPhase) -> Option<&NodeView> {
 }
 
 /// Nodes with a lower value are rolled back first. `None` if the node needs no rollback.
-fn rollback_priority(node: &NodeView, changed_nodes: &BTreeSet<String>) -> Option<u8> {
+fn rollback_priority(node: &NodeView, changed_nodes: &SortedSet<String>) -> Option<u8> {
     match node.phase() {
         Some(InstallPhase::RollingBack) => Some(0),
         Some(InstallPhase::Switching | InstallPhase::Trial) => Some(1),
@@ -295,7 +295,7 @@ fn regression(node: &NodeStatus, status: &Status, before: &Status) -> Option<Str
     }
 
     let replicas = before.services.iter().flat_map(|service| &service.replicas);
-    let were_ready: BTreeSet<ReplicaId> = replicas
+    let were_ready: SortedSet<ReplicaId> = replicas
         .filter(|replica| replica.phase == Phase::Ready && !replica.is_one_off)
         .map(|replica| replica.id)
         .collect();

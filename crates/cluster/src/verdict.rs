@@ -3,8 +3,7 @@
 
 pub mod trace;
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::{Revision, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_model::state::Outcome;
@@ -107,10 +106,10 @@ impl AwaitedChange {
 pub fn verdicts<'a>(
     awaited: impl IntoIterator<Item = (&'a ServiceName, AwaitedChange)>,
     services: &[ServiceStatus],
-) -> BTreeMap<ServiceName, Verdict> {
-    let services: BTreeMap<&ServiceName, &ServiceStatus> =
+) -> SortedMap<ServiceName, Verdict> {
+    let services: SortedMap<&ServiceName, &ServiceStatus> =
         services.iter().map(|service| (&service.name, service)).collect();
-    let mut verdicts = BTreeMap::new();
+    let mut verdicts = SortedMap::new();
     let mut settling = Vec::new();
     for (name, awaited) in awaited {
         let service = services.get(name).copied();
@@ -131,7 +130,7 @@ pub fn verdicts<'a>(
 }
 
 /// Whether a rollout continues only after a user has promoted the canary of a dependency.
-fn waits_for_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+fn waits_for_canary(service: &ServiceStatus, verdicts: &SortedMap<ServiceName, Verdict>) -> bool {
     let is_rolling_out = verdicts.get(&service.name) == Some(&Verdict::InProgress) && service.rollout.is_some();
     is_rolling_out
         && service.waiting.iter().any(|waiting| dependency_verdict(service, waiting, verdicts) == Some(Verdict::Canary))
@@ -141,13 +140,13 @@ fn waits_for_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Ve
 fn dependency_verdict(
     service: &ServiceStatus,
     waiting: &WaitReason,
-    verdicts: &BTreeMap<ServiceName, Verdict>,
+    verdicts: &SortedMap<ServiceName, Verdict>,
 ) -> Option<Verdict> {
     let WaitReason::ForDependency { service: needed } = waiting else { return None };
     verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())).copied()
 }
 
-fn waits_for_failed_dependency(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+fn waits_for_failed_dependency(service: &ServiceStatus, verdicts: &SortedMap<ServiceName, Verdict>) -> bool {
     let is_waiting = verdicts.get(&service.name) == Some(&Verdict::InProgress) && service.rollout.is_none();
     is_waiting
         && service
@@ -241,8 +240,8 @@ pub(crate) mod tests {
             replicas: Vec::new(),
             routes: Vec::new(),
             https_routes: Vec::new(),
-            ports: BTreeMap::new(),
-            schedules: BTreeMap::new(),
+            ports: SortedMap::new(),
+            schedules: SortedMap::new(),
             backups: Vec::new(),
             unprotected_volumes: Vec::new(),
             rollout: None,

@@ -4,10 +4,10 @@
 mod recent;
 mod routing;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::NodeReport;
@@ -24,7 +24,7 @@ pub struct View<'a> {
     pub state: &'a State,
     pub inventory: &'a Inventory,
     /// The desired state last sent to each node, and the generation it came from.
-    pub sent_versions: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    pub sent_versions: &'a SortedMap<NodeId, (DesiredStateVersion, Generation)>,
     /// Each service's traffic in the last minute.
     pub recent_traffic: &'a dyn RecentTraffic,
     pub now: Timestamp,
@@ -188,7 +188,7 @@ impl View<'_> {
     pub fn traffic_since_reports(
         &self,
         service: &ServiceName,
-        reports: &BTreeMap<NodeId, Arc<NodeReport>>,
+        reports: &SortedMap<NodeId, Arc<NodeReport>>,
         at: Timestamp,
     ) -> TrafficDelta {
         if self.has_no_new_traffic(service, reports) {
@@ -211,7 +211,7 @@ impl View<'_> {
     }
 
     /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
-    fn has_no_new_traffic(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<NodeReport>>) -> bool {
+    fn has_no_new_traffic(&self, service: &ServiceName, reports: &SortedMap<NodeId, Arc<NodeReport>>) -> bool {
         let mut current = self.inventory.all();
         let is_same = |(node, earlier): (&NodeId, &Arc<NodeReport>)| {
             let Some((_, node_report)) = current.next().filter(|(other, _)| other == node) else { return false };
@@ -342,7 +342,8 @@ mod tests {
 
         fn report_with_gaps(&mut self, node: NodeId, started: u64, requests: u64, gaps: u64) -> &mut Fixture {
             let counters = Counters { requests, ..Counters::default() };
-            let service = ServiceTraffic { revisions: BTreeMap::from([(Revision(1), counters)]), ..Default::default() };
+            let service =
+                ServiceTraffic { revisions: SortedMap::from([(Revision(1), counters)]), ..Default::default() };
             let started = START + Duration::from_secs(started);
             let services = [(web(), Arc::new(service))].into();
             let traffic = Traffic { at: self.now, started, gaps, services, ..Traffic::default() };
@@ -357,8 +358,8 @@ mod tests {
 
         fn with_view<R>(&self, query: impl FnOnce(View<'_>) -> R) -> R {
             let state = State::default();
-            let sent = BTreeMap::new();
-            let recent = BTreeMap::new();
+            let sent = SortedMap::new();
+            let recent = SortedMap::new();
             query(View {
                 state: &state,
                 inventory: &self.inventory,
@@ -438,7 +439,7 @@ mod tests {
         for scenario in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
             let mut fixture = Fixture::new();
             let (proxy_counters, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
-            let reports: BTreeMap<_, _> =
+            let reports: SortedMap<_, _> =
                 fixture.inventory.reports().map(|(node, node_report)| (node, Arc::clone(node_report))).collect();
             fixture.wait(1);
             // The next report of N1 shares all counters with the previous one.

@@ -2,9 +2,9 @@
 //! several services refer to all multiply their input, and they share one budget.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::{EXPANDED_BYTES_MAX, Kind, SourceFile};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::{Budget, BudgetExceeded};
 
 use crate::problem::{ImportError, SourceSpan};
@@ -15,7 +15,7 @@ pub struct ChargedFiles<'a> {
     pub files: &'a dyn Files,
     pub budget: Budget,
     /// The display names of the files that were read.
-    pub names: RefCell<BTreeSet<String>>,
+    pub names: RefCell<SortedSet<String>>,
 }
 
 impl Files for ChargedFiles<'_> {
@@ -44,7 +44,7 @@ impl Files for ChargedFiles<'_> {
         path: &str,
         bytes_max: u64,
         filter: EntryFilter<'_>,
-    ) -> Option<BTreeMap<String, FileDigest>> {
+    ) -> Option<SortedMap<String, FileDigest>> {
         self.files.digest_files(path, bytes_max, filter)
     }
 

@@ -3,11 +3,11 @@
 //! machine, and no variable is set.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use orca_config::toml::{FileReadError, Problem, SourceFile, generated_projects};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::DeployedProject;
 use orca_model::spec::Project;
 
@@ -150,9 +150,9 @@ impl CheckoutDirectory {
     }
 
     /// A checkout does not keep the target of a link that leaves it, so a copy of the link would differ from a clone's.
-    fn check_links(&self, directory: &Path, excluded: &BTreeSet<String>) -> Result<(), CheckoutError> {
+    fn check_links(&self, directory: &Path, excluded: &SortedSet<String>) -> Result<(), CheckoutError> {
         let directory = self.resolve_link(directory)?;
-        let excluded: BTreeSet<PathBuf> = excluded.iter().map(|path| directory.join(path)).collect();
+        let excluded: SortedSet<PathBuf> = excluded.iter().map(|path| directory.join(path)).collect();
 
         let mut pending = vec![directory];
         while let Some(path) = pending.pop() {
@@ -203,7 +203,7 @@ impl Files for CheckoutDirectory {
         path: &str,
         bytes_max: u64,
         filter: EntryFilter<'_>,
-    ) -> Option<BTreeMap<String, FileDigest>> {
+    ) -> Option<SortedMap<String, FileDigest>> {
         self.contains(path).then(|| self.unconfined.digest_files(path, bytes_max, filter))?
     }
 

@@ -3,7 +3,6 @@
 mod digests;
 mod git;
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,6 +11,7 @@ use std::{fs, io};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
+use orca_model::collections::{SortedMap, StableSort as _};
 
 use self::digests::ENTRY_BYTES;
 use crate::{EntryFilter, FileDigest, Files, PathKind, WorkingDirectory, listed_files};
@@ -138,7 +138,7 @@ impl Files for ProjectDirectory {
                 for entry in fs::read_dir(&path).ok()? {
                     pending.push(entry.ok()?.path());
                 }
-                pending[start..].sort();
+                pending[start..].stable_sort();
             } else if metadata.is_symlink() {
                 digest.update(fs::read_link(&path).ok()?.as_os_str().as_bytes());
             } else if metadata.is_file() {
@@ -157,7 +157,7 @@ impl Files for ProjectDirectory {
         path: &str,
         bytes_max: u64,
         filter: EntryFilter<'_>,
-    ) -> Option<BTreeMap<String, FileDigest>> {
+    ) -> Option<SortedMap<String, FileDigest>> {
         digests::digest_files(&self.path(path), bytes_max, filter)
     }
 

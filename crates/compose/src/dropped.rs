@@ -3,9 +3,8 @@
 //!
 //! The table of [keys](crate::keys) lists the harmful uses, and this module recognizes them.
 
-use std::collections::BTreeSet;
-
 use orca_config::toml::Kind;
+use orca_model::collections::SortedSet;
 
 use crate::acknowledge::{self, is_acknowledged};
 use crate::keys::Section;
@@ -153,7 +152,7 @@ fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec
     let Some(Value::List(items)) = service.node.get("volumes").map(|node| &node.value) else { return Vec::new() };
 
     let mut keys = Vec::new();
-    let mut volumes: BTreeSet<String> = BTreeSet::new();
+    let mut volumes: SortedSet<String> = SortedSet::new();
     for mount in items {
         if mount.get_string("type").as_deref() == Some("image") {
             keys.push(DroppedKey {
@@ -185,7 +184,7 @@ fn find_volume_key(volume: &str, name: &'static str, report: &Report) -> Option<
     Some(DroppedKey { section: Section::Volume, name, path, span: note.span, consequence })
 }
 
-fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &BTreeSet<&str>) -> Vec<DroppedKey> {
+fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &SortedSet<&str>) -> Vec<DroppedKey> {
     let mut keys = Vec::new();
     for network in memberships(&service.node) {
         let Some(node) = networks.declaration(network) else { continue };
@@ -208,8 +207,8 @@ fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &B
 }
 
 /// The external networks whose name or members show that they connect services to a reverse proxy.
-fn find_proxy_networks<'a>(services: &[&'a Entry], networks: Networks<'_>) -> BTreeSet<&'a str> {
-    let mut proxy_networks = BTreeSet::new();
+fn find_proxy_networks<'a>(services: &[&'a Entry], networks: Networks<'_>) -> SortedSet<&'a str> {
+    let mut proxy_networks = SortedSet::new();
     for &service in services {
         for network in memberships(&service.node) {
             let Some(node) = networks.declaration(network) else { continue };

@@ -1,8 +1,7 @@
 //! Reads the variables of each service, from its `env_file` and its `environment`.
 
-use std::collections::BTreeMap;
-
 use orca_config::toml::Kind;
+use orca_model::collections::SortedMap;
 
 use crate::load::join;
 use crate::problem::{LoadedFile, SourceSpan, printable};
@@ -33,7 +32,7 @@ pub struct EnvironmentReader<'a> {
     pub files: &'a dyn Files,
     pub loaded_files: &'a [LoadedFile],
     /// The variables of each `env_file` that was read or taken from the record, by its path.
-    pub env_files: BTreeMap<String, BTreeMap<String, String>>,
+    pub env_files: SortedMap<String, SortedMap<String, String>>,
 }
 
 impl Variable {
@@ -43,13 +42,13 @@ impl Variable {
 }
 
 /// The variables that a missing `env_file` had in the last deploy.
-pub fn recorded_env_file<'a>(request: &'a Request, path: &str) -> Option<&'a BTreeMap<String, String>> {
+pub fn recorded_env_file<'a>(request: &'a Request, path: &str) -> Option<&'a SortedMap<String, String>> {
     request.deployed.record.inputs.env_files.get(path).filter(|_| !request.drop_missing_inputs)
 }
 
 impl EnvironmentReader<'_> {
     /// The variables of a service. Those in `environment` override those from `env_file`.
-    pub fn read(&mut self, service: &Node, name: &str, report: &mut Report) -> BTreeMap<String, Variable> {
+    pub fn read(&mut self, service: &Node, name: &str, report: &mut Report) -> SortedMap<String, Variable> {
         let mut assigned = Vec::new();
         if let Some(Value::List(items)) = service.get("env_file").map(|node| &node.value) {
             for item in items {

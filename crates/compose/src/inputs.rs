@@ -3,10 +3,9 @@
 
 pub mod unrecorded;
 
-use std::collections::BTreeMap;
-
 use orca_config::env_file::passwords::password_range;
 use orca_config::toml::Kind;
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::project::ProjectRecord;
 use orca_model::project::inputs::RecordedVariable;
@@ -27,14 +26,14 @@ pub struct UsedInputs<'a> {
     pub request: &'a Request,
     pub files: &'a dyn Files,
     pub variables: &'a Variables<'a>,
-    pub env_files: &'a BTreeMap<String, BTreeMap<String, String>>,
+    pub env_files: &'a SortedMap<String, SortedMap<String, String>>,
     pub secrets: &'a Secrets,
     /// The text of service.toml.
     pub text: &'a str,
 }
 
 /// The variables of the last deploy, which replace those whose origin is missing.
-pub fn stored_variables(request: &Request, files: &dyn Files) -> BTreeMap<String, StoredVariable> {
+pub fn stored_variables(request: &Request, files: &dyn Files) -> SortedMap<String, StoredVariable> {
     let recorded = request.deployed.record.inputs.variables.iter().filter(|_| !request.drop_missing_inputs);
     let stored = recorded.map(|(name, record)| {
         let is_file_missing = record.file.as_ref().is_some_and(|path| files.kind(path) == PathKind::Missing);
@@ -93,7 +92,7 @@ impl UsedInputs<'_> {
         let span = SourceSpan::default();
         let has_placeholder = self.text.contains(PLACEHOLDER);
 
-        let mut kept: BTreeMap<Option<String>, Vec<String>> = BTreeMap::new();
+        let mut kept: SortedMap<Option<String>, Vec<String>> = SortedMap::new();
         let mut lost = Vec::new();
         for (name, RecordedVariable { file, value }) in self.variables.used_from_record() {
             if value.is_none_or(|value| has_placeholder && value.contains(PLACEHOLDER)) {

@@ -7,6 +7,8 @@
 //! [`yaml`] parses a file into a tree with positions, [`variables`] substitutes `${NAME}`, [`load`] and [`merge`]
 //! combine all files into one project, [`project`] and [`service`] convert it to tables, and [`write`] formats them.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod acknowledge;
 mod budget;
 pub mod checkout;
@@ -40,10 +42,10 @@ mod volumes_from;
 mod write;
 mod yaml;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use orca_config::toml::{Problem, SourceFile};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::LABEL_LENGTH_MAX;
 use orca_model::project::inputs::SecretInputs;
 use orca_model::project::{DeployInputs, DeployedProject, ProjectRecord};
@@ -76,7 +78,7 @@ pub struct WorkingDirectory {
     /// Distinguishes it from every other copy, also from an earlier one at the same path.
     pub id: String,
     /// The files of the current commit, relative to the directory. Empty outside a repository.
-    pub committed: BTreeSet<String>,
+    pub committed: SortedSet<String>,
 }
 
 /// Access to the files that an import refers to. Paths are absolute or relative to the project's directory.
@@ -91,8 +93,12 @@ pub trait Files {
     fn fingerprint(&self, path: &str) -> Option<String>;
     /// The digests of the files and links below a directory, by their relative paths, or that of a file under an empty
     /// path. Links below the path are not followed. `None` if an entry cannot be read, or a directory exceeds the size.
-    fn digest_files(&self, path: &str, bytes_max: u64, filter: EntryFilter<'_>)
-    -> Option<BTreeMap<String, FileDigest>>;
+    fn digest_files(
+        &self,
+        path: &str,
+        bytes_max: u64,
+        filter: EntryFilter<'_>,
+    ) -> Option<SortedMap<String, FileDigest>>;
     /// `None` if all files below the path are committed, as in the checkout of a push.
     fn working_directory(&self, _path: &str) -> Option<WorkingDirectory> {
         None
@@ -137,17 +143,17 @@ pub struct ImportResult {
     /// Sorted by importance, highest first.
     pub notes: Vec<Note>,
     /// The secrets that service.toml refers to, with their values if the Compose project defines them.
-    pub secrets: BTreeMap<String, Option<String>>,
+    pub secrets: SortedMap<String, Option<String>>,
     /// The secrets without a value that Compose would treat as empty.
-    pub optional_secrets: BTreeSet<String>,
+    pub optional_secrets: SortedSet<String>,
     /// The same secrets with their origins, for a cluster that compares them with the stored ones.
     pub secret_inputs: SecretInputs,
     /// The existing data to copy into each new volume, by volume name. service.toml cannot express this.
-    pub seeds: BTreeMap<String, SeedSource>,
+    pub seeds: SortedMap<String, SeedSource>,
     /// What the next conversion receives in [`Request::deployed`].
     pub record: ProjectRecord,
     /// The display names of the files that were read, besides [`Request::sources`].
-    pub files_read: BTreeSet<String>,
+    pub files_read: SortedSet<String>,
 }
 
 impl ImportResult {
@@ -167,7 +173,7 @@ impl ImportResult {
 pub enum SeedSource {
     /// A directory or a single file, with an absolute path. `is_data` is false if containers only read it. The
     /// `excluded` paths below it are not copied.
-    Directory { path: String, is_data: bool, excluded: BTreeSet<String> },
+    Directory { path: String, is_data: bool, excluded: SortedSet<String> },
     /// A Docker volume, which need not exist. An empty `subpath` means all of it.
     Docker { name: String, subpath: String },
 }
@@ -230,7 +236,7 @@ pub fn listed_files(files: &dyn Files, env_files: &[String]) -> Vec<String> {
     let pairs = sources.filter_map(|source| {
         variables::assignments(&source.text, &|name| files.variable(name), &budget::new_budget()).ok()
     });
-    let dotenv: BTreeMap<String, String> = pairs.flatten().collect();
+    let dotenv: SortedMap<String, String> = pairs.flatten().collect();
     let lookup =
         |name: &str| files.variable(name).or_else(|| dotenv.get(name).cloned()).filter(|value| !value.is_empty());
     let separator = lookup("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());

@@ -1,10 +1,10 @@
 //! Loads Compose files into one project: substitutes variables, reads included files and extended services, and merges
 //! the results.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use orca_config::toml::{Kind, SourceFile};
+use orca_model::collections::SortedMap;
 use orca_model::expansion::Budget;
 use orca_model::spec::check::SERVICES_MAX;
 
@@ -24,7 +24,7 @@ pub struct Loader<'a> {
     pub loaded_files: Vec<LoadedFile>,
     pub variables: Variables<'a>,
     /// The parsed files that `extends` refers to, by path.
-    extended_files: BTreeMap<String, Rc<Node>>,
+    extended_files: SortedMap<String, Rc<Node>>,
 }
 
 /// A file with the project's variables.
@@ -40,7 +40,7 @@ impl<'a> Loader<'a> {
             files,
             loaded_files: Vec::new(),
             variables: Variables::new(shell, budget),
-            extended_files: BTreeMap::new(),
+            extended_files: SortedMap::new(),
         }
     }
 
@@ -99,7 +99,7 @@ impl<'a> Loader<'a> {
     }
 
     /// The variables of a file. The last assignment of a name takes precedence.
-    fn read_env_file(&mut self, path: &str, span: SourceSpan) -> Result<BTreeMap<String, String>, ImportError> {
+    fn read_env_file(&mut self, path: &str, span: SourceSpan) -> Result<SortedMap<String, String>, ImportError> {
         let source = self.files.read(path).map_err(|reason| unreadable(path, &reason, span))?;
         let variables = &self.variables;
         let lookup = |name: &str| (variables.shell)(name).or_else(|| variables.files.get(name).cloned());
@@ -148,7 +148,7 @@ impl<'a> Loader<'a> {
             return Err(ImportError::new(root.span, Kind::Size, message, Some("split it into several projects")));
         }
 
-        let mut extended = BTreeMap::new();
+        let mut extended = SortedMap::new();
         for name in names {
             let service = self.resolve_extends(&root, &name, SourceSpan::default(), 0)?;
             self.charge_node(&service)?;

@@ -1,8 +1,7 @@
 //! Collects the additional names at which Compose resolves a service: network aliases, `container_name`, `hostname`,
 //! and the aliases in other services' `links`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::spec::DottedAlias;
 
@@ -29,15 +28,15 @@ impl DeclaredAlias {
 }
 
 /// The aliases of each service. A name that is invalid or taken is reported and omitted.
-pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report) -> BTreeMap<String, Vec<String>> {
-    let mut owners: BTreeMap<String, String> = services
+pub fn aliases(services: &[&Entry], jobs: &SortedSet<String>, report: &mut Report) -> SortedMap<String, Vec<String>> {
+    let mut owners: SortedMap<String, String> = services
         .iter()
         .filter_map(|entry| {
             Some((Label::new(&crate::label(&entry.key)).ok()?.hyphenated().to_owned(), entry.key.clone()))
         })
         .collect();
 
-    let mut aliases: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut aliases: SortedMap<String, Vec<String>> = SortedMap::new();
     for DeclaredAlias { service, name, key, span } in declared_aliases(services) {
         let reason = match normalize(&name, &key) {
             Ok(alias) if owners.get(&alias) == Some(&service) => continue,

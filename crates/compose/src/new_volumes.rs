@@ -1,8 +1,7 @@
 //! Decides which volumes a deploy must fill from their [seeds](SeedSource), for both the CLI and a Git push.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::spec::{Project, Service};
 use orca_model::status::volume::ListedVolume;
@@ -14,7 +13,7 @@ use crate::SeedSource;
 #[derive(Debug)]
 pub struct NewVolumes<'a> {
     project: &'a Project,
-    pub sources: BTreeMap<VolumeName, &'a SeedSource>,
+    pub sources: SortedMap<VolumeName, &'a SeedSource>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +22,11 @@ pub struct VolumeBeingDeleted(pub VolumeName);
 
 impl<'a> NewVolumes<'a> {
     /// The volumes that the services in `only` mount. An empty list selects all services.
-    pub fn mounted_by(project: &'a Project, only: &[Label], seeds: &'a BTreeMap<String, SeedSource>) -> NewVolumes<'a> {
+    pub fn mounted_by(
+        project: &'a Project,
+        only: &[Label],
+        seeds: &'a SortedMap<String, SeedSource>,
+    ) -> NewVolumes<'a> {
         let selected = project.services.iter().filter(|(name, _)| only.is_empty() || only.contains(*name));
         let mounted = selected.flat_map(|(_, service)| service.named_volumes());
         let sources = mounted.filter_map(|label| Some((volume_name(project, label), seeds.get(label.as_str())?)));
@@ -67,7 +70,7 @@ impl<'a> NewVolumes<'a> {
     }
 
     /// The Docker volumes that the caller must search for.
-    pub fn docker_names(&self) -> BTreeSet<String> {
+    pub fn docker_names(&self) -> SortedSet<String> {
         let names = self.sources.values().filter_map(|source| match source {
             SeedSource::Docker { name, .. } => Some(name.clone()),
             SeedSource::Directory { .. } => None,
@@ -75,7 +78,7 @@ impl<'a> NewVolumes<'a> {
         names.collect()
     }
 
-    fn similar_projects<'b>(&self, listed: &'b [ListedVolume]) -> BTreeSet<&'b Label> {
+    fn similar_projects<'b>(&self, listed: &'b [ListedVolume]) -> SortedSet<&'b Label> {
         let similar = listed.iter().filter(|other| {
             other.status != VolumeStatus::Absent
                 && other.name.project != self.project.name
@@ -93,8 +96,8 @@ pub fn is_unused_copy(volume: &ListedVolume) -> bool {
 }
 
 /// The services that mount a volume, and those that must run on their node because of other volumes.
-pub fn colocated_services(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
-    let mut volumes = BTreeSet::from([volume]);
+pub fn colocated_services(project_services: &SortedMap<Label, Service>, volume: &Label) -> Vec<Service> {
+    let mut volumes = SortedSet::from([volume]);
     loop {
         let services: Vec<&Service> = project_services
             .values()

@@ -1,9 +1,8 @@
 //! Reads the ports of a service. Compose maps host ports to container ports regardless of protocol, but Orca's proxy
 //! routes only HTTP by domain, so each port is also classified.
 
-use std::collections::BTreeMap;
-
 use orca_config::toml::Kind;
+use orca_model::collections::SortedMap;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
@@ -347,8 +346,8 @@ fn pair_ports(host: Option<(u16, u16)>, (container, length): (u16, u16)) -> impl
 }
 
 /// The ports at which services call each other, inferred from their variables and commands, as in `http://api:3000`.
-pub fn infer_ports<'a>(texts: impl Iterator<Item = &'a str>, services: &[&str]) -> BTreeMap<String, u16> {
-    let mut counts: BTreeMap<(&str, u16), usize> = BTreeMap::new();
+pub fn infer_ports<'a>(texts: impl Iterator<Item = &'a str>, services: &[&str]) -> SortedMap<String, u16> {
+    let mut counts: SortedMap<(&str, u16), usize> = SortedMap::new();
     for text in texts {
         for (colon, _) in text.match_indices(':') {
             let digits = text[colon + 1..].find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len() - colon - 1);
@@ -363,7 +362,7 @@ pub fn infer_ports<'a>(texts: impl Iterator<Item = &'a str>, services: &[&str]) 
         }
     }
 
-    let mut most_called: BTreeMap<String, (u16, usize)> = BTreeMap::new();
+    let mut most_called: SortedMap<String, (u16, usize)> = SortedMap::new();
     for ((service, port), count) in counts {
         let best = most_called.entry(service.to_owned()).or_insert((port, count));
         if count > best.1 {
@@ -407,6 +406,6 @@ mod tests {
     fn a_port_is_inferred_from_addresses_in_other_services() {
         let texts = ["http://api:3000/x", "api:3000", "my-api:9", "x.api:8", "api:0", "redis://:é:6379", "é:api:4"];
         let ports = infer_ports(texts.into_iter(), &["api", "redis"]);
-        assert_eq!(ports, BTreeMap::from([("api".to_owned(), 3000)]));
+        assert_eq!(ports, SortedMap::from([("api".to_owned(), 3000)]));
     }
 }

@@ -1,9 +1,9 @@
 //! Project-level conversion: selects the services, identifies jobs and collects shared definitions.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::{Kind, Problem};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::expansion::BudgetExceeded;
 use orca_model::project::ProjectRecord;
 use orca_model::project::inputs::{SecretInputs, SecretUpdate, SecretValue};
@@ -63,12 +63,12 @@ pub fn import(request: &Request, files: &dyn Files) -> Result<ImportResult, Vec<
 
     if !report.errors.is_empty() {
         let mut errors = report.errors;
-        errors.sort_by_key(|error| (error.span.file, error.span.start));
+        errors.stable_sort_by_key(|error| (error.span.file, error.span.start));
         return Err(errors.into_iter().map(|error| problem(&loaded_files, error)).collect());
     }
 
     let mut pending_notes = report.notes;
-    pending_notes.sort_by_key(|note| note.severity);
+    pending_notes.stable_sort_by_key(|note| note.severity);
     let notes = pending_notes.into_iter().map(|note| {
         let source = loaded_files.get(note.span.file).map(|loaded| &loaded.source);
         Note {
@@ -126,15 +126,15 @@ fn convert(
         files,
         loaded_files,
         project: compose_name.clone(),
-        volumes: BTreeMap::new(),
-        nfs_volumes: BTreeMap::new(),
-        configs: BTreeMap::new(),
-        secrets: BTreeMap::new(),
-        required_host_access: BTreeSet::new(),
-        seeds: BTreeMap::new(),
-        unused_declarations: BTreeMap::new(),
+        volumes: SortedMap::new(),
+        nfs_volumes: SortedMap::new(),
+        configs: SortedMap::new(),
+        secrets: SortedMap::new(),
+        required_host_access: SortedSet::new(),
+        seeds: SortedMap::new(),
+        unused_declarations: SortedMap::new(),
         bind_mounts: BindMounts::default(),
-        subpaths: BTreeMap::new(),
+        subpaths: SortedMap::new(),
     };
 
     mounts.read_declarations(&mut top_level, &|name| variables.get(name), report);
@@ -149,8 +149,8 @@ fn convert(
         .collect();
 
     let names: Vec<&str> = services.iter().map(|entry| entry.key.as_str()).collect();
-    let mut reader = EnvironmentReader { request, variables, files, loaded_files, env_files: BTreeMap::new() };
-    let mut environments = BTreeMap::new();
+    let mut reader = EnvironmentReader { request, variables, files, loaded_files, env_files: SortedMap::new() };
+    let mut environments = SortedMap::new();
     for service in &services {
         environments.insert(service.key.as_str(), reader.read(&service.node, &service.key, report));
     }
@@ -194,7 +194,7 @@ fn convert(
     let mut text = format!("project = {}\n", Item::text(&project));
     let mut service_count = 0;
     let mut job_count = 0;
-    let mut used_names: BTreeMap<String, &str> = BTreeMap::new();
+    let mut used_names: SortedMap<String, &str> = SortedMap::new();
     for service @ Entry { key, key_span, node } in services.iter().copied() {
         let orca_name = label(key);
         // Names that differ only in `_` and `-` conflict, because both spellings resolve to the same service.
@@ -231,7 +231,7 @@ fn convert(
 
     let mut secret_inputs =
         SecretInputs { values: secrets.inputs, update: SecretUpdate::None, drops_missing: request.drop_missing_inputs };
-    let mut optional_secrets = BTreeSet::new();
+    let mut optional_secrets = SortedSet::new();
     for (name, input) in secret_inputs.values.iter_mut().filter(|(_, input)| input.value == SecretValue::Unset) {
         if variables.required.contains(name) || mounts.declares_secret(name) {
             input.value = SecretValue::External;
@@ -256,7 +256,7 @@ fn convert(
         secret_inputs,
         seeds,
         record,
-        files_read: BTreeSet::new(),
+        files_read: SortedSet::new(),
     })
 }
 
@@ -265,7 +265,7 @@ fn collect_secrets(
     request: &Request,
     root: &Node,
     services: &[&str],
-    environments: &BTreeMap<&str, BTreeMap<String, Variable>>,
+    environments: &SortedMap<&str, SortedMap<String, Variable>>,
     mounts: &Mounts<'_>,
 ) -> Secrets {
     let mut secrets = Secrets::new(&request.deployed, request.drop_missing_inputs);
@@ -279,7 +279,7 @@ fn collect_secrets(
 
     // A new service shares the names that the deployed ones have.
     let mut services = services.to_vec();
-    services.sort_by_key(|service| request.deployed.service(&label(service)).is_none());
+    services.stable_sort_by_key(|service| request.deployed.service(&label(service)).is_none());
     for service in services {
         for (name, variable) in &environments[service] {
             if let Some(text) = &variable.text {
@@ -328,7 +328,7 @@ fn all_service_names(root: &Node) -> Vec<&str> {
     services.iter().map(|entry| entry.key.as_str()).collect()
 }
 
-fn unselected_names(names: &[&str], selected: &[&str]) -> BTreeSet<String> {
+fn unselected_names(names: &[&str], selected: &[&str]) -> SortedSet<String> {
     names.iter().filter(|name| !selected.contains(name)).map(|name| (*name).to_owned()).collect()
 }
 
@@ -393,8 +393,8 @@ fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: 
 
 /// The services that become jobs: by `x-orca`, because others wait for them to finish, or because they look like tasks.
 /// `values` are the values of all variables.
-fn find_jobs(services: &[&Entry], values: &[String], request: &Request, report: &mut Report) -> BTreeSet<String> {
-    let mut jobs = BTreeSet::new();
+fn find_jobs(services: &[&Entry], values: &[String], request: &Request, report: &mut Report) -> SortedSet<String> {
+    let mut jobs = SortedSet::new();
     for service in services {
         if is_awaited_for_completion(services, &service.key) {
             jobs.insert(service.key.clone());
@@ -407,9 +407,9 @@ fn find_jobs(services: &[&Entry], values: &[String], request: &Request, report: 
     }
 
     // The values can take megabytes, so they are searched once for all services.
-    let names: BTreeSet<&str> = services.iter().map(|service| service.key.as_str()).collect();
+    let names: SortedSet<&str> = services.iter().map(|service| service.key.as_str()).collect();
     let words = values.iter().flat_map(|text| text.split(['/', '@', ':', ',', ' ']));
-    let mentioned_hosts: BTreeSet<&str> = words.filter(|word| names.contains(word)).collect();
+    let mentioned_hosts: SortedSet<&str> = words.filter(|word| names.contains(word)).collect();
 
     for service in services {
         if let Some(is_job) = declared_job(&service.node) {

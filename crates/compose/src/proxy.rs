@@ -4,8 +4,9 @@
 //! has no equivalent, or is defined outside the project, the service gets no route: it would otherwise be open to
 //! clients that the original proxy refuses.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+use orca_model::collections::{SortedMap, SortedSet};
 
 use crate::ports::{PublishedPort, is_container_proxy, is_private_proxy, published_ports};
 use crate::problem::printable;
@@ -24,7 +25,7 @@ const NESTING_MAX: usize = 4;
 const ITEMS_MAX: usize = 16;
 
 /// Labels by the name of their router, service or middleware, then by their lowercase option.
-type TraefikObjects = BTreeMap<String, BTreeMap<String, String>>;
+type TraefikObjects = SortedMap<String, SortedMap<String, String>>;
 /// A host and a path prefix. `None` matches all.
 type Matcher = (Option<String>, Option<String>);
 
@@ -43,7 +44,7 @@ pub struct Proxy {
     /// A service declares a route, so Orca's proxy takes over the work of the project's.
     has_routes: bool,
     /// The lowercase names of the entry points that the proxy publishes on port 80 or 443 of all addresses.
-    published_entry_points: BTreeSet<String>,
+    published_entry_points: SortedSet<String>,
 }
 
 /// The Traefik routers that are converted.
@@ -64,7 +65,7 @@ pub struct Route {
     is_sticky: bool,
     rules: Rules,
     /// Middlewares that are left out without widening access.
-    pub omitted_middlewares: BTreeSet<String>,
+    pub omitted_middlewares: SortedSet<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -209,7 +210,7 @@ impl Proxy {
                 .iter()
                 .all(|(matchers, rules)| *rules != redirect && matchers.iter().all(|(host, _)| host.is_none()));
 
-        let mut pairs = BTreeSet::new();
+        let mut pairs = SortedSet::new();
         for (index, (matchers, rules)) in converted.into_iter().enumerate() {
             let rules = Rules { redirects_to_https: false, ..rules };
             if index > 0 && rules != route.rules {
@@ -264,7 +265,7 @@ impl Proxy {
         &self,
         names: &str,
         rules: &mut Rules,
-        omitted_middlewares: &mut BTreeSet<String>,
+        omitted_middlewares: &mut SortedSet<String>,
         depth: usize,
     ) -> Result<(), RouteError> {
         for (index, name) in split_list(names).enumerate() {

@@ -9,9 +9,8 @@ mod domains;
 mod expose;
 mod main_port;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::ports::{ProjectPorts, ServicePorts};
 use orca_model::spec::Host;
 
@@ -54,9 +53,9 @@ const HTTP_RULE_KEYS: [&str; 16] = [
 pub struct Publisher<'a> {
     request: &'a Request,
     project: &'a str,
-    jobs: BTreeSet<String>,
+    jobs: SortedSet<String>,
     /// For each service, the port to which other services connect, as inferred from their variables.
-    inferred_ports: BTreeMap<String, u16>,
+    inferred_ports: SortedMap<String, u16>,
     networks: Networks<'a>,
     proxy: Proxy,
     entries: WebEntries,
@@ -124,8 +123,8 @@ impl<'a> Publisher<'a> {
         project: &'a str,
         services: &[&Entry],
         networks: Networks<'a>,
-        jobs: &BTreeSet<String>,
-        inferred_ports: BTreeMap<String, u16>,
+        jobs: &SortedSet<String>,
+        inferred_ports: SortedMap<String, u16>,
         report: &mut Report,
     ) -> Publisher<'a> {
         let proxy = Proxy::from_services(services);

@@ -8,9 +8,8 @@ mod health;
 mod runtime;
 mod scale;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::Budget;
 use orca_model::id::Label;
 use orca_model::project::{ProjectRecord, ServiceRecord};
@@ -38,18 +37,18 @@ pub struct Converter<'a> {
     /// Reads a variable from the environment or `.env`.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     pub budget: &'a Budget,
-    pub jobs: BTreeSet<String>,
+    pub jobs: SortedSet<String>,
     /// The services that are omitted because none of their Compose profiles was selected.
-    pub unselected_services: BTreeSet<String>,
+    pub unselected_services: SortedSet<String>,
     /// The services that are imported.
-    pub names: BTreeSet<String>,
+    pub names: SortedSet<String>,
     /// The aliases of each service.
-    pub aliases: BTreeMap<String, Vec<String>>,
-    pub environments: &'a BTreeMap<&'a str, BTreeMap<String, Variable>>,
+    pub aliases: SortedMap<String, Vec<String>>,
+    pub environments: &'a SortedMap<&'a str, SortedMap<String, Variable>>,
     pub networks: Networks<'a>,
     pub publisher: Publisher<'a>,
     /// The services with a build, by the name of their image.
-    pub builders: BTreeMap<String, build::Builder<'a>>,
+    pub builders: SortedMap<String, build::Builder<'a>>,
     pub secrets: Secrets,
     pub mounts: Mounts<'a>,
     pub report: &'a mut Report,

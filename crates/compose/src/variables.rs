@@ -1,9 +1,9 @@
 //! Compose variable substitution, such as `${TAG:-latest}`, and the `.env` files that provide the values.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::{Budget, ENTRY_BYTES};
 use orca_model::project::inputs::RecordedVariable;
 
@@ -19,26 +19,27 @@ const NESTING_MAX: usize = 16;
 pub struct Variables<'a> {
     /// The environment of the command, which takes precedence over the env files.
     pub shell: &'a dyn Fn(&str) -> Option<String>,
-    pub files: BTreeMap<String, String>,
+    pub files: SortedMap<String, String>,
     /// The variables that are used without a default although they are not set.
     pub missing: Vec<(String, SourceSpan)>,
     /// Secrets that are not set, and that a `${NAME:?}` requires.
-    pub required: BTreeSet<String>,
+    pub required: SortedSet<String>,
     pub budget: Budget,
     /// The default of `COMPOSE_PROJECT_NAME`.
     pub project_name: Option<String>,
     /// The files that were loaded.
-    pub loaded_paths: BTreeSet<String>,
+    pub loaded_paths: SortedSet<String>,
     /// The variables of the last deploy.
-    pub stored: BTreeMap<String, StoredVariable>,
+    pub stored: SortedMap<String, StoredVariable>,
     /// The variables that occur in the default of a secret.
-    pub secret_defaults: BTreeSet<String>,
+    pub secret_defaults: SortedSet<String>,
     /// The file of each entry of `files`.
-    origins: BTreeMap<String, String>,
+    origins: SortedMap<String, String>,
     /// The result of the first lookup of each variable.
-    lookups: RefCell<BTreeMap<String, Option<Lookup>>>,
+    #[expect(clippy::disallowed_types, reason = "a file can refer to a hundred thousand variables")]
+    lookups: RefCell<std::collections::BTreeMap<String, Option<Lookup>>>,
     /// The file and the offset of each value that refers to a variable which is not set.
-    unset_references: BTreeSet<(usize, usize)>,
+    unset_references: SortedSet<(usize, usize)>,
 }
 
 pub struct StoredVariable {
@@ -56,22 +57,22 @@ impl<'a> Variables<'a> {
     pub fn new(shell: &'a dyn Fn(&str) -> Option<String>, budget: Budget) -> Variables<'a> {
         Variables {
             shell,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             missing: Vec::new(),
-            required: BTreeSet::new(),
+            required: SortedSet::new(),
             budget,
             project_name: None,
-            loaded_paths: BTreeSet::new(),
-            stored: BTreeMap::new(),
-            secret_defaults: BTreeSet::new(),
-            origins: BTreeMap::new(),
+            loaded_paths: SortedSet::new(),
+            stored: SortedMap::new(),
+            secret_defaults: SortedSet::new(),
+            origins: SortedMap::new(),
             lookups: RefCell::default(),
-            unset_references: BTreeSet::new(),
+            unset_references: SortedSet::new(),
         }
     }
 
     /// Adds the variables of a file, which replace those of other files.
-    pub fn add_file(&mut self, path: &str, pairs: BTreeMap<String, String>) {
+    pub fn add_file(&mut self, path: &str, pairs: SortedMap<String, String>) {
         self.loaded_paths.insert(path.to_owned());
         self.origins.extend(pairs.keys().map(|name| (name.clone(), path.to_owned())));
         self.files.extend(pairs);
@@ -115,16 +116,16 @@ impl<'a> Variables<'a> {
     }
 
     /// The variables that were used and had a value.
-    pub fn used(&self) -> BTreeMap<String, RecordedVariable> {
+    pub fn used(&self) -> SortedMap<String, RecordedVariable> {
         self.filter_lookups(|_| true)
     }
 
     /// The variables that were used with their values of the last deploy.
-    pub fn used_from_record(&self) -> BTreeMap<String, RecordedVariable> {
+    pub fn used_from_record(&self) -> SortedMap<String, RecordedVariable> {
         self.filter_lookups(|lookup| lookup.is_from_record)
     }
 
-    fn filter_lookups(&self, is_included: impl Fn(&Lookup) -> bool) -> BTreeMap<String, RecordedVariable> {
+    fn filter_lookups(&self, is_included: impl Fn(&Lookup) -> bool) -> SortedMap<String, RecordedVariable> {
         let lookups = self.lookups.borrow();
         let found = lookups.iter().filter_map(|(name, lookup)| Some((name, lookup.as_ref()?)));
         let included = found.filter(|(_, lookup)| is_included(lookup));

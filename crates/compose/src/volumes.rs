@@ -13,9 +13,8 @@ mod tables;
 mod version;
 mod writable;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord, ServiceMounts};
 use orca_model::spec::container::File;
 use orca_model::spec::device::Device;
@@ -71,20 +70,20 @@ pub struct Mounts<'a> {
     pub loaded_files: &'a [LoadedFile],
     /// The project's name in Compose.
     pub project: String,
-    pub volumes: BTreeMap<String, Storage>,
+    pub volumes: SortedMap<String, Storage>,
     /// The entries of `volumes` that describe an NFS export.
-    pub nfs_volumes: BTreeMap<String, NfsVolume>,
-    pub configs: BTreeMap<String, Source>,
-    pub secrets: BTreeMap<String, Source>,
+    pub nfs_volumes: SortedMap<String, NfsVolume>,
+    pub configs: SortedMap<String, Source>,
+    pub secrets: SortedMap<String, Source>,
     /// The host paths and privileges that an admin has to list in `allow_host`.
-    pub required_host_access: BTreeSet<String>,
+    pub required_host_access: SortedSet<String>,
     /// The initial content of the volumes that services use, by their names in Orca.
-    pub seeds: BTreeMap<String, SeedSource>,
+    pub seeds: SortedMap<String, SeedSource>,
     /// Declarations that have not been mounted yet, by their key in the file.
-    pub unused_declarations: BTreeMap<String, SourceSpan>,
+    pub unused_declarations: SortedMap<String, SourceSpan>,
     pub bind_mounts: BindMounts,
     /// The mounted parts of each volume, each ending in a slash. The whole volume is `/`.
-    pub subpaths: BTreeMap<String, BTreeSet<String>>,
+    pub subpaths: SortedMap<String, SortedSet<String>>,
 }
 
 /// The service that something is mounted into.
@@ -381,7 +380,7 @@ impl Mounts<'_> {
     }
 
     /// Records a path as the initial content of a volume, if it has any.
-    fn record_seed(&mut self, volume: &str, path: &str, is_data: bool, excluded: BTreeSet<String>) {
+    fn record_seed(&mut self, volume: &str, path: &str, is_data: bool, excluded: SortedSet<String>) {
         if has_content(path, self.files) {
             let seed = SeedSource::Directory { path: self.files.absolute(path), is_data, excluded };
             self.seeds.insert(volume.to_owned(), seed);
@@ -580,7 +579,7 @@ impl ServiceContext<'_> {
 }
 
 /// Whether one of these paths, which all end in a slash, is inside another.
-fn has_nested_paths(paths: &BTreeSet<String>) -> bool {
+fn has_nested_paths(paths: &SortedSet<String>) -> bool {
     paths.iter().any(|parent| paths.iter().any(|child| child != parent && child.starts_with(parent.as_str())))
 }
 

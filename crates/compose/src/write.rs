@@ -3,6 +3,7 @@
 
 use std::fmt::{self, Write as _};
 
+use orca_model::collections::StableSort as _;
 use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 
 /// The maximum line width. Longer lines are wrapped.
@@ -122,8 +123,8 @@ impl Table {
 
     /// Sorts the keys and the subtables in the order of docs/reference/service.toml.
     pub fn sort(&mut self) {
-        self.lines.sort_by_key(|line| rank(&line.key));
-        self.tables.sort_by_key(|(name, ..)| rank(name));
+        self.lines.stable_sort_by_key(|line| rank(&line.key));
+        self.tables.stable_sort_by_key(|(name, ..)| rank(name));
     }
 
     /// Keeps the keys that `keep` accepts, and returns the removed keys.

@@ -1,9 +1,8 @@
 //! Builds a YAML tree with source positions from parser events. Anchors, merge keys and size limits are handled here,
 //! because a short malicious file could otherwise exhaust memory.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, ScanError};
 
 use crate::problem::{ImportError, SourceSpan};
@@ -191,7 +190,7 @@ pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, ImportError> {
     loop {
         let mut builder = TreeBuilder {
             open: Vec::new(),
-            anchors: BTreeMap::new(),
+            anchors: SortedMap::new(),
             bytes: 0,
             anchor_bytes: 0,
             documents: Vec::new(),
@@ -250,7 +249,7 @@ enum Children {
     Map {
         entries: Vec<Entry>,
         /// The keys of `entries`, which detect duplicates.
-        names: BTreeSet<String>,
+        names: SortedSet<String>,
         /// The values of merge keys (`<<`).
         merged: Vec<Node>,
         /// The key whose value comes next, and whether it was unquoted.
@@ -267,7 +266,7 @@ struct Anchored {
 
 struct TreeBuilder {
     open: Vec<OpenCollection>,
-    anchors: BTreeMap<usize, Anchored>,
+    anchors: SortedMap<usize, Anchored>,
     /// The size of the tree.
     bytes: usize,
     /// The size of the copies that are kept for anchors.
@@ -319,7 +318,7 @@ impl TreeBuilder {
             }
             Event::MappingStart(anchor, yaml_tag) => {
                 let children =
-                    Children::Map { entries: Vec::new(), names: BTreeSet::new(), merged: Vec::new(), key: None };
+                    Children::Map { entries: Vec::new(), names: SortedSet::new(), merged: Vec::new(), key: None };
                 self.open_collection(span, anchor, parse_tag(yaml_tag.as_deref()), children)
             }
             Event::SequenceEnd | Event::MappingEnd => {
@@ -471,7 +470,7 @@ fn too_deep(span: SourceSpan) -> ImportError {
 /// Applies merge keys. The mapping's own keys take precedence, followed by the merged mappings in their order.
 fn apply_merge_keys(
     mut entries: Vec<Entry>,
-    mut names: BTreeSet<String>,
+    mut names: SortedSet<String>,
     merged: Vec<Node>,
 ) -> Result<Vec<Entry>, ImportError> {
     for node in merged {

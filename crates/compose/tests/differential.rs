@@ -7,11 +7,11 @@
 #[path = "it/support.rs"]
 mod support;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use orca_model::collections::SortedSet;
 use orca_model::spec::VolumeSource;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
@@ -72,7 +72,7 @@ fn imported_value(text: &str, directory: &Path) -> Option<String> {
 }
 
 /// The arguments, the public ports and the mounts of a service.
-type Settings = (Vec<String>, BTreeSet<String>, BTreeSet<String>);
+type Settings = (Vec<String>, SortedSet<String>, SortedSet<String>);
 
 fn json_string(value: &serde_json::Value) -> String {
     value.as_str().unwrap().to_owned()

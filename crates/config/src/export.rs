@@ -8,8 +8,7 @@ mod edge;
 mod section;
 mod service;
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::Label;
 use orca_model::spec::{Project, Service, Source};
 
@@ -24,7 +23,7 @@ pub struct Export {
     /// The content of [`SERVICE_FILE`].
     pub text: String,
     /// The error pages that it refers to, by file name.
-    pub pages: BTreeMap<String, String>,
+    pub pages: SortedMap<String, String>,
 }
 
 /// The reason why deploying an export would not reproduce the project.
@@ -40,8 +39,8 @@ impl Export {
     /// The services are written in the order of their names, except that `first` precedes the others.
     pub fn new(project: &Project, first: &str) -> Export {
         let mut services: Vec<&Service> = project.services.values().collect();
-        services.sort_by_key(|service| service.name.as_str() != first);
-        let mut export = Export { text: format!("project = \"{}\"\n", project.name), pages: BTreeMap::new() };
+        services.stable_sort_by_key(|service| service.name.as_str() != first);
+        let mut export = Export { text: format!("project = \"{}\"\n", project.name), pages: SortedMap::new() };
         for service in services {
             export.text.push('\n');
             export.text.extend(local_files_comment(service));
@@ -247,7 +246,7 @@ mod tests {
             "[[service]]\nname = \"a\"\nimage = \"b\"\nport = 80\ndomain = \"a.example.com\"\n\
              error_pages = { 503 = \"./busy.html\" }\n",
         );
-        assert_eq!(export.pages, BTreeMap::from([("a.503.html".to_owned(), "<p>Back soon</p>".to_owned())]));
+        assert_eq!(export.pages, SortedMap::from([("a.503.html".to_owned(), "<p>Back soon</p>".to_owned())]));
     }
 
     #[test]

@@ -8,12 +8,12 @@
 mod modules;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{LABEL_LENGTH_MAX, Label};
 use orca_model::spec::{Project, Settings};
 
@@ -37,11 +37,11 @@ pub struct LoadedConfig {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
     /// The bytes of their modules and of the archives of the modules' files, by hex SHA-256.
-    pub modules: BTreeMap<String, Vec<u8>>,
+    pub modules: SortedMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     pub sources: Vec<SourceFile>,
     /// The files that the service files refer to, such as `.env`.
-    pub referenced_files: BTreeSet<PathBuf>,
+    pub referenced_files: SortedSet<PathBuf>,
 }
 
 /// How files are read.
@@ -120,7 +120,7 @@ fn nested_service_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
             files.push(file);
         }
     }
-    files.sort();
+    files.stable_sort();
     Ok(files)
 }
 
@@ -155,7 +155,7 @@ pub fn read_with_variables(
     }
 
     let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
-    let referenced_files = RefCell::new(BTreeSet::new());
+    let referenced_files = RefCell::new(SortedSet::new());
     let projects = toml::projects(&files, &|file, path| {
         if let Some(variables) = variables.filter(|_| path.trim_start_matches("./") == toml::VARIABLES_FILE) {
             return Ok(variables.to_owned());
@@ -192,7 +192,7 @@ pub fn read_with_variables(
 
     let sources = files.into_iter().map(|(file, _)| file).collect();
     let referenced_files = referenced_files.into_inner();
-    let mut loaded = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources, referenced_files };
+    let mut loaded = LoadedConfig { projects, settings, modules: SortedMap::new(), sources, referenced_files };
     for (project, path) in loaded.projects.iter_mut().zip(&paths.services) {
         modules::read(options, project, path, &mut loaded.modules)?;
     }
@@ -209,7 +209,8 @@ fn read_source_file(path: &Path, options: ReadOptions<'_>) -> Result<SourceFile,
 
 /// Pairs each problem with the text of its file.
 fn with_source_text(problems: Vec<Problem>, files: &[&SourceFile]) -> Vec<(Problem, Arc<str>)> {
-    let texts: BTreeMap<&String, Arc<str>> = files.iter().map(|file| (&file.name, file.text.as_str().into())).collect();
+    let texts: SortedMap<&String, Arc<str>> =
+        files.iter().map(|file| (&file.name, file.text.as_str().into())).collect();
     problems
         .into_iter()
         .map(|problem| {
@@ -222,7 +223,7 @@ fn with_source_text(problems: Vec<Problem>, files: &[&SourceFile]) -> Vec<(Probl
 /// Summarizes the problems, as in `3 problems in 2 files`.
 pub fn summarize_problems(problems: &[(Problem, Arc<str>)]) -> String {
     let number = problems.len();
-    let files: BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
+    let files: SortedSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
     let location = match files.len() {
         1 => problems[0].0.file.clone(),
         count => format!("{count} files"),

@@ -1,5 +1,7 @@
 //! Reads the configuration that users write: TOML, dotenv files and project directories. Also generates it from templates.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod compose_keys;
 pub mod env_file;
 pub mod export;

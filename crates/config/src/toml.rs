@@ -34,10 +34,10 @@ mod timezone;
 mod value;
 mod variables;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use ::toml::de::{DeTable, DeValue};
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::expansion::Budget;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::check::{KeyPath, KeySegment, ValidationError};
@@ -111,10 +111,10 @@ pub fn generated_projects(files: &[SourceFile], read_file: FileReader<'_>) -> Re
 pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
     let mut projects = Vec::new();
     let mut problems = Vec::new();
-    let mut names: BTreeMap<Label, &SourceFile> = BTreeMap::new();
+    let mut names: SortedMap<Label, &SourceFile> = SortedMap::new();
 
     // Each route or port maps to the index of its file, its service and its location as `file:line`.
-    let mut claimed: BTreeMap<Claim, (usize, ServiceName, String)> = BTreeMap::new();
+    let mut claimed: SortedMap<Claim, (usize, ServiceName, String)> = SortedMap::new();
     let budget = new_budget();
 
     for (file_index, (file, default_name)) in files.iter().enumerate() {
@@ -193,7 +193,7 @@ pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) 
     });
 
     let mut problems = problems.unwrap_or_default();
-    problems.sort_by_key(|problem| problem.span.start);
+    problems.stable_sort_by_key(|problem| problem.span.start);
     problems
 }
 
@@ -284,7 +284,7 @@ fn read_project(
     });
 
     let parsed = parsed.unwrap_or_else(|| ParsedProject {
-        project: Project { name: default_name.clone(), services: BTreeMap::new() },
+        project: Project { name: default_name.clone(), services: SortedMap::new() },
         name_span: 0..0,
         claims: Vec::new(),
     });
@@ -390,7 +390,7 @@ fn parse<T>(
 
     // Report one error per line. Later errors on a line usually follow from the first, and a hostile line could have a
     // million.
-    let mut syntax_errors = BTreeMap::new();
+    let mut syntax_errors = SortedMap::new();
     for error in &errors {
         syntax_errors.entry(report.line_of(error.span().unwrap_or_default().start)).or_insert(error);
     }

@@ -14,8 +14,7 @@ pub mod prompt;
 mod question;
 mod statement;
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::{AskResult, Cause, Evidence, Kind};
 use orca_model::diagnosis::health::CheckOutcome;
 use orca_model::id::ServiceName;
@@ -62,7 +61,7 @@ pub fn ask(facts: &Facts, text: &str) -> AskResult {
     result
 }
 
-fn statements(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName>) -> Vec<Statement> {
+fn statements(facts: &Facts, question: &Question, targets: &SortedSet<ServiceName>) -> Vec<Statement> {
     if let Some(history) = &question.history {
         return lookup::requested_changes(facts, question, history);
     }

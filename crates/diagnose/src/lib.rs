@@ -1,6 +1,8 @@
 //! Describes the cluster to its users: `status`, and the findings of `why`, `ask` and `doctor`. Every result is a pure
 //! function of the state and the nodes' reports. Only the control plane and the CLI depend on this crate.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod ask;
 mod autoscale;
 mod compose_hints;

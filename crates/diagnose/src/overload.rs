@@ -7,9 +7,9 @@
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use orca_cluster::view::View;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::load::{PressureResource, SUSTAINED_PERIOD};
 use orca_model::report::replica::{HostFacts, NodeReport};
@@ -105,7 +105,7 @@ fn top_services(
     resource: PressureResource,
     is_visible: impl Fn(&ServiceName) -> bool,
 ) -> Option<String> {
-    let mut totals: BTreeMap<&ServiceName, u64> = BTreeMap::new();
+    let mut totals: SortedMap<&ServiceName, u64> = SortedMap::new();
     for replica in report.replicas.values().filter(|replica| replica.phase.has_process()) {
         let used = match resource {
             PressureResource::Cpu => u64::from(replica.usage.cpu.0),
@@ -117,7 +117,7 @@ fn top_services(
     }
 
     let mut ranked: Vec<_> = totals.into_iter().filter(|(service, used)| *used > 0 && is_visible(service)).collect();
-    ranked.sort_by_key(|(_, used)| Reverse(*used));
+    ranked.stable_sort_by_key(|(_, used)| Reverse(*used));
     ranked.truncate(TOP_SERVICES_MAX);
 
     let mut entries = Vec::new();

@@ -2,9 +2,8 @@
 //!
 //! These are notes, not health findings: nothing is failing, so they change no exit code and send no notification.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::id::ServiceName;
 use orca_model::spec::BackupSettings;
@@ -25,7 +24,7 @@ pub fn unprotected_volumes(state: &State, service: &ServiceName) -> Vec<Unprotec
     }
 
     let accepted = spec.volumes.iter().filter(|volume| volume.backup == Some(false));
-    let accepted: BTreeSet<VolumeName> = accepted.map(|volume| declared_name(service, &volume.source)).collect();
+    let accepted: SortedSet<VolumeName> = accepted.map(|volume| declared_name(service, &volume.source)).collect();
     let mut volumes = state.backed_up_volumes(service);
     volumes.extend(state.volumes_of(service));
     volumes.extend(state.read_only_volumes(service));
@@ -35,7 +34,7 @@ pub fn unprotected_volumes(state: &State, service: &ServiceName) -> Vec<Unprotec
 
 /// One note for each cause, which names all of its volumes.
 pub fn doctor_notes(state: &State) -> Vec<Finding> {
-    let mut volumes_by_cause: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    let mut volumes_by_cause: SortedMap<(String, String), SortedSet<String>> = SortedMap::new();
     for service in state.services.keys() {
         for UnprotectedVolume { volume, cause, fix, .. } in unprotected_volumes(state, service) {
             volumes_by_cause.entry((cause, fix)).or_default().insert(volume.to_string());

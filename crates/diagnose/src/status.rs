@@ -9,11 +9,11 @@ pub mod standby;
 pub mod volume;
 pub mod volume_list;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::nat;
 use orca_cluster::view::View;
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::network::{NetworkReport, PeerPathKind};
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
@@ -30,14 +30,14 @@ use orca_model::status::{
 use crate::{autoscale, why};
 
 /// The full status as of `view.now`, with wall-clock times. `waiting` comes from the leader's last plan.
-pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<WaitReason>>) -> Status {
+pub fn status(view: View<'_>, waiting: &SortedMap<ServiceName, Vec<WaitReason>>) -> Status {
     status_of(view, waiting, |_| true)
 }
 
 /// The status of the cluster with only the selected services.
 pub fn status_of(
     view: View<'_>,
-    waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+    waiting: &SortedMap<ServiceName, Vec<WaitReason>>,
     is_selected: impl Fn(&ServiceName) -> bool,
 ) -> Status {
     let selected = view.state.services.iter().filter(|(name, _)| is_selected(name));
@@ -91,7 +91,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     let replicas = view.state.placements.values().filter(|placement| placement.node == id).count();
 
     // A prepared replica is listed only if no other has the device.
-    let mut assigned_gpus = BTreeMap::new();
+    let mut assigned_gpus = SortedMap::new();
     for (replica, placement) in view.state.placements.iter().filter(|(_, placement)| placement.node == id) {
         for gpu in &placement.gpus {
             assigned_gpus.entry(gpu.clone()).or_insert(*replica);
@@ -151,7 +151,7 @@ pub fn service_with_routes(
     view: View<'_>,
     name: &ServiceName,
     deployed: &DeployedService,
-    waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+    waiting: &SortedMap<ServiceName, Vec<WaitReason>>,
     https_hosts: &certificate::HttpsHosts<'_>,
 ) -> ServiceStatus {
     let status = service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice));

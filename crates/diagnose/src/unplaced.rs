@@ -1,9 +1,8 @@
 //! Predicts which replicas of a deploy no node has capacity for, before the deploy is applied.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
+use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::id::ServiceName;
 use orca_model::state::RolloutFailure;
@@ -15,9 +14,9 @@ pub fn unplaced<'a>(
     view: View<'a>,
     put: &'a PutServices,
     outcome: &'a PutOutcome,
-) -> BTreeMap<ServiceName, RolloutFailure> {
+) -> SortedMap<ServiceName, RolloutFailure> {
     let mut capacity = Capacity::new(view);
-    let mut unplaced = BTreeMap::new();
+    let mut unplaced = SortedMap::new();
     for (name, service_outcome) in &outcome.services {
         let Some(spec) = put.services.get(&name.service) else { continue };
         match service_outcome {

@@ -23,7 +23,6 @@ mod tests;
 mod volume;
 mod volume_copies;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -31,6 +30,7 @@ use orca_cluster::apply::warning::forward_auth::UnusableAuthService;
 use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
@@ -287,7 +287,7 @@ fn diagnose_blocked_drain(
     let (id, from) = replica_on_drained_node(view, name, deployed)?;
     let node = view.state.node_name(from);
 
-    let others: BTreeMap<NodeId, NodeRejection> =
+    let others: SortedMap<NodeId, NodeRejection> =
         refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
     let reason = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
@@ -329,7 +329,7 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
         }
     }
 
-    diagnoses.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
+    diagnoses.stable_sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
     diagnoses.into_iter().next().map(|(_, diagnosis)| diagnosis)
 }
 
@@ -848,7 +848,7 @@ fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Diagnosis) -> bool {
 }
 
 /// No node could take a replica in time. `refused` has each node's current reason.
-pub fn placement_failure(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
+pub fn placement_failure(view: View<'_>, refused: Option<&SortedMap<NodeId, NodeRejection>>) -> RolloutFailure {
     let diagnosis = match refused {
         Some(refused) => diagnose_unschedulable(view, refused),
         None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
@@ -947,7 +947,7 @@ fn diagnose_waiting(
 const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
 
 /// Names the specific reason if all nodes reject the replica for the same one.
-fn diagnose_unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeRejection>) -> Diagnosis {
     let node_reasons = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
     let volume_node = refused.values().find_map(|reason| {
         let NodeRejection::VolumeElsewhere { on } = reason else { return None };
@@ -1032,7 +1032,7 @@ fn diagnose_unschedulable_on_node(
     view: View<'_>,
     node: &str,
     constraint: &str,
-    refused: &BTreeMap<NodeId, NodeRejection>,
+    refused: &SortedMap<NodeId, NodeRejection>,
 ) -> Diagnosis {
     let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
 

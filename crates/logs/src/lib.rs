@@ -7,6 +7,8 @@
 //!
 //! Whatever loses lines leaves a record of the period, which every reader of that period receives.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod block;
 mod legacy;
 pub mod matcher;
@@ -20,13 +22,13 @@ mod shared;
 mod tests;
 mod writer;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{io, thread};
 
 use futures_util::Stream;
+use orca_model::collections::SortedSet;
 use orca_model::id::{ReplicaId, ServiceName};
 use tracing::warn;
 
@@ -115,7 +117,7 @@ impl Logs {
     }
 
     /// The replicas of a service that have stored output, whether or not they still exist.
-    pub fn replicas(&self, service: &ServiceName) -> io::Result<BTreeSet<ReplicaId>> {
+    pub fn replicas(&self, service: &ServiceName) -> io::Result<SortedSet<ReplicaId>> {
         let blocks = block::list(&LogName::Output(service.clone()).directory(&self.shared.root))?;
         Ok(blocks.iter().filter_map(|block| block.id.origin.replica()).collect())
     }

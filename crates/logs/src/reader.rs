@@ -8,13 +8,14 @@ mod snapshot;
 mod tail;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::time::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -43,13 +44,13 @@ pub struct Reader {
     open: Arc<OpenLogs>,
     changes: watch::Receiver<()>,
     progress: Progress,
-    series: BTreeMap<Origin, Series>,
+    series: SortedMap<Origin, Series>,
     phase: Phase,
     tail_start: Option<Position>,
     /// For each origin, the end of the records that earlier passes read from memory, so that they are not read again.
-    unwritten_ends: BTreeMap<Origin, Timestamp>,
+    unwritten_ends: SortedMap<Origin, Timestamp>,
     /// The same for this pass.
-    current_unwritten_ends: BTreeMap<Origin, Timestamp>,
+    current_unwritten_ends: SortedMap<Origin, Timestamp>,
     next_pass_at: Instant,
 }
 
@@ -73,11 +74,11 @@ impl Reader {
             query,
             open,
             progress: Progress::default(),
-            series: BTreeMap::new(),
+            series: SortedMap::new(),
             phase: Phase::BetweenPasses,
             tail_start: None,
-            unwritten_ends: BTreeMap::new(),
-            current_unwritten_ends: BTreeMap::new(),
+            unwritten_ends: SortedMap::new(),
+            current_unwritten_ends: SortedMap::new(),
             next_pass_at: Instant::now(),
         }
     }
@@ -118,7 +119,7 @@ impl Reader {
                     has_filled = true;
                     series.fill(&self.query, self.tail_start, usize::MAX)?;
                     if !self.query.has_context() {
-                        series.lines.make_contiguous().sort_by_key(|line| line.at);
+                        series.lines.make_contiguous().stable_sort_by_key(|line| line.at);
                     }
                 }
                 None => {
@@ -156,7 +157,7 @@ impl Reader {
 
     /// Runs [`read`](Reader::read) on the blocking pool.
     pub async fn next_lines(mut self) -> (Reader, io::Result<Option<Vec<Line>>>) {
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = orca_task::spawn_blocking(move || {
             let lines = self.read();
             (self, lines)
         });
@@ -189,7 +190,7 @@ impl Reader {
                 parts.push(Part::in_memory(unwritten_id(origin), None, unwritten));
             }
         }
-        parts.sort_by_key(|part| part.id);
+        parts.stable_sort_by_key(|part| part.id);
 
         Ok(match self.query.tail.take() {
             Some(count) => Phase::FindingTail(TailSearch::new(parts, count)),

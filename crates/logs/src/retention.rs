@@ -3,7 +3,7 @@
 //! Lines expire after 7 days. If the store exceeds its limit before that, the largest log loses its oldest block, so a
 //! log that uses less than an equal share loses nothing. The limit is the budget, or less if the disk needs the space.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::time::Timestamp;
 use orca_wire::clock::wall_now;
 use tracing::{info, warn};
@@ -259,10 +260,10 @@ fn compress_abandoned_blocks(directory: &Path, time: Timestamp) -> io::Result<()
 
 /// Removes the expired files of a log, and measures the others. A replica that still has a writer keeps its newest block,
 /// so that a quiet service has a log.
-fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp, cutoff: Timestamp) -> io::Result<Usage> {
+fn expire(directory: &Path, writers: &SortedSet<Origin>, time: Timestamp, cutoff: Timestamp) -> io::Result<Usage> {
     let mut files = block::list(directory)?;
-    files.sort_unstable();
-    let newest: BTreeMap<Origin, BlockId> = files.iter().map(|file| (file.id.origin, file.id)).collect();
+    files.stable_sort();
+    let newest: SortedMap<Origin, BlockId> = files.iter().map(|file| (file.id.origin, file.id)).collect();
     let mut usage = Usage { directory: directory.to_owned(), ..Usage::default() };
 
     for file in files {
@@ -296,7 +297,7 @@ fn expire(directory: &Path, writers: &BTreeSet<Origin>, time: Timestamp, cutoff:
 
     // Blocks with a date in the future count as the oldest, because they would otherwise displace every new one.
     let latest = time + SWEEP_TIME_MAX;
-    usage.blocks.sort_unstable_by_key(|(period, id, _)| std::cmp::Reverse((period.last <= latest, period.last, *id)));
+    usage.blocks.stable_sort_by_key(|(period, id, _)| std::cmp::Reverse((period.last <= latest, period.last, *id)));
     Ok(usage)
 }
 
@@ -322,7 +323,7 @@ fn plan_eviction(logs: &[Usage], target: u64) -> Vec<usize> {
 
 /// Replaces the `count` oldest blocks with one empty file for each origin, whose name records the period.
 fn evict(usage: &mut Usage, count: usize) -> io::Result<()> {
-    let mut by_origin = BTreeMap::<Origin, Vec<BlockFile>>::new();
+    let mut by_origin = SortedMap::<Origin, Vec<BlockFile>>::new();
     for (period, id, bytes) in usage.blocks.drain(usage.blocks.len() - count..) {
         usage.bytes -= bytes;
         by_origin.entry(id.origin).or_default().push(BlockFile { id, stage: Stage::Compressed(period) });

@@ -1,12 +1,12 @@
 //! The state that writers share with each other and with the retention thread.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
@@ -27,7 +27,7 @@ pub struct Shared {
     pub root: PathBuf,
     pub observer: OnceLock<Arc<dyn Observer>>,
     /// The current write errors, by directory and writer.
-    pub write_errors: Mutex<BTreeMap<(PathBuf, Origin), String>>,
+    pub write_errors: Mutex<SortedMap<(PathBuf, Origin), String>>,
     /// Whether writers must leave the remaining disk space to others.
     pub is_disk_full: AtomicBool,
     /// The bytes that this process has appended to plain blocks.

@@ -148,7 +148,7 @@ fn expected_lines(written: &[(u64, ReplicaId, bool)], query: &Query) -> Vec<(u64
     let in_period = written.iter().filter(|(at, ..)| (query.since..query.until).contains(&Some(Timestamp(*at))));
     let in_period: Vec<_> = in_period.collect();
     let matches = in_period.iter().filter(|(_, _, is_error)| *is_error || query.filter.is_none());
-    let matches: BTreeSet<u64> = matches.rev().take(query.tail.unwrap_or(usize::MAX)).map(|(at, ..)| *at).collect();
+    let matches: SortedSet<u64> = matches.rev().take(query.tail.unwrap_or(usize::MAX)).map(|(at, ..)| *at).collect();
 
     let mut expected = Vec::new();
     for replica in (1..=3).map(ReplicaId) {

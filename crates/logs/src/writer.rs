@@ -1,7 +1,6 @@
 //! Appends records to plain blocks. A write never fails, because a service must not stop when a disk is full. Records that
 //! cannot be written wait in memory, where readers find them; the oldest of them are dropped and counted.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedMap;
 use orca_model::report::log_export::Loss;
 use orca_model::time::Timestamp;
 use orca_wire::clock::wall_now;
@@ -43,14 +43,14 @@ struct Handle(Arc<OpenLog>);
 #[derive(Debug)]
 pub(crate) struct OpenLogs {
     shared: Arc<Shared>,
-    logs: Mutex<BTreeMap<LogName, Writers>>,
+    logs: Mutex<SortedMap<LogName, Writers>>,
 }
 
 #[derive(Debug, Default)]
 struct Writers {
     /// Notified after each write, and when a writer closes.
     changes: watch::Sender<()>,
-    by_origin: BTreeMap<Origin, (Weak<Handle>, Arc<OpenLog>)>,
+    by_origin: SortedMap<Origin, (Weak<Handle>, Arc<OpenLog>)>,
 }
 
 /// The part of a log that has one origin.

@@ -14,7 +14,6 @@ pub mod state;
 pub mod state_selection;
 pub mod wal;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -23,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use self::image::{ImageBackup, ImageUpdate};
 use self::state::StateBackup;
 use self::wal::{WalBase, WalRecord, WalUpdate};
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
 use crate::shared::CowMap;
@@ -128,23 +128,23 @@ pub struct Backups {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<SealedValue>,
     /// The time up to which scheduled runs have been handled.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "begun")]
-    pub handled_until: BTreeMap<ScheduledOperation, Timestamp>,
+    pub handled_until: SortedMap<ScheduledOperation, Timestamp>,
     /// The repository to which each node has written backups since `repository` was set.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "written")]
-    pub written_repositories: BTreeMap<NodeId, Repository>,
+    pub written_repositories: SortedMap<NodeId, Repository>,
     /// Services that a running restore has stopped or is about to stop. They are restarted regardless of its result.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub stopped: BTreeSet<ServiceName>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub stopped: SortedSet<ServiceName>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub volumes: CowMap<VolumeName, Record>,
     /// The record for the cluster state.
     #[serde(default, skip_serializing_if = "Record::is_empty")]
     pub state: Record<StateBackup>,
     /// The records of local images, by content ID. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub images: CowMap<String, Record<ImageBackup>>,
 }
 
@@ -165,8 +165,8 @@ pub struct Record<B = Snapshot> {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
     /// The nodes that have found the newest backup in their repository directory. Empty for a bucket.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub readers: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub readers: SortedSet<NodeId>,
     /// Present while the volume's WAL is archived. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<Box<WalRecord>>,
@@ -214,7 +214,7 @@ pub enum BackupUpdate {
         repository: Repository,
     },
     /// A restore is about to stop exactly these services. An empty set means that it has finished.
-    Stopping(BTreeSet<ServiceName>),
+    Stopping(SortedSet<ServiceName>),
     /// The leader that ran the restore is lost, so the services that it stopped are restarted.
     Resume,
     /// A backup of a volume was created.
@@ -228,7 +228,7 @@ pub enum BackupUpdate {
     /// These nodes can read the newest backup of the volume.
     Readers {
         volume: VolumeName,
-        nodes: BTreeSet<NodeId>,
+        nodes: SortedSet<NodeId>,
     },
     Drilled {
         volume: VolumeName,
@@ -276,7 +276,7 @@ impl Backups {
 
 impl<B> Default for Record<B> {
     fn default() -> Self {
-        Record { last: None, failure: None, drill: None, lost: false, readers: BTreeSet::new(), wal: None }
+        Record { last: None, failure: None, drill: None, lost: false, readers: SortedSet::new(), wal: None }
     }
 }
 

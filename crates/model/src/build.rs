@@ -2,10 +2,9 @@
 
 pub mod policy;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::{Label, ServiceName};
 use crate::spec::image::{self, is_sha256};
 
@@ -28,7 +27,7 @@ pub struct Manifest {
     /// The path of a file among the entries.
     pub dockerfile: String,
     /// The entries by relative path. A directory sorts before its contents.
-    pub entries: BTreeMap<String, Entry>,
+    pub entries: SortedMap<String, Entry>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

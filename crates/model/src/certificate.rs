@@ -6,12 +6,13 @@
 
 mod pause;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::Generation;
 use crate::secret::SealedValue;
 use crate::shared::CowMap;
@@ -237,7 +238,7 @@ impl Certificates {
     }
 
     /// Every key that the proxies need, sealed as it is at rest.
-    pub fn keys(&self) -> BTreeMap<KeyName, &SealedValue> {
+    pub fn keys(&self) -> SortedMap<KeyName, &SealedValue> {
         let internal = self.internal_credentials.iter().flat_map(|credentials| {
             [(KeyName::Edge, &credentials.key), (KeyName::Authority, &credentials.authority_key)]
         });

@@ -9,8 +9,6 @@ pub mod requirement;
 pub mod step;
 pub mod volume;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use self::claim::RefusedClaim;
@@ -20,6 +18,7 @@ use self::put::{PutOutcome, PutPreview, PutServices};
 use self::step::Step;
 use self::volume::{VolumeRefusal, VolumeUpdate};
 use crate::certificate::CertificateUpdate;
+use crate::collections::SortedMap;
 use crate::event::{Actor, DeliveryCursors, EventKind};
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::input::InputMode;
@@ -84,7 +83,7 @@ pub enum Command {
     /// Moves replicas to the given nodes, if the state has not changed since planning.
     Rebalance {
         parent: Generation,
-        targets: BTreeMap<ReplicaId, NodeId>,
+        targets: SortedMap<ReplicaId, NodeId>,
     },
     SetSettings(Box<Settings>),
     PutServices(PutServices),
@@ -164,7 +163,7 @@ pub enum Command {
     },
     /// Sets all of these secrets or none. Each value has the version that it was sealed for.
     SetSecrets {
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     },
     RemoveSecret {
         name: SecretName,
@@ -176,12 +175,12 @@ pub enum Command {
     /// covers all secrets at their current versions.
     RotateDataKey {
         key: SealedDataKey,
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     },
     /// Reseals some secrets with an existing data key. A secret whose version has changed is skipped.
     ResealSecrets {
         key: DataKeyId,
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     },
     /// Deletes the scope's older data keys. Refused while one of them is in use.
     FinishRotation {

@@ -11,7 +11,6 @@ pub mod drill;
 mod log_destinations;
 pub mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ pub use self::log_destinations::LogDestinations;
 pub use self::volumes::{copies_on, labels_on};
 use crate::backup::wal::WalArchiving;
 use crate::certificate::KeyName;
+use crate::collections::{SortedMap, SortedSet};
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
 use crate::image_access::ImageUser;
@@ -51,26 +51,26 @@ pub struct DesiredState {
     /// The generation of the state it was derived from.
     pub generation: Generation,
     /// Consecutive desired states share the entries that did not change.
-    pub replicas: BTreeMap<ReplicaId, Arc<DesiredReplica>>,
+    pub replicas: SortedMap<ReplicaId, Arc<DesiredReplica>>,
     pub tables: Tables,
     /// The newest version of every secret that the replicas or the tables refer to, sealed to this node.
-    pub secrets: BTreeMap<SecretName, NodeSealedValue>,
+    pub secrets: SortedMap<SecretName, NodeSealedValue>,
     /// The private keys of the certificates in the tables, and the proxies' own keys, sealed to this node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub keys: BTreeMap<KeyName, NodeSealedValue>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub keys: SortedMap<KeyName, NodeSealedValue>,
     #[serde(default, skip_serializing_if = "LogDestinations::is_empty")]
     #[serde(rename = "forwarding")]
     pub log_destinations: LogDestinations,
     /// `[policy] allow_outbound`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow_outbound: BTreeSet<IpNet>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub allow_outbound: SortedSet<IpNet>,
     #[serde(default, skip_serializing_if = "DesiredVolumes::is_empty")]
     pub volumes: DesiredVolumes,
 }
 
 impl DesiredState {
     /// The secrets that it refers to.
-    pub fn secret_names(&self) -> BTreeSet<&SecretName> {
+    pub fn secret_names(&self) -> SortedSet<&SecretName> {
         let replica_secrets = self.replicas.values().flat_map(|replica| replica.secret_names());
         let table_secrets = self.tables.services.values().flat_map(|upstream| upstream.secrets.values());
         replica_secrets.chain(table_secrets).chain(self.log_destinations.secrets.values()).collect()
@@ -97,10 +97,10 @@ pub struct DesiredReplica {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "datagrams")]
     pub is_udp_only: bool,
-    pub env: BTreeMap<String, Template>,
+    pub env: SortedMap<String, Template>,
     /// The secret that each name in a template resolves to: the project's own, or else the global one. Names that
     /// resolve to no secret are absent.
-    pub secrets: BTreeMap<String, SecretName>,
+    pub secrets: SortedMap<String, SecretName>,
     pub resources: Resources,
     pub liveness: Option<Probe>,
     pub readiness: Option<Probe>,
@@ -110,14 +110,14 @@ pub struct DesiredReplica {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub probe_timeouts: ProbeTimeoutPolicy,
     /// The services of its project that stop after it when the machine shuts down.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub depends_on: BTreeSet<Label>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub depends_on: SortedSet<Label>,
     /// Present while the node reports that its machine is shutting down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown_step: Option<ShutdownStep>,
     /// The scheduled runs that this replica must execute once: due times by cron expression.
     #[serde(default)]
-    pub runs: BTreeMap<String, Timestamp>,
+    pub runs: SortedMap<String, Timestamp>,
     pub deploy: Deploy,
 }
 
@@ -199,8 +199,8 @@ pub struct Container {
     pub volumes: Vec<Volume>,
     /// The storage of the volumes that have records, by the path in the container. A named volume without an entry is
     /// created under its plain name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub mounts: BTreeMap<String, Mount>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub mounts: SortedMap<String, Mount>,
     pub host: HostAccess,
     /// Whether an init runs as PID 1. If unset, it does unless the image has its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -267,7 +267,7 @@ impl DesiredReplica {
 
     /// The secrets in its variables, arguments and files; see
     /// [`Service::replica_secrets`](crate::spec::Service::replica_secrets).
-    pub fn replica_secrets(&self) -> BTreeSet<&SecretName> {
+    pub fn replica_secrets(&self) -> SortedSet<&SecretName> {
         let mut names: Vec<&str> = self.env.values().flat_map(Template::secrets).collect();
         if let Workload::Container(container) = &self.workload {
             names.extend(container.command.iter().flat_map(|argument| argument_secrets(argument)));

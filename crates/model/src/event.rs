@@ -3,13 +3,13 @@
 
 pub mod text;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::Map;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::collections::SortedMap;
 use crate::id::{ReplicaId, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Entries, Entry};
 use crate::time::Timestamp;
@@ -21,7 +21,7 @@ pub const EVENTS_MAX: usize = 5_000;
 const PROTECTED_CHANGES_MAX: usize = EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
-pub type DeliveryCursors = BTreeMap<String, (u64, u32)>;
+pub type DeliveryCursors = SortedMap<String, (u64, u32)>;
 
 /// The retained events, in the order of their indices. Consecutive states share them. They are stored and compared as a
 /// plain list.

@@ -3,19 +3,19 @@
 //! The leader stores the holder in a [`FloatingRecord`], sends each node a [`FloatingAssignment`], and reads each node's
 //! [`FloatingReport`].
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::NodeId;
 
 /// `[floating_address]` in `cluster.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FloatingSettings {
     /// At most one of each family.
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     /// The network interface, if it is not selected by its network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
@@ -29,7 +29,7 @@ pub struct FloatingSettings {
 #[serde(default)]
 pub struct FloatingRecord {
     /// The addresses that the other fields describe.
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     pub holder: Option<NodeId>,
     /// The holder is finishing its connections before a move.
     pub is_releasing: bool,
@@ -48,7 +48,7 @@ pub struct FloatingRecord {
 /// The part of a node's desired state that concerns the floating address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloatingAssignment {
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     pub interface: Option<String>,
     /// A provider routes the addresses, so they need not be in a local network.
     pub is_routed: bool,
@@ -73,7 +73,7 @@ pub enum FloatingRole {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloatingReport {
     /// The addresses that the other fields describe.
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     pub status: FloatingStatus,
     /// Orca is being stopped on the node, and not restarted.
     pub is_stopping: bool,
@@ -129,6 +129,6 @@ impl FloatingRecord {
     }
 }
 
-pub fn format_addresses(addresses: &BTreeSet<IpAddr>) -> String {
+pub fn format_addresses(addresses: &SortedSet<IpAddr>) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
 }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::StableSort as _;
 use crate::human::count;
 use crate::resource::{GpuRequest, GpuVendor, Memory};
 
@@ -54,7 +55,7 @@ impl GpuRequest {
         let mut free =
             GpuVendor::ALL.map(|vendor| Vec::from_iter(self.matching(gpus, vendor).filter(|gpu| is_free(&gpu.id))));
         for devices in &mut free {
-            devices.sort_by_key(|gpu| gpu.vram);
+            devices.stable_sort_by_key(|gpu| gpu.vram);
         }
 
         let sufficient = free.iter().filter_map(|devices| devices.get(..self.count as usize));

@@ -4,11 +4,10 @@
 //! therefore belongs to the image and not to a name. Each node records the owners of its images, and a revision that has
 //! recorded an image's digest keeps its access.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::build::image_name_component;
+use crate::collections::SortedSet;
 use crate::id::Label;
 use crate::spec::image::{ImageAccess, LocalImage, is_sha256};
 use crate::spec::registry::{DOCKER_HUB, registry_host};
@@ -22,8 +21,8 @@ pub struct ImageUser {
     /// For a preview, its original.
     pub project: Label,
     /// The digests and content IDs of images that the project already runs.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub digests: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub digests: SortedSet<String>,
 }
 
 impl ImageUser {

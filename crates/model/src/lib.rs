@@ -3,11 +3,14 @@
 //! Field and variant names of serialized types are keys on disk and on the wire. A renamed one needs `#[serde(rename)]`, and
 //! [`version`] explains how to add one.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod autoscale;
 pub mod backoff;
 pub mod backup;
 pub mod build;
 pub mod certificate;
+pub mod collections;
 pub mod command;
 pub mod desired;
 pub mod diagnosis;
@@ -19,6 +22,7 @@ pub mod human;
 pub mod id;
 pub mod image_access;
 pub mod input;
+pub mod json;
 pub mod limit;
 pub mod network;
 pub mod operation;

@@ -9,7 +9,6 @@
 
 pub mod deploy;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use self::deploy::DeployRecord;
 use crate::backup::VolumeName;
 use crate::backup::path::VolumePath;
+use crate::collections::{SortedMap, SortedSet};
 use crate::event::Actor;
 use crate::id::{Label, NodeId, OperationId, ServiceName};
 use crate::shared::CowMap;
@@ -34,7 +34,7 @@ pub struct Operations {
     pub last_id: OperationId,
     pub records: CowMap<OperationId, Operation>,
     /// They share the IDs with `records`, but not the revision or the limit on finished operations.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub deploys: CowMap<OperationId, DeployRecord>,
 }
 
@@ -57,15 +57,15 @@ pub struct Operation {
     pub step: OperationStep,
     pub next_steps: Vec<OperationStep>,
     /// The remaining sets of volumes, starting with the current one. Only backups and drills have more than one.
-    pub volume_sets: Vec<BTreeSet<VolumeName>>,
+    pub volume_sets: Vec<SortedSet<VolumeName>>,
     /// The locks that the operation holds.
-    pub locks: BTreeSet<Lock>,
+    pub locks: SortedSet<Lock>,
     /// The current step has not started, because it needs a lock that another operation holds.
     pub is_waiting: bool,
     /// The operation has failed or was cancelled, and its remaining steps undo its changes.
     pub is_cleaning_up: bool,
     /// The services that it has stopped or is about to stop. They start again regardless of its result.
-    pub stopped_services: BTreeSet<ServiceName>,
+    pub stopped_services: SortedSet<ServiceName>,
     /// The copies that it has created or is about to create. They are deleted unless it succeeds.
     pub new_copies: Vec<PendingCopy>,
     /// How often its leader was lost.
@@ -248,7 +248,7 @@ impl Operations {
 
 impl Operation {
     /// The volumes of the current step.
-    pub fn volumes(&self) -> BTreeSet<VolumeName> {
+    pub fn volumes(&self) -> SortedSet<VolumeName> {
         self.volume_sets.first().cloned().unwrap_or_default()
     }
 

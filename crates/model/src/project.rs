@@ -6,14 +6,13 @@ pub mod mounts;
 pub mod ports;
 pub mod runtime;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use self::inputs::{ProjectInputs, SecretInputs, ServiceInputs};
 use self::mounts::ServiceMounts;
 use self::ports::{ProjectPorts, ServicePorts};
 use self::runtime::ServiceRuntime;
+use crate::collections::SortedMap;
 use crate::id::Label;
 use crate::spec::{Check, Service};
 use crate::version::ClusterVersion;
@@ -29,7 +28,7 @@ pub struct ProjectRecord {
     pub inputs: ProjectInputs,
     pub ports: ProjectPorts,
     /// A service that was last deployed without a record has no entry.
-    pub services: BTreeMap<Label, ServiceRecord>,
+    pub services: SortedMap<Label, ServiceRecord>,
 }
 
 /// The options that selected the project's files. They apply to later deploys that do not have these options.
@@ -69,7 +68,7 @@ pub struct DeployedProject {
     /// The cluster's `apps_domain`, below which a project without a domain gets one.
     pub apps_domain: Option<String>,
     /// The specification that each service runs or is rolling out.
-    pub services: BTreeMap<Label, Service>,
+    pub services: SortedMap<Label, Service>,
     pub record: ProjectRecord,
 }
 
@@ -90,7 +89,7 @@ impl Default for DeployedProject {
         DeployedProject {
             cluster_version: ClusterVersion::NEWEST,
             apps_domain: None,
-            services: BTreeMap::new(),
+            services: SortedMap::new(),
             record: ProjectRecord::default(),
         }
     }

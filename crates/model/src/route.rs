@@ -5,7 +5,6 @@
 //! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::overlay_address`]):
 //! an address that Docker chose identifies a different container on another node.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::{Challenge, KeyName};
+use crate::collections::{SortedMap, SortedSet};
 use crate::floating_address::FloatingAssignment;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::nat::NatPeer;
@@ -34,30 +34,30 @@ pub struct Tables {
     /// Each route belongs to one service, which `orca_cluster::plan::route` selects.
     pub routes: CowMap<RouteKey, ServiceName>,
     /// Shared by the tables of all nodes in which they are the same.
-    pub services: BTreeMap<ServiceName, Arc<Upstream>>,
+    pub services: SortedMap<ServiceName, Arc<Upstream>>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
     /// The mesh address of each peer.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "neighbours")]
-    pub mesh_peers: BTreeMap<NodeId, SocketAddr>,
+    pub mesh_peers: SortedMap<NodeId, SocketAddr>,
     /// The peers that NAT separates from this node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub nat_peers: BTreeMap<NodeId, NatPeer>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub nat_peers: SortedMap<NodeId, NatPeer>,
     /// The range of the services' virtual addresses. Absent in tables of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
     #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
     pub xdp: XdpMode,
     /// The ports that every node opens for services.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub exposed: BTreeMap<ExposedPort, Exposed>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub exposed: SortedMap<ExposedPort, Exposed>,
     /// Absent while the node has no block of container addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<Arc<Overlay>>,
     /// The service that each alias names. An alias is valid only within its project.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub aliases: BTreeMap<ServiceName, ServiceName>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub aliases: SortedMap<ServiceName, ServiceName>,
     /// The limit on new connections to the HTTP and HTTPS ports, per client address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_connections_per_second: Option<u32>,
@@ -65,8 +65,8 @@ pub struct Tables {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Arc<Ingress>>,
     /// The nodes that the leader has declared dead. They do not stop the replicas that leave the tables.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub dead_nodes: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub dead_nodes: SortedSet<NodeId>,
 }
 
 /// The inputs of the HTTP proxy that are not part of a service's specification.
@@ -83,7 +83,7 @@ pub struct Ingress {
     #[serde(skip)]
     pub is_isolated: bool,
     /// The services whose external requests get the maintenance page.
-    pub maintenance: BTreeSet<ServiceName>,
+    pub maintenance: SortedSet<ServiceName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub floating_address: Option<FloatingAssignment>,
 }
@@ -118,13 +118,13 @@ pub struct Exposed {
     #[serde(flatten)]
     pub exposure: Exposure,
     /// Nodes that could not open the port. Another process may be listening there.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub closed_on: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub closed_on: SortedSet<NodeId>,
 }
 
 impl Exposed {
     pub fn new(service: ServiceName, exposure: Exposure) -> Exposed {
-        Exposed { service, exposure, closed_on: BTreeSet::new() }
+        Exposed { service, exposure, closed_on: SortedSet::new() }
     }
 }
 
@@ -137,11 +137,11 @@ pub struct Certificates {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
     /// Client-trusted chains from the ACME CA, by host, in PEM with the leaf certificate first.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub chains: CowMap<String, String>,
     /// The pending ACME challenges, by host.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub challenges: BTreeMap<String, Challenge>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub challenges: SortedMap<String, Challenge>,
     /// The host under which the cluster's own HTTP API is reached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_host: Option<String>,
@@ -193,22 +193,22 @@ pub struct Upstream {
     pub hold: Option<Duration>,
     /// Departing replicas, with the period within which their WebSockets are asked to reconnect. A replica that is only
     /// unready is not listed, and its WebSockets stay open.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub leaving: BTreeMap<ReplicaId, Duration>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub leaving: SortedMap<ReplicaId, Duration>,
     #[serde(default, skip_serializing_if = "Edge::is_default")]
     pub edge: Edge,
     /// The revisions among `backends` that expect requests in another form than the target revision.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "rewrites")]
-    pub revision_overrides: BTreeMap<Revision, RevisionOverrides>,
+    pub revision_overrides: SortedMap<Revision, RevisionOverrides>,
     /// The secret that each name in `edge` resolves to.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, SecretName>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub secrets: SortedMap<String, SecretName>,
     #[serde(default, skip_serializing_if = "Endpoint::is_default")]
     pub endpoint: Endpoint,
     /// Additional names for the containers of its project.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub dotted_aliases: BTreeSet<DottedAlias>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub dotted_aliases: SortedSet<DottedAlias>,
     /// Whether a canary with `auto_promote` is running. HTTP calls by name then go through the proxy, so that they
     /// count toward the decision to promote it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -255,8 +255,8 @@ pub struct RevisionOverrides {
     /// The rules for request headers.
     pub headers: HeaderRules,
     /// Only the exposed ports for which the target revision has the opposite setting.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub proxy_protocol: BTreeMap<ExposedPort, bool>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub proxy_protocol: SortedMap<ExposedPort, bool>,
     /// Absent if the port routes equal those of the target revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port_routes: Option<Vec<PortRoute>>,
@@ -269,7 +269,7 @@ impl RevisionOverrides {
     /// The settings of `spec`, if they differ from those of `target`.
     pub fn between(spec: &Service, target: &Service) -> Option<RevisionOverrides> {
         let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
-        let proxy_protocol: BTreeMap<ExposedPort, bool> = ports
+        let proxy_protocol: SortedMap<ExposedPort, bool> = ports
             .filter(|(port, is_enabled)| {
                 target.expose.get(port).is_some_and(|exposure| exposure.proxy_protocol != *is_enabled)
             })

@@ -1,11 +1,15 @@
 //! JSON schemas, for the OpenAPI document, of the types that do not derive one.
 
+#![expect(clippy::disallowed_types, reason = "only the schemas of the B-trees are used")]
+
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
 
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
 use crate::secret::{TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenId, TokenName};
 use crate::spec::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
@@ -72,6 +76,28 @@ macro_rules! described_as {
         }
     )+};
 }
+
+/// Gives a generic collection the unnamed schema of its standard counterpart.
+macro_rules! collection {
+    ($name:ident<$($parameter:ident),+>, $standard:ident) => {
+        impl<$($parameter: JsonSchema),+> JsonSchema for $name<$($parameter),+> {
+            fn inline_schema() -> bool {
+                true
+            }
+
+            fn schema_name() -> Cow<'static, str> {
+                $standard::<$($parameter),+>::schema_name()
+            }
+
+            fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+                $standard::<$($parameter),+>::json_schema(generator)
+            }
+        }
+    };
+}
+
+collection!(SortedMap<K, V>, BTreeMap);
+collection!(SortedSet<T>, BTreeSet);
 
 described_as!(u64:
     crate::id::Generation,

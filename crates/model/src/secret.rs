@@ -358,9 +358,9 @@ mod tests {
     #[test]
     fn a_data_key_can_be_the_key_of_a_map() {
         for scope in [Scope::Cluster, Scope::Global, Scope::Project(Label::new("a-b").unwrap())] {
-            let keys = std::collections::BTreeMap::from([(DataKeyId { scope, version: 12 }, ())]);
+            let keys = crate::collections::SortedMap::from([(DataKeyId { scope, version: 12 }, ())]);
             let text = serde_json::to_string(&keys).unwrap();
-            assert_eq!(serde_json::from_str::<std::collections::BTreeMap<DataKeyId, ()>>(&text).unwrap(), keys);
+            assert_eq!(serde_json::from_str::<crate::collections::SortedMap<DataKeyId, ()>>(&text).unwrap(), keys);
         }
         for text in ["", "a", "a.", ".1", "@other.1", "a.1.2", "a.-1"] {
             assert!(text.parse::<DataKeyId>().is_err(), "{text}");

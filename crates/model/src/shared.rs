@@ -7,16 +7,18 @@
 pub mod chunked;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, btree_map};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// A copy-on-write [`BTreeMap`]. Any mutable access copies a map that is shared.
+use crate::collections::SortedMap;
+use crate::collections::iter::Iter;
+
+/// A copy-on-write [`SortedMap`]. Any mutable access copies a map that is shared.
 #[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
-pub struct CowMap<K, V>(Arc<BTreeMap<K, V>>);
+pub struct CowMap<K, V>(Arc<SortedMap<K, V>>);
 
 impl<K, V> CowMap<K, V> {
     /// Whether one is an unchanged copy of the other.
@@ -39,55 +41,55 @@ impl<K: PartialEq, V: PartialEq> PartialEq for CowMap<K, V> {
 
 impl<K: Eq, V: Eq> Eq for CowMap<K, V> {}
 
-impl<K, V> From<BTreeMap<K, V>> for CowMap<K, V> {
-    fn from(map: BTreeMap<K, V>) -> CowMap<K, V> {
+impl<K, V> From<SortedMap<K, V>> for CowMap<K, V> {
+    fn from(map: SortedMap<K, V>) -> CowMap<K, V> {
         CowMap(Arc::new(map))
     }
 }
 
 impl<K: Ord, V, const N: usize> From<[(K, V); N]> for CowMap<K, V> {
     fn from(entries: [(K, V); N]) -> CowMap<K, V> {
-        BTreeMap::from(entries).into()
+        SortedMap::from(entries).into()
     }
 }
 
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> CowMap<K, V> {
-        BTreeMap::from_iter(entries).into()
+        SortedMap::from_iter(entries).into()
     }
 }
 
 impl<K, V> Deref for CowMap<K, V> {
-    type Target = BTreeMap<K, V>;
+    type Target = SortedMap<K, V>;
 
-    fn deref(&self) -> &BTreeMap<K, V> {
+    fn deref(&self) -> &SortedMap<K, V> {
         &self.0
     }
 }
 
 impl<K: Clone, V: Clone> DerefMut for CowMap<K, V> {
-    fn deref_mut(&mut self) -> &mut BTreeMap<K, V> {
+    fn deref_mut(&mut self) -> &mut SortedMap<K, V> {
         Arc::make_mut(&mut self.0)
     }
 }
 
 impl<'a, K, V> IntoIterator for &'a CowMap<K, V> {
     type Item = (&'a K, &'a V);
-    type IntoIter = btree_map::Iter<'a, K, V>;
+    type IntoIter = Iter<'a, K, V>;
 
-    fn into_iter(self) -> btree_map::Iter<'a, K, V> {
+    fn into_iter(self) -> Iter<'a, K, V> {
         self.0.iter()
     }
 }
 
 impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for CowMap<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CowMap<K, V>, D::Error> {
-        Ok(CowMap(Arc::new(BTreeMap::deserialize(deserializer)?)))
+        Ok(CowMap(Arc::new(SortedMap::deserialize(deserializer)?)))
     }
 }
 
 /// The keys that only one map has or whose values differ, in order. A shared [`CowMap`] is not scanned.
-pub fn changed_keys<'a, K: Ord, V: PartialEq>(before: &'a BTreeMap<K, V>, after: &'a BTreeMap<K, V>) -> Vec<&'a K> {
+pub fn changed_keys<'a, K: Ord, V: PartialEq>(before: &'a SortedMap<K, V>, after: &'a SortedMap<K, V>) -> Vec<&'a K> {
     let mut changed = Vec::new();
     if std::ptr::eq(before, after) {
         return changed;

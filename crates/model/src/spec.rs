@@ -42,7 +42,6 @@ pub mod suggest;
 pub mod template;
 pub mod update;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -68,6 +67,7 @@ pub use self::settings::Settings;
 use self::template::{Template, argument_secrets};
 pub use self::update::Update;
 use crate::autoscale::Autoscale;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, ServiceName};
 use crate::resource::{Memory, Resources};
 
@@ -77,7 +77,7 @@ use crate::resource::{Memory, Resources};
 #[serde(remote = "Self")]
 pub struct Project {
     pub name: Label,
-    pub services: BTreeMap<Label, Service>,
+    pub services: SortedMap<Label, Service>,
 }
 
 /// The specification of a service or job.
@@ -95,14 +95,14 @@ pub struct Service {
     pub autoscale: Option<Box<Autoscale>>,
     /// The requests that the service receives: each domain combined with each path prefix. If empty, the proxy does not
     /// serve it.
-    pub routes: BTreeSet<Route>,
-    pub env: BTreeMap<String, Template>,
+    pub routes: SortedSet<Route>,
+    pub env: SortedMap<String, Template>,
     pub secrets_as: SecretsAs,
     pub resources: Resources,
     pub liveness: Option<Probe>,
     pub readiness: Option<Probe>,
     /// Services of the same project that must be ready before this one starts.
-    pub depends_on: BTreeSet<Label>,
+    pub depends_on: SortedSet<Label>,
     pub deploy: Deploy,
     pub placement: Placement,
     pub volumes: Vec<Volume>,
@@ -130,14 +130,14 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
     /// Additional names within its project.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub aliases: BTreeSet<Label>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub aliases: SortedSet<Label>,
     /// The entries of `aliases` that contain a dot.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub dotted_aliases: BTreeSet<DottedAlias>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub dotted_aliases: SortedSet<DottedAlias>,
     /// The node ports that forward to this service.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub expose: BTreeMap<ExposedPort, Exposure>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub expose: SortedMap<ExposedPort, Exposure>,
     #[serde(default, skip_serializing_if = "ContainerOptions::is_default")]
     pub container: ContainerOptions,
     /// The command that runs once before new replicas start.
@@ -147,8 +147,8 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Job>,
     /// The state that each service in `depends_on` must reach, where it is not the default of being ready.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub conditions: BTreeMap<Label, Condition>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub conditions: SortedMap<Label, Condition>,
     /// The preparation for a backup of its volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<ServiceBackup>,
@@ -232,8 +232,8 @@ pub struct HttpRequest {
     /// The `Host` header. By default [`Service::probe_host`], or else the probed address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub headers: BTreeMap<String, Template>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub headers: SortedMap<String, Template>,
     #[serde(default, skip_serializing_if = "Scheme::is_default")]
     pub scheme: Scheme,
     /// Not configurable. A desired state sets it to the protocol of the service's replicas ([`Edge::protocol`]).
@@ -328,7 +328,7 @@ pub struct Placement {
     /// The name of the only node it may run on.
     pub node: Option<String>,
     /// Labels a node must have.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     /// The node label over whose values replicas are spread.
     pub spread: Option<String>,
     #[serde(default, skip_serializing_if = "PlacementStrategy::is_default")]
@@ -392,7 +392,7 @@ pub struct ModuleLimits {
     /// The maximum concurrent requests per replica. Further requests wait briefly and then get 503.
     pub concurrency: u32,
     /// Hosts it may connect to besides services of its project.
-    pub outbound: BTreeSet<String>,
+    pub outbound: SortedSet<String>,
     #[serde(default, skip_serializing_if = "HostLimits::is_default")]
     pub host: HostLimits,
 }
@@ -491,7 +491,7 @@ impl Default for ModuleLimits {
             memory: Memory(64 << 20),
             timeout: Duration::from_secs(30),
             concurrency: 100,
-            outbound: BTreeSet::new(),
+            outbound: SortedSet::new(),
             host: HostLimits::DEFAULT,
         }
     }
@@ -547,7 +547,7 @@ impl Service {
     /// The named volumes that it may write to.
     pub fn written_volumes(&self) -> impl Iterator<Item = &Label> {
         // Several subpaths of one volume may be mounted.
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         self.volumes.iter().filter(|volume| !volume.read_only).filter_map(move |volume| match &volume.source {
             VolumeSource::Named(name) => seen.insert(name).then_some(name),
             VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
@@ -556,7 +556,7 @@ impl Service {
 
     /// The named volumes that it mounts, without duplicates.
     pub fn named_volumes(&self) -> impl Iterator<Item = &Label> {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         self.volumes.iter().filter_map(move |volume| match &volume.source {
             VolumeSource::Named(name) => seen.insert(name).then_some(name),
             VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
@@ -599,12 +599,12 @@ impl Service {
     }
 
     /// The secrets that only its build needs. The nodes that run its replicas do not receive them.
-    pub fn build_secrets(&self) -> BTreeSet<&str> {
+    pub fn build_secrets(&self) -> SortedSet<&str> {
         self.build.as_deref().map(BuildSpec::secret_names).unwrap_or_default()
     }
 
     /// Every secret it refers to, except for the [`build_secrets`](Service::build_secrets).
-    pub fn secrets(&self) -> BTreeSet<&str> {
+    pub fn secrets(&self) -> SortedSet<&str> {
         let release = self.release.iter().flat_map(|release| &release.command);
         let arguments = self.command.iter().chain(release).flat_map(|argument| argument_secrets(argument));
         let others = self.probe_secrets().chain(self.edge.secrets()).chain(self.container.secrets());
@@ -612,7 +612,7 @@ impl Service {
     }
 
     /// The secrets that a replica receives when it is created, and keeps until it is replaced.
-    pub fn replica_secrets(&self) -> BTreeSet<&str> {
+    pub fn replica_secrets(&self) -> SortedSet<&str> {
         let arguments = self.command.iter().flat_map(|argument| argument_secrets(argument));
         self.env.values().flat_map(Template::secrets).chain(arguments).chain(self.container.secrets()).collect()
     }
@@ -644,7 +644,7 @@ impl Service {
 
     /// The secrets in `env` and `registry`, the only keys that the first release checked. A log entry must have the
     /// same effect in every version, so only these can cause one to be rejected.
-    pub fn env_and_registry_secrets(&self) -> BTreeSet<&str> {
+    pub fn env_and_registry_secrets(&self) -> SortedSet<&str> {
         let registry = self.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
         self.env.values().chain(registry).flat_map(Template::secrets).collect()
     }

@@ -41,7 +41,7 @@ mod wal;
 pub mod work;
 mod writers;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,7 @@ use self::volume_move::VolumeMove;
 use crate::autoscale::AutoscaledCount;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
+use crate::collections::{SortedMap, SortedSet};
 use crate::event::{Actor, DeliveryCursors, Events};
 use crate::floating_address::FloatingRecord;
 use crate::gpu::GpuId;
@@ -94,7 +95,7 @@ pub struct State {
     pub version: ClusterVersion,
     pub cluster: Option<Cluster>,
     pub settings: Settings,
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: SortedMap<NodeId, Node>,
     /// The names of the most recently removed nodes. From cluster version 3.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub removed_nodes: VecDeque<(NodeId, String)>,
@@ -107,41 +108,41 @@ pub struct State {
     #[serde(default, skip_serializing_if = "FloatingRecord::is_empty")]
     pub floating_address: FloatingRecord,
     /// The moves of the last rebalance, in the order in which they run.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub moves: BTreeMap<ServiceName, Vec<Move>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub moves: SortedMap<ServiceName, Vec<Move>>,
     /// The services that were placed while a node was unavailable. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub spread_records: BTreeMap<ServiceName, spread::SpreadRecord>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub spread_records: SortedMap<ServiceName, spread::SpreadRecord>,
     /// The service that currently serves each route. `orca_cluster::plan::route` decides when a route changes hands.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub routes: CowMap<RouteKey, ServiceName>,
     pub secrets: CowMap<SecretName, SecretRecord>,
-    pub data_keys: BTreeMap<DataKeyId, DataKey>,
-    pub tokens: BTreeMap<TokenId, Token>,
+    pub data_keys: SortedMap<DataKeyId, DataKey>,
+    pub tokens: SortedMap<TokenId, Token>,
     /// A used token is kept until it expires, so that a node can retry if the response was lost.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub join_tokens: BTreeMap<TokenId, JoinToken>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub join_tokens: SortedMap<TokenId, JoinToken>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
     /// The address records of each name in `[public_dns]`. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub public_dns: BTreeMap<String, BTreeMap<RecordType, PublishedRecords>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub public_dns: SortedMap<String, SortedMap<RecordType, PublishedRecords>>,
     #[serde(default, skip_serializing_if = "Webhooks::is_empty")]
     pub webhooks: Webhooks,
     /// The projects that are temporary copies of other projects.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub previews: BTreeMap<Label, Preview>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub previews: SortedMap<Label, Preview>,
     /// When the last preview of each name ended, by the wall clock. From cluster version 2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ended_previews: BTreeMap<Label, Timestamp>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub ended_previews: SortedMap<Label, Timestamp>,
     /// When the last service of each removed project was deleted, by the wall clock. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub removed_projects: BTreeMap<Label, Timestamp>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub removed_projects: SortedMap<Label, Timestamp>,
     /// The projects in which a service was removed without its volumes.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[serde(rename = "kept_volumes")]
-    pub projects_with_kept_volumes: BTreeSet<Label>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub projects_with_kept_volumes: SortedSet<Label>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub volumes: CowMap<VolumeName, VolumeRecord>,
     /// The last allocated [`VolumeId`](crate::volume::VolumeId).
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
@@ -152,7 +153,7 @@ pub struct State {
     #[serde(default, skip_serializing_if = "VolumeHistory::is_empty")]
     pub volume_history: VolumeHistory,
     /// The pushes of each image name, oldest first. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub pushed_images: CowMap<String, Vec<PushedImage>>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
@@ -164,8 +165,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
     /// The problems that the monitor has reported, by the key of their finding. From cluster version 2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub problems: BTreeMap<String, Problem>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub problems: SortedMap<String, Problem>,
     /// The stored work that a leader has started and not finished. From cluster version 3.
     #[serde(default, skip_serializing_if = "work::StartedWork::is_empty")]
     pub started_work: work::StartedWork,
@@ -173,7 +174,7 @@ pub struct State {
     #[serde(default, skip_serializing_if = "Operations::is_empty")]
     pub operations: Operations,
     /// What each project was last deployed from. A record ends with the project's last service.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub projects: CowMap<Label, crate::project::ProjectRecord>,
     /// The last allocated replica number.
     #[serde(rename = "replicas_made")]
@@ -304,8 +305,8 @@ pub struct DeployedService {
     pub address_index: Option<u32>,
     /// The progress of each schedule, by cron expression. It is empty while the desired replica count is zero, so that
     /// the due times of that period do not count as missed.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub schedules: BTreeMap<String, ScheduleRecord>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub schedules: SortedMap<String, ScheduleRecord>,
     /// Its job runs, release commands and one-off commands.
     #[serde(default, skip_serializing_if = "Attempts::is_empty")]
     pub attempts: Attempts,
@@ -320,8 +321,8 @@ pub struct DeployedService {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaled: Option<AutoscaledCount>,
     /// The replicas that are not restarted, by template. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub finished: BTreeMap<Revision, FinishedReplicas>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub finished: SortedMap<Revision, FinishedReplicas>,
     /// The last failed revision that a later deploy withdrew, by requesting the serving configuration again. From
     /// cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -343,8 +344,8 @@ pub struct RevisionRecord {
     #[serde(rename = "local")]
     pub local_image: Option<crate::spec::image::LocalSource>,
     /// The nodes that had its image at the deploy, if no registry has it. Without `local_image`, only these can run it.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub built_on: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub built_on: SortedSet<NodeId>,
     /// Query the registry even if the node has an image of that name.
     pub pull: bool,
     pub at: Timestamp,
@@ -363,9 +364,9 @@ pub struct RevisionRecord {
     pub promoted: bool,
     /// The templates of dependencies in the same deploy, which must settle before this revision starts. From cluster
     /// version 2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "awaits")]
-    pub awaited_dependencies: BTreeMap<Label, Revision>,
+    pub awaited_dependencies: SortedMap<Label, Revision>,
     /// The commit from which it was deployed. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<crate::operation::deploy::SourceCommit>,
@@ -456,7 +457,7 @@ pub struct Token {
 
 /// The services that have claimed each route, in the order of their names.
 #[derive(Debug)]
-pub struct ClaimedRoutes<'a>(BTreeMap<&'a Route, Vec<&'a ServiceName>>);
+pub struct ClaimedRoutes<'a>(SortedMap<&'a Route, Vec<&'a ServiceName>>);
 
 impl<'a> ClaimedRoutes<'a> {
     /// The service that has claimed a route, other than `except`.
@@ -540,7 +541,7 @@ impl State {
 
     /// The services that claim each route, except those that are being removed.
     pub fn claimed_routes(&self) -> ClaimedRoutes<'_> {
-        let mut claimed: BTreeMap<&Route, Vec<&ServiceName>> = BTreeMap::new();
+        let mut claimed: SortedMap<&Route, Vec<&ServiceName>> = SortedMap::new();
         for (name, deployed) in self.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
             for route in deployed.claimed() {
                 let owners = claimed.entry(route).or_default();

@@ -16,7 +16,6 @@ pub mod standby;
 pub mod traffic;
 pub mod volume;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use self::backup::VolumeBackup;
 use self::volume::PinnedBy;
 use crate::autoscale::AutoscaleStatus;
+use crate::collections::SortedMap;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::health::{Health, HealthSeverity};
 use crate::gpu::GpuId;
@@ -118,9 +118,9 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "NodePaths::is_empty")]
     pub paths: NodePaths,
     /// The replica of each assigned GPU, by the ID in `facts.gpus`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "openapi", schemars(with = "BTreeMap<String, ReplicaId>"))]
-    pub assigned_gpus: BTreeMap<GpuId, ReplicaId>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "SortedMap<String, ReplicaId>"))]
+    pub assigned_gpus: SortedMap<GpuId, ReplicaId>,
 }
 
 /// The paths that a node last reported.
@@ -128,11 +128,11 @@ pub struct NodeStatus {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodePaths {
     /// The path of container traffic to each peer, by node name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub peers: BTreeMap<String, PeerPath>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub peers: SortedMap<String, PeerPath>,
     /// The path of each exposed port.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<ExposedPort, PortPath>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub ports: SortedMap<ExposedPort, PortPath>,
 }
 
 impl NodePaths {
@@ -188,14 +188,14 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub https_routes: Vec<String>,
     /// The traffic on each exposed port, summed over all nodes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub ports: PortsTraffic,
     /// Secrets that were set after one of its replicas was placed. A restart applies them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outdated_secrets: Vec<SecretName>,
     /// The status of each schedule, by cron expression.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub schedules: BTreeMap<String, ScheduleRecord>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub schedules: SortedMap<String, ScheduleRecord>,
     pub rollout: Option<RolloutStatus>,
     pub waiting: Vec<WaitReason>,
     /// The backup status of each writable volume, if backups are configured.

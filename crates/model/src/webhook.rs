@@ -20,7 +20,7 @@ mod rights;
 pub mod settings;
 pub mod status;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use repo::{Branch, Repo};
@@ -30,6 +30,7 @@ use self::delivery::{Commit, Push};
 use self::filter::EventFilter;
 use self::pull_request::{PreviewRules, PullRequestEvent, PullRequests};
 use self::status::StatusReporting;
+use crate::collections::SortedMap;
 use crate::event::Actor;
 use crate::id::{Label, ServiceName};
 use crate::secret::{Role, SealedValue, SecretName, TokenId};
@@ -56,8 +57,8 @@ pub const WEBHOOKS_MAX: usize = 200;
 /// The webhooks of a cluster, and the repository that it polls.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Webhooks {
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hooks: BTreeMap<TokenId, Webhook>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub hooks: SortedMap<TokenId, Webhook>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub polled: Option<PolledRepo>,
 }

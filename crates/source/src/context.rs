@@ -4,12 +4,12 @@
 //! directory, with an ignore file of its own. That file hides the copy from `COPY`, and keeps Docker from applying the
 //! context's `.dockerignore` to files that have been filtered already.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
 use orca_model::build::{Entry, Manifest};
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::spec::BuildSpec;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub struct Context {
     pub warnings: Vec<String>,
     root: PathBuf,
     /// The files of the manifest that are not on disk.
-    in_memory_files: BTreeMap<String, Vec<u8>>,
+    in_memory_files: SortedMap<String, Vec<u8>>,
 }
 
 impl Context {
@@ -114,7 +114,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
     })?;
 
     let (dockerfile, mut in_memory_files, generated) = match dockerfile {
-        Some(text) => (text, BTreeMap::new(), None),
+        Some(text) => (text, SortedMap::new(), None),
         None => {
             let program = nixpacks::find(&std::env::var_os("PATH").unwrap_or_default())?;
             let cache_key = format!("{}_{}", service.project, service.service);
@@ -141,7 +141,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
         entries.insert(path.clone(), tree::in_memory_entry(bytes));
     }
 
-    let manifest = Manifest { dockerfile: copy, entries };
+    let manifest = Manifest { dockerfile: copy, entries: entries.into_iter().collect() };
     manifest.check().map_err(SourceError::new)?;
     Ok(Context { manifest, generated, warnings, root, in_memory_files })
 }

@@ -1,8 +1,9 @@
 //! Detects whether a directory without a service.toml contains buildable source code, and which port it listens on.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+
+use orca_model::collections::SortedMap;
 
 use crate::context::{DOCKERFILE_BYTES_MAX, default_dockerfile};
 use crate::{copied, tree};
@@ -45,7 +46,7 @@ pub struct Detected {
 struct Stage {
     name: String,
     exposed_port: Option<u16>,
-    variables: BTreeMap<String, String>,
+    variables: SortedMap<String, String>,
 }
 
 pub fn detect(directory: &Path) -> Option<Detected> {

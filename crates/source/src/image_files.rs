@@ -1,7 +1,7 @@
 //! Follows files of a build context through the `COPY` and `ADD` instructions of a Dockerfile, to find those that end up
 //! in the image. Variables are not expanded, and the effects of `RUN` are unknown.
 
-use std::collections::{BTreeMap, BTreeSet};
+use orca_model::collections::{SortedMap, SortedSet};
 
 use crate::copied::instructions;
 use crate::ignore::{Ignore, Matches};
@@ -12,7 +12,7 @@ const STAGE_FILES_MAX: usize = 256;
 const SOURCES_MAX: usize = 1_000;
 
 /// For each path in a file system, the file of the context that it holds.
-type Files<'a> = BTreeMap<String, &'a str>;
+type Files<'a> = SortedMap<String, &'a str>;
 
 #[derive(Debug, Clone, Default)]
 struct Stage<'a> {
@@ -22,7 +22,7 @@ struct Stage<'a> {
 }
 
 /// Those of `paths` that the image of the stage `target`, or of the last one, contains.
-pub fn select<'a>(dockerfile: &str, target: Option<&str>, paths: &[&'a str]) -> BTreeSet<&'a str> {
+pub fn select<'a>(dockerfile: &str, target: Option<&str>, paths: &[&'a str]) -> SortedSet<&'a str> {
     let context: Files<'a> = paths.iter().map(|path| ((*path).to_owned(), *path)).collect();
     let mut stages: Vec<Stage<'a>> = Vec::new();
     let mut source_count = 0;
@@ -162,7 +162,7 @@ mod tests {
             text in "((FROM|COPY|ADD|WORKDIR)( (--from=0|--exclude=)?[a./*\\[é\"]{0,4}){0,3}\n){0,6}",
         ) {
             let dockerfile = format!("FROM a AS first\nCOPY tls /\nFROM b\n{text}");
-            prop_assert_eq!(select(&dockerfile, Some("first"), &PATHS), BTreeSet::from(["tls/site.key"]));
+            prop_assert_eq!(select(&dockerfile, Some("first"), &PATHS), SortedSet::from(["tls/site.key"]));
         }
     }
 }

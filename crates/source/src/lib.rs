@@ -1,6 +1,8 @@
 //! Reads source code into the manifest of a build context. The CLI uses it for a local directory, and a server for a Git
 //! checkout. All functions block, and none needs Docker.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod component;
 mod context;
 mod copied;

@@ -3,7 +3,6 @@
 //! The program works on a temporary copy of the context, so it sees exactly the files that are built and changes none of
 //! the user's. Its configuration can name any path, for reading and for writing. A server therefore runs it as `nobody`.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -14,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use orca_model::build::Entry;
+use orca_model::collections::SortedMap;
 use serde::Deserialize;
 
 use crate::error::SourceError;
@@ -37,7 +37,7 @@ const OVERRIDE_HINT: &str = "add a Dockerfile, or describe the build in nixpacks
 pub struct Input<'a> {
     pub root: &'a Path,
     pub entries: &'a Entries,
-    pub args: &'a BTreeMap<String, String>,
+    pub args: &'a SortedMap<String, String>,
     /// Names BuildKit's cache directories. The default depends on the temporary path.
     pub cache_key: String,
     pub is_untrusted: bool,
@@ -47,7 +47,7 @@ pub struct Input<'a> {
 pub struct Generated {
     pub dockerfile: String,
     /// The files that the Dockerfile copies, by their paths in the context.
-    pub files: BTreeMap<String, Vec<u8>>,
+    pub files: SortedMap<String, Vec<u8>>,
     /// The plan as the program displays it.
     pub summary: String,
 }
@@ -56,17 +56,17 @@ pub struct Generated {
 #[derive(Debug, Deserialize)]
 struct Plan {
     #[serde(default)]
-    variables: BTreeMap<String, String>,
+    variables: SortedMap<String, String>,
     #[serde(default)]
-    phases: BTreeMap<String, serde::de::IgnoredAny>,
+    phases: SortedMap<String, serde::de::IgnoredAny>,
     #[serde(default, rename = "staticAssets")]
-    assets: BTreeMap<String, String>,
+    assets: SortedMap<String, String>,
 }
 
 struct Runner<'a> {
     program: &'a Path,
     directory: &'a Path,
-    args: &'a BTreeMap<String, String>,
+    args: &'a SortedMap<String, String>,
     user: Option<u32>,
 }
 
@@ -204,8 +204,8 @@ impl Runner<'_> {
 }
 
 /// Reads the generated files.
-fn read_generated_files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
-    let mut files = BTreeMap::new();
+fn read_generated_files(directory: &Path) -> Result<SortedMap<String, Vec<u8>>, SourceError> {
+    let mut files = SortedMap::new();
     let mut remaining = OUTPUT_BYTES_MAX;
     for (path, entry) in tree::list(directory, &Ignore::default(), PermissionSource::Git)? {
         if matches!(entry, Entry::File { .. }) && Path::new(&path).starts_with(DIRECTORY) {
@@ -227,8 +227,8 @@ fn read_output(path: &Path) -> io::Result<String> {
 /// except for those that the build passes anyway.
 fn with_arg_defaults(
     dockerfile: &str,
-    variables: &BTreeMap<String, String>,
-    args: &BTreeMap<String, String>,
+    variables: &SortedMap<String, String>,
+    args: &SortedMap<String, String>,
 ) -> Result<String, SourceError> {
     if variables.is_empty() {
         return Ok(dockerfile.to_owned());
@@ -261,7 +261,7 @@ fn with_arg_defaults(
 mod tests {
     use super::*;
 
-    fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn string_map(pairs: &[(&str, &str)]) -> SortedMap<String, String> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 

@@ -1,5 +1,7 @@
 //! Lists a directory as manifest entries, and opens its files. Links are recorded and never followed.
 
+#![expect(clippy::disallowed_types, reason = "a build context can have hundreds of thousands of files")]
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -27,12 +27,12 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
+use orca_task::{BlockingTask, spawn_blocking};
 use orca_wire::Stream;
 use orca_wire::codec::RAW_LENGTH_MAX;
 use orca_wire::message::volume::TransferReply;
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, spawn_blocking};
 
 pub use self::encode::{EntryAttributes, FileEncoder, TreeEncoder};
 pub use self::extract::{ExtractOptions, ExtractSummary, extract};
@@ -89,7 +89,7 @@ pub async fn send_pass(
 #[derive(Debug)]
 pub struct PassReader {
     queue_receiver: mpsc::Receiver<Item<TransferReply>>,
-    read_task: JoinHandle<io::Result<Vec<TreeSender>>>,
+    read_task: BlockingTask<io::Result<Vec<TreeSender>>>,
 }
 
 impl PassReader {
@@ -165,7 +165,7 @@ impl Sink for ChunkWriter {
 #[derive(Debug)]
 pub struct ChunkConsumer<T> {
     queue: mpsc::Sender<Bytes>,
-    task: JoinHandle<io::Result<T>>,
+    task: BlockingTask<io::Result<T>>,
 }
 
 impl<T: Send + 'static> ChunkConsumer<T> {

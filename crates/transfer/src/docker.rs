@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::errors::Error as EngineError;
-use bollard::models::ImageInspect;
+use bollard::models::{ContainerSummary, ImageInspect, VolumeListResponse};
+use orca_model::json::{Codec, decoder};
 use orca_model::report::replica::Cause;
 
 pub use self::error::Error;
@@ -88,8 +89,15 @@ impl DockerApi {
         {
             fields.remove("RootFS");
         }
-        serde_json::from_value(image).map_err(EngineError::from)
+        // `from_value` would compile the deserializers again for its own format.
+        serde_json::from_slice(image.to_string().as_bytes()).map_err(EngineError::from)
     }
+}
+
+/// The responses of the engine that both the client and the agent decode; see [`orca_model::json`].
+#[inline(never)]
+pub fn shared_codecs() -> &'static [Codec] {
+    &[decoder::<ContainerSummary>, decoder::<ImageInspect>, decoder::<VolumeListResponse>]
 }
 
 /// `DOCKER_HOST` if it names a Unix socket, else Docker's default.

@@ -2,9 +2,8 @@
 //!
 //! A drill is a test restore of the latest backup.
 
-use std::collections::BTreeMap;
-
 use orca_model::backup::{Record, Snapshot, VolumeName};
+use orca_model::collections::SortedMap;
 use orca_model::human::count;
 use orca_model::id::ServiceName;
 use orca_model::status::backup::{StateBackups, VolumeBackups};
@@ -84,7 +83,7 @@ impl BackupListing {
         }
 
         // The first part of the key sorts volumes without a node last.
-        let mut nodes: BTreeMap<(bool, &str), Vec<BackupRow>> = BTreeMap::new();
+        let mut nodes: SortedMap<(bool, &str), Vec<BackupRow>> = SortedMap::new();
         for volume in &self.volumes {
             let node = volume.node.as_deref().unwrap_or(NO_NODE);
             nodes.entry((volume.node.is_none(), node)).or_default().push(volume_row(node, volume));

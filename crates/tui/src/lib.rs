@@ -5,6 +5,8 @@
 //! The caller supplies long texts (service details, `why`) as lines. They come from the CLI's renderers, so the
 //! dashboard and the CLI cannot disagree.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod action;
 mod backups;
 mod chart;

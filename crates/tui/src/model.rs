@@ -10,6 +10,7 @@ mod update;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::health::Health;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ServiceName};
@@ -508,7 +509,7 @@ impl Model {
 
         if let Some((sort, is_reversed)) = view_state.sort {
             if sort != Sort::Name {
-                items.sort_by_cached_key(|item| std::cmp::Reverse(item.sort_weight(sort)));
+                items.stable_sort_by_cached_key(|item| std::cmp::Reverse(item.sort_weight(sort)));
             }
             if is_reversed {
                 items.reverse();

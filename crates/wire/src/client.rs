@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use orca_model::backoff::Backoff;
+use orca_task::SpawnBoxed as _;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -183,7 +184,7 @@ impl Client {
             let endpoint = self.endpoint.clone();
             let plane = self.plane;
             let dial_at = start + CONNECTION_ATTEMPT_DELAY * u32::try_from(index).unwrap_or(u32::MAX);
-            dials.spawn(async move {
+            dials.spawn_boxed(async move {
                 sleep_until(dial_at).await;
                 endpoint.dial(address, plane, ExpectedPeer::Control).await.map(|connection| (address, connection))
             });

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use orca_model::secret::TokenId;
+use orca_task::SpawnBoxed as _;
 use quinn::{ConnectionError, VarInt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -208,7 +209,7 @@ impl Connection {
                     };
                     let handler = handler.clone();
                     let peer = self.shared.peer.clone();
-                    handlers.spawn(async move {
+                    handlers.spawn_boxed(async move {
                         match stream.next_with_timeout(REQUEST_TIMEOUT).await {
                             Ok(request) => handler(request, stream).await,
                             Err(error) => debug!(%peer, fault = error_chain(&error), "a request could not be parsed"),

@@ -16,6 +16,7 @@ use std::{fmt, io};
 use orca_model::id::NodeId;
 use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
+use orca_task::SpawnBoxed as _;
 use parking_lot::RwLock;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, IdleTimeout, Runtime, TransportConfig, VarInt};
@@ -272,7 +273,7 @@ impl Endpoint {
         let server = server_config(&identity, planes)?;
         let endpoint = Endpoint::new(socket, Some(server), Access::Certificate(identity), planes, config)?;
         let (accepted, listener) = mpsc::channel(ACCEPTED_MAX);
-        tokio::spawn(listen(endpoint.shared.clone(), accepted, Arc::new(admit)));
+        orca_task::spawn(listen(endpoint.shared.clone(), accepted, Arc::new(admit)));
         Ok((endpoint, Listener { accepted: listener }))
     }
 
@@ -510,7 +511,7 @@ async fn listen<A: AdmissionCheck>(shared: Arc<Shared>, accepted: mpsc::Sender<C
                 let shared = shared.clone();
                 let accepted = accepted.clone();
                 let admit = admit.clone();
-                handshakes.spawn(async move {
+                handshakes.spawn_boxed(async move {
                     match timeout(HANDSHAKE_DEADLINE, accept_connection(&shared, incoming, &*admit)).await {
                         Ok(Ok(connection)) => {
                             if let Err(mpsc::error::TrySendError::Full(connection)) = accepted.try_send(connection) {

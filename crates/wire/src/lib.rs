@@ -12,6 +12,8 @@
 //! The identity of a caller comes only from the handshake. Apart from the table above, authorization is not handled
 //! here. There is no plaintext port, no 0-RTT and no session resumption.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::fmt;
 
 pub mod cause;

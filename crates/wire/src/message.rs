@@ -20,3 +20,29 @@ pub mod restore;
 pub mod seed;
 pub mod update;
 pub mod volume;
+
+use orca_model::json::{Codec, codec};
+
+/// The messages whose encoders and decoders this crate compiles for the others; see [`orca_model::json`].
+#[inline(never)]
+pub fn shared_codecs() -> &'static [Codec] {
+    &[
+        codec::<agent::AgentRequest>,
+        codec::<agent::AgentRpc>,
+        codec::<agent::FromAgent>,
+        codec::<agent::Images>,
+        codec::<agent::ToAgent>,
+        codec::<backup::BackupStep>,
+        codec::<build::BuildMessage>,
+        codec::<build::NodeMessage>,
+        codec::<client::Progress>,
+        codec::<client::Request>,
+        codec::<client::Response>,
+        codec::<image::ImageMessage>,
+        codec::<logs::NodeLogItem>,
+        codec::<peer::PeerRequest>,
+        codec::<update::UpdateEvent>,
+        codec::<update::UpdateResponse>,
+        codec::<volume::MoveStep>,
+    ]
+}

@@ -4,9 +4,9 @@
 //! The format of these messages is stable: fields may be added, and unknown fields are ignored, because the receiver
 //! may be much older.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
+use orca_model::collections::SortedSet;
 use orca_model::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ pub struct Hello {
     /// The newest supported protocol version.
     pub newest: u32,
     #[serde(default)]
-    pub features: BTreeSet<String>,
+    pub features: SortedSet<String>,
 }
 
 impl Hello {
@@ -68,7 +68,7 @@ impl fmt::Display for Hello {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NegotiatedProtocol {
     pub version: u32,
-    pub features: BTreeSet<String>,
+    pub features: SortedSet<String>,
 }
 
 impl NegotiatedProtocol {
@@ -135,7 +135,7 @@ mod tests {
         let older = hello(1, 3, &["x", "y"]);
         let newer = hello(2, 5, &["y", "z"]);
         let negotiated = older.negotiate(&newer).unwrap();
-        assert_eq!((negotiated.version, negotiated.features), (3, BTreeSet::from(["y".to_owned()])));
+        assert_eq!((negotiated.version, negotiated.features), (3, SortedSet::from(["y".to_owned()])));
         assert_eq!(older.negotiate(&newer), newer.negotiate(&older));
     }
 

@@ -6,7 +6,6 @@
 //! [admitted](Direct::admit) network namespaces. Unlike the userspace forwarder, they do not retry a refused connection
 //! on another replica: the maps contain only ready replicas, and callers are expected to reconnect.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd as _, AsRawFd as _};
@@ -19,6 +18,7 @@ use aya::programs::CgroupSockAddr;
 use orca_ebpf::direct::{
     ANY_NETWORK, ATTACHED, CALLERS_MAX, NEEDS_TUNNEL, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX, SHARED,
 };
+use orca_model::collections::SortedMap;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::pins::Pins;
@@ -49,7 +49,7 @@ type Key = orca_ebpf::direct::Service;
 pub struct Direct {
     callers: HashMap<MapData, u64, u32>,
     services: HashMap<MapData, Raw<Key>, Raw<Replicas>>,
-    contents: BTreeMap<Key, Replicas>,
+    contents: SortedMap<Key, Replicas>,
     pins: Pins,
     _programs: Ebpf,
 }
@@ -110,7 +110,7 @@ impl Direct {
 
     /// Replaces the contents of the maps. After it returns, no program uses the old contents.
     pub fn apply(&mut self, services: &[Service]) -> Result<(), MapError> {
-        let desired: BTreeMap<Key, Replicas> = services.iter().filter_map(map_entry).collect();
+        let desired: SortedMap<Key, Replicas> = services.iter().filter_map(map_entry).collect();
         if self.contents != desired {
             for (key, replicas) in &desired {
                 if self.contents.get(key) != Some(replicas) {

@@ -6,12 +6,12 @@
 //! the flag when the sockets are gone. Every connection of the host starts with a SYN that the programs pass, so none
 //! is missed.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
 
 use aya::maps::MapError;
 use orca_ebpf::{Address, Port, Protocol, Service};
+use orca_model::collections::SortedSet;
 
 use super::plan::MapContents;
 use super::tables::Tables;
@@ -23,7 +23,7 @@ const LISTEN: &str = "0A";
 pub struct HostFlows {
     /// The ports that had no sockets at the previous check. The kernel's list can omit a socket while others are closed, so
     /// two checks must agree.
-    unused: BTreeSet<Port>,
+    unused: SortedSet<Port>,
 }
 
 impl HostFlows {
@@ -68,8 +68,8 @@ impl HostFlows {
 }
 
 /// The local ports of the host's connections with other hosts, including half-open and closing ones.
-fn used_ports(contents: &MapContents) -> io::Result<BTreeSet<u16>> {
-    let mut ports = BTreeSet::new();
+fn used_ports(contents: &MapContents) -> io::Result<SortedSet<u16>> {
+    let mut ports = SortedSet::new();
     for table in ["tcp", "tcp6"] {
         let file = match File::open(format!("/proc/thread-self/net/{table}")) {
             // IPv6 is disabled.

@@ -8,7 +8,6 @@
 //! The pin is in a subdirectory of the [direct connection](super::direct) pins. Earlier versions remove subdirectories that
 //! they do not know, so a downgrade does not leave the range blocked.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::net::Ipv4Addr;
@@ -22,6 +21,7 @@ use aya::programs::SkLookup;
 use aya::programs::links::{FdLink, PinnedLink};
 use ipnet::Ipv4Net;
 use orca_ebpf::lookup::{self, ANY_PORT};
+use orca_model::collections::SortedMap;
 
 use super::direct::{LOOKUP_PINS, OBJECT};
 use super::pins::{Pins, ignore_missing};
@@ -30,7 +30,7 @@ use super::{Unavailable, load_error, map_error, rejection_error};
 /// An attached program. Dropping it leaves the program attached; [`Lookup::remove`] unpins it.
 pub struct Lookup {
     table: HashMap<MapData, u64, u32>,
-    destinations: BTreeMap<Destination, Listener>,
+    destinations: SortedMap<Destination, Listener>,
     _link: PinnedLink,
 }
 
@@ -69,7 +69,7 @@ impl Lookup {
         pins: &Path,
         range: Ipv4Net,
         sockets: &[Sockets<'_>],
-        destinations: BTreeMap<Destination, Listener>,
+        destinations: SortedMap<Destination, Listener>,
     ) -> Result<Lookup, Unavailable> {
         // Mounts the BPF file system if necessary.
         Pins::open(pins)?;
@@ -102,7 +102,7 @@ impl Lookup {
     }
 
     /// Replaces the set of destinations. After an error, calling it again completes the change.
-    pub fn apply(&mut self, desired: &BTreeMap<Destination, Listener>) -> Result<(), MapError> {
+    pub fn apply(&mut self, desired: &SortedMap<Destination, Listener>) -> Result<(), MapError> {
         for (destination, listener) in desired {
             if self.destinations.get(destination) != Some(listener) {
                 self.table.insert(destination.key(), *listener as u32, 0)?;

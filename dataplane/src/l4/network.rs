@@ -1,6 +1,5 @@
 //! Reads the host's network configuration through rtnetlink and finds the veth device of a container.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
@@ -20,6 +19,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::RouteMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
+use orca_model::collections::{SortedMap, StableSort as _};
 
 use crate::netlink;
 
@@ -43,7 +43,7 @@ const INTERFACE_KINDS: [&str; 5] = ["bond", "macvlan", "team", "veth", "vlan"];
 /// The devices and addresses of this network namespace.
 #[derive(Debug, Clone, Default)]
 pub struct Network {
-    pub devices: BTreeMap<u32, Device>,
+    pub devices: SortedMap<u32, Device>,
     pub addresses: Vec<DeviceAddress>,
     /// The container networks of other nodes.
     pub tunneled_networks: Vec<IpNet>,
@@ -115,7 +115,7 @@ impl Network {
     }
 
     /// The Ethernet interfaces that have a global address, excluding bridges and tunnels.
-    pub fn interfaces(&self) -> BTreeMap<u32, &str> {
+    pub fn interfaces(&self) -> SortedMap<u32, &str> {
         let interfaces = self.addresses.iter().filter_map(|assigned| {
             let device =
                 self.devices.get(&assigned.device).filter(|device| assigned.is_primary && device.is_ethernet)?;
@@ -138,16 +138,16 @@ impl Network {
 
     /// The host's end of the veth pair for each address, or the reason why there is none. A packet is sent to each
     /// unresolved address to trigger address resolution.
-    pub fn find_veths(&self, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Result<u32, VethError>>> {
+    pub fn find_veths(&self, addresses: &[IpAddr]) -> io::Result<SortedMap<IpAddr, Result<u32, VethError>>> {
         if addresses.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(SortedMap::new());
         }
 
         let start = Instant::now();
         loop {
             let hosts = neighbours(AddressFamily::Unspec)?;
             let ports = neighbours(AddressFamily::Bridge)?;
-            let veths: BTreeMap<_, _> =
+            let veths: SortedMap<_, _> =
                 addresses.iter().map(|address| (*address, self.find_veth(*address, &hosts, &ports))).collect();
 
             let is_transient = |veth: &Result<u32, VethError>| veth.as_ref().is_err_and(|failure| failure.is_transient);
@@ -227,7 +227,7 @@ impl ProbeHost {
         known
             .retain(|entry| entry.device == device && resolved.contains(&entry.state) && !entry.mac_address.is_empty());
         // Recently confirmed neighbours are probed first.
-        known.sort_by_key(|entry| entry.state != NeighbourState::Reachable);
+        known.stable_sort_by_key(|entry| entry.state != NeighbourState::Reachable);
         known.truncate(PROBE_HOSTS_MAX);
 
         for neighbour in known {

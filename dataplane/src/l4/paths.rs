@@ -1,7 +1,8 @@
 //! Explains which path the clients of an exposed port take, and why it is not a faster one.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+
+use orca_model::collections::{SortedMap, SortedSet};
 
 use super::plan::NextHop;
 use super::{ExposedPortConfig, Hook, Node, Protocol, UnreachableBackend};
@@ -37,10 +38,10 @@ pub type RelayTarget = (Protocol, u16, IpAddr);
 #[derive(Debug)]
 pub struct Reachability<'a> {
     pub unreachable_backends: &'a [UnreachableBackend],
-    pub next_hops: &'a BTreeMap<IpAddr, NextHop>,
+    pub next_hops: &'a SortedMap<IpAddr, NextHop>,
     /// The nodes in the eBPF maps, and those among them that did not respond.
-    pub relayed: &'a BTreeSet<RelayTarget>,
-    pub unresponsive: &'a BTreeSet<RelayTarget>,
+    pub relayed: &'a SortedSet<RelayTarget>,
+    pub unresponsive: &'a SortedSet<RelayTarget>,
     /// The primary external device.
     pub primary: Option<(u32, &'a Hook)>,
 }
@@ -69,7 +70,7 @@ impl Reachability<'_> {
             }
         }
 
-        let mut devices = BTreeSet::new();
+        let mut devices = SortedSet::new();
         for node in exposed.nodes.iter().filter(|node| node.weight > 0 && (exposed.spread || !has_local)) {
             match self.relay_device(exposed, node) {
                 Ok(device) => drop(devices.insert(device)),
@@ -119,9 +120,9 @@ mod tests {
     #[test]
     fn each_path_reports_why_it_is_not_faster() {
         let address = IpAddr::from([192, 0, 2, 8]);
-        let next_hops = BTreeMap::from([(address, NextHop { device: 2, from: address, mtu: 1450, client_mtu: 1500 })]);
-        let relayed = BTreeSet::from([(Protocol::Tcp, 443, address)]);
-        let none = BTreeSet::new();
+        let next_hops = SortedMap::from([(address, NextHop { device: 2, from: address, mtu: 1450, client_mtu: 1500 })]);
+        let relayed = SortedSet::from([(Protocol::Tcp, 443, address)]);
+        let none = SortedSet::new();
         let hook = Hook { device: "eth0".to_owned(), is_xdp: true, tc: TcAttachment::Tcx, reason: String::new() };
         let state = Reachability {
             unreachable_backends: &[],

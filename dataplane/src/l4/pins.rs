@@ -20,6 +20,7 @@ use aya::programs::{
     CgroupAttachMode, CgroupSockAddr, LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode,
 };
 use aya::sys::SyscallError;
+use orca_model::collections::StableSort as _;
 use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
@@ -277,7 +278,7 @@ fn remove_directory(directory: &Path, remove_entry: impl Fn(&Path) -> io::Result
 
 fn list_links_first(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut entries = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    entries.sort_by_key(|entry| !entry.to_string_lossy().contains(LINK_SEPARATOR));
+    entries.stable_sort_by_key(|entry| !entry.to_string_lossy().contains(LINK_SEPARATOR));
     Ok(entries)
 }
 

@@ -1,7 +1,6 @@
 //! Computes the desired contents of the eBPF maps. [`plan`] is a pure function of their current contents, the ports to
 //! expose and the locations of the containers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use orca_ebpf::{
     ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, EXTERNAL_BLOCK_WORDS, Endpoint, Family, Frontend, LOCAL_MAX, Port,
     Protocol, SERVICES_MAX, Service, gcra,
 };
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 
 use super::network::Network;
 use super::{ApplyError, Backend, ExposedPortConfig, Node};
@@ -20,18 +20,18 @@ use super::{ApplyError, Backend, ExposedPortConfig, Node};
 /// The contents of the eBPF maps, excluding entries that the programs write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MapContents {
-    pub services: BTreeMap<Port, BalancedPort>,
-    pub backends: BTreeMap<Index, orca_ebpf::Backend>,
+    pub services: SortedMap<Port, BalancedPort>,
+    pub backends: SortedMap<Index, orca_ebpf::Backend>,
     /// The backends that accept no new clients.
-    pub draining: BTreeSet<Index>,
+    pub draining: SortedSet<Index>,
     /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
-    pub retired: BTreeSet<Index>,
+    pub retired: SortedSet<Index>,
     /// The frontend of each container: the node's address and port that most of its clients connect to.
-    pub default_frontends: BTreeMap<Endpoint, Frontend>,
+    pub default_frontends: SortedMap<Endpoint, Frontend>,
     /// The source networks in the allow lists of the ports.
-    pub allowed: BTreeSet<Prefix<Allowed>>,
+    pub allowed: SortedSet<Prefix<Allowed>>,
     /// The scope of each known network: `SCOPE_OWN_ADDRESS`, `SCOPE_CONTAINER_NETWORK` or `SCOPE_OTHER_NODE`.
-    pub scopes: BTreeMap<Prefix<Address>, u32>,
+    pub scopes: SortedMap<Prefix<Address>, u32>,
     /// The bitmap of the IPv4 /16 blocks that contain none of the `scopes`. Missing words are 0.
     pub external_blocks: Vec<u64>,
 }
@@ -56,7 +56,7 @@ pub struct BalancedPort {
     /// The division of new clients between this node and others, if [`Service::SPREAD`] is set.
     pub shares: Option<Arc<Shares>>,
     /// The backends whose connections the ring preserves; empty after a restart.
-    pub live_backends: BTreeSet<Index>,
+    pub live_backends: SortedSet<Index>,
     /// The recipients of new flows. The kernel does not store them, so they are unknown after a restart.
     pub members: Option<Vec<RingMember>>,
 }
@@ -112,13 +112,13 @@ const SCOPE_OTHER_NODE: u32 = 3;
 #[derive(Debug, Default)]
 pub struct HostNetwork {
     /// The scope of each known network: `SCOPE_OWN_ADDRESS`, `SCOPE_CONTAINER_NETWORK` or `SCOPE_OTHER_NODE`.
-    pub scopes: BTreeMap<Prefix<Address>, u32>,
+    pub scopes: SortedMap<Prefix<Address>, u32>,
     /// The default frontend for clients, keyed by whether it is IPv6. The port is not set.
-    pub frontends: BTreeMap<bool, Frontend>,
+    pub frontends: SortedMap<bool, Frontend>,
     /// The host's ends of the containers' veth pairs.
-    pub veths: BTreeMap<IpAddr, u32>,
+    pub veths: SortedMap<IpAddr, u32>,
     /// Other nodes that the kernel can send clients to.
-    pub next_hops: BTreeMap<IpAddr, NextHop>,
+    pub next_hops: SortedMap<IpAddr, NextHop>,
 }
 
 /// The next hop to another node.
@@ -141,9 +141,9 @@ impl NextHop {
 
 impl HostNetwork {
     /// `external` are the devices on which client traffic arrives, the primary one first.
-    pub fn new(network: &Network, external: &[u32], veths: BTreeMap<IpAddr, u32>) -> HostNetwork {
-        let mut scopes = BTreeMap::new();
-        let mut frontends = BTreeMap::new();
+    pub fn new(network: &Network, external: &[u32], veths: SortedMap<IpAddr, u32>) -> HostNetwork {
+        let mut scopes = SortedMap::new();
+        let mut frontends = SortedMap::new();
         for assigned in &network.addresses {
             let address = assigned.network.addr();
             if address.is_loopback() {
@@ -175,11 +175,11 @@ impl HostNetwork {
             }
         }
 
-        HostNetwork { scopes, frontends, veths, next_hops: BTreeMap::new() }
+        HostNetwork { scopes, frontends, veths, next_hops: SortedMap::new() }
     }
 
     /// `nodes` are the other nodes of the cluster; `next_hops` are the next hops to some of them.
-    pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, next_hops: BTreeMap<IpAddr, NextHop>) -> HostNetwork {
+    pub fn with_nodes(mut self, nodes: &SortedSet<IpAddr>, next_hops: SortedMap<IpAddr, NextHop>) -> HostNetwork {
         for node in nodes {
             self.scopes.entry(prefix(&IpNet::from(*node))).or_insert(SCOPE_OTHER_NODE);
         }
@@ -191,9 +191,9 @@ impl HostNetwork {
 #[derive(Debug, Default)]
 pub struct TrackedConnections {
     /// The backends with connections, by port and slot.
-    pub slots: BTreeSet<(Port, usize, Index)>,
+    pub slots: SortedSet<(Port, usize, Index)>,
     /// Ports with clients that are relayed to other nodes.
-    pub relayed: BTreeSet<Port>,
+    pub relayed: SortedSet<Port>,
 }
 
 /// Computes the desired map contents. Reading the tracked connections is slow, so they are optional: without them, every
@@ -219,7 +219,7 @@ pub fn plan(
         unused_indices(0..SERVICES_MAX, old.services.values().map(|balanced_port| balanced_port.service.index));
     let mut free_backends =
         unused_indices(1..BACKENDS_MAX, old.backends.keys().chain(&old.retired).map(|index| u32::from(*index)));
-    let known: BTreeMap<_, _> = old
+    let known: SortedMap<_, _> = old
         .backends
         .iter()
         .map(|(backend_index, entry)| ((entry.service, entry.id, entry.endpoint), *backend_index))
@@ -231,7 +231,7 @@ pub fn plan(
         let service_index = service_index.ok_or(ApplyError::TooManyPorts { max: SERVICES_MAX })?;
 
         let mut members = Vec::new();
-        let mut live_backends = BTreeSet::new();
+        let mut live_backends = SortedSet::new();
         // A backend keeps its index for as long as it stays in the maps.
         let mut assign_index = |id: u64, endpoint: Endpoint| {
             let known = known.get(&(service_index, id, endpoint)).copied();
@@ -274,7 +274,7 @@ pub fn plan(
         // A relayed UDP flow ends when its node is no longer a backend.
         let keeps_flows = had_nodes && exposed.protocol == Protocol::Udp;
 
-        let mut node_indices = BTreeMap::new();
+        let mut node_indices = SortedMap::new();
         if (!has_ready || exposed.spread || keeps_flows) && (is_local || relay_ports_left > 0) {
             for node in nodes(exposed, port) {
                 let Some(next_hop) =
@@ -313,7 +313,7 @@ pub fn plan(
         let is_spread = exposed.spread && !exposed.nodes.is_empty() && (is_local || has_nodes);
         let shares = is_spread.then(|| Arc::new(shares(local_weight, &exposed.nodes, &node_indices)));
 
-        members.sort();
+        members.stable_sort();
         let slots = ring(port, previous, &members, &live_backends, tracked);
 
         let flag = |is_set: bool, flag| if is_set { flag } else { 0 };
@@ -359,7 +359,7 @@ fn ring(
     port: Port,
     previous: Option<&BalancedPort>,
     members: &[RingMember],
-    live_backends: &BTreeSet<Index>,
+    live_backends: &SortedSet<Index>,
     tracked: Option<&TrackedConnections>,
 ) -> Ring {
     let unchanged = previous.filter(|previous| previous.members.as_deref() == Some(members));
@@ -399,9 +399,9 @@ fn ring(
 
 /// Divides new clients between the local containers and the nodes. `node_indices` has the backend index of each node
 /// that the kernel relays to.
-fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>) -> Shares {
+fn shares(local_weight: u32, nodes: &[Node], node_indices: &SortedMap<u64, Index>) -> Shares {
     // A node may be listed once for each IP version.
-    let weights: BTreeMap<u64, u16> = nodes.iter().map(|node| (node.id, node.weight)).collect();
+    let weights: SortedMap<u64, u16> = nodes.iter().map(|node| (node.id, node.weight)).collect();
     let mut recipients = vec![(spread::LOCAL, local_weight)];
     for (id, weight) in weights {
         recipients.push((node_indices.get(&id).copied().unwrap_or(spread::HOST), u32::from(weight)));
@@ -410,7 +410,7 @@ fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>
 }
 
 /// Computes [`MapContents::external_blocks`].
-fn external_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
+fn external_blocks(scopes: &SortedMap<Prefix<Address>, u32>) -> Vec<u64> {
     let mut words = vec![u64::MAX; EXTERNAL_BLOCK_WORDS as usize];
     for prefix in scopes.keys() {
         let IpAddr::V4(address) = to_ip(prefix.data) else { continue };
@@ -423,8 +423,8 @@ fn external_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
     words
 }
 
-fn by_port(exposed: &[ExposedPortConfig]) -> Result<BTreeMap<Port, &ExposedPortConfig>, ApplyError> {
-    let mut ports = BTreeMap::new();
+fn by_port(exposed: &[ExposedPortConfig]) -> Result<SortedMap<Port, &ExposedPortConfig>, ApplyError> {
+    let mut ports = SortedMap::new();
     for entry in exposed {
         for family in [Family::V4, Family::V6] {
             if ports.insert(Port::new(entry.port, entry.protocol, family), entry).is_some() {
@@ -453,10 +453,10 @@ fn nodes(exposed: &ExposedPortConfig, port: Port) -> impl Iterator<Item = &Node>
 /// clients of the default port are not tracked.
 fn default_frontends(
     old: &MapContents,
-    exposed: &BTreeMap<Port, &ExposedPortConfig>,
+    exposed: &SortedMap<Port, &ExposedPortConfig>,
     host: &HostNetwork,
-) -> BTreeMap<Endpoint, Frontend> {
-    let mut frontends = BTreeMap::new();
+) -> SortedMap<Endpoint, Frontend> {
+    let mut frontends = SortedMap::new();
 
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
@@ -473,7 +473,7 @@ fn default_frontends(
 
 /// The unused numbers in a range.
 fn unused_indices(range: Range<u32>, taken: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
-    let taken: BTreeSet<u32> = taken.collect();
+    let taken: SortedSet<u32> = taken.collect();
     range.filter(move |number| !taken.contains(number))
 }
 
@@ -506,10 +506,10 @@ fn prefix(network: &IpNet) -> Prefix<Address> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
     use orca_ebpf::{Frontend, Protocol, Service};
+    use orca_model::collections::SortedMap;
 
     use super::{HostNetwork, MapContents, NextHop, TrackedConnections, external_blocks, plan, prefix};
     use crate::l4::{Backend, ExposedPortConfig, Node};
@@ -538,9 +538,9 @@ mod tests {
     fn host_network(mtu: u32) -> HostNetwork {
         let next_hop = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
         HostNetwork {
-            frontends: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
-            veths: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
-            next_hops: BTreeMap::from([(NODE.into(), next_hop)]),
+            frontends: SortedMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
+            veths: SortedMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
+            next_hops: SortedMap::from([(NODE.into(), next_hop)]),
             ..HostNetwork::default()
         }
     }
@@ -579,7 +579,7 @@ mod tests {
     fn a_block_is_external_unless_it_overlaps_a_known_network() {
         let scopes = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
             .map(|network| (prefix(&network.parse::<ipnet::IpNet>().unwrap()), 2));
-        let words = external_blocks(&BTreeMap::from(scopes));
+        let words = external_blocks(&SortedMap::from(scopes));
         let is_external = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
         let blocks = [[10, 223], [10, 224], [10, 255], [11, 0], [192, 0], [192, 1]];
         assert_eq!(blocks.map(is_external), [true, false, false, true, false, true]);
@@ -589,7 +589,7 @@ mod tests {
     fn replan(contents: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
         let exposed = [exposed(backends)];
         let host = HostNetwork {
-            frontends: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
+            frontends: SortedMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
             veths: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
             ..HostNetwork::default()
         };
@@ -597,7 +597,7 @@ mod tests {
         let balanced_port =
             contents.services.values().find(|balanced_port| balanced_port.service.flags & Service::LOCAL != 0);
         let slots = balanced_port.map(|balanced_port| &balanced_port.slots[..]).unwrap_or_default();
-        let mut shares: BTreeMap<_, usize> = BTreeMap::new();
+        let mut shares: SortedMap<_, usize> = SortedMap::new();
         slots.iter().for_each(|slot| *shares.entry(slot.current()).or_default() += 1);
         (shares.into_values().collect(), slots.iter().filter(|slot| slot.is_moving()).count())
     }

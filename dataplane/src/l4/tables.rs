@@ -1,7 +1,7 @@
 //! Access to the eBPF maps from userspace. Reads them back after a restart, and writes a [plan](super::plan) in an
 //! order that never exposes a partial update to a packet.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use orca_ebpf::{
     Relay, SCOPE_PREFIXES_MAX, SERVICES_MAX, Service, TRACKED_MAX, TRANSIENT_MAX, UDP_FLOWS_MAX, UdpFlow, fragment,
     gcra, hash, relay,
 };
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use rustix::thread::{MembarrierCommand, membarrier};
 
 use super::plan::{BalancedPort, MapContents, Prefix, Ring};
@@ -55,7 +56,7 @@ pub struct Tables {
     shares: Array<MapData, Raw<Shares>>,
     passed_syns: Array<MapData, u32>,
     /// Replaced rings, which a running program may still read.
-    retired_rings: BTreeSet<u32>,
+    retired_rings: SortedSet<u32>,
 }
 
 impl fmt::Debug for Tables {
@@ -168,7 +169,7 @@ impl Tables {
             draining: map("DRAINING").try_into()?,
             shares: map("SHARES").try_into()?,
             passed_syns: map("PASSED_SYNS").try_into()?,
-            retired_rings: BTreeSet::new(),
+            retired_rings: SortedSet::new(),
         };
 
         // The map may be new, or the previous process may have exited during a change.
@@ -198,7 +199,7 @@ impl Tables {
                 _ => Some(Arc::new(self.shares.get(&service.index, 0)?.0)),
             };
             let slots = Ring::new(slots);
-            let live_backends = BTreeSet::new();
+            let live_backends = SortedSet::new();
             contents.services.insert(port, BalancedPort { service, slots, shares, live_backends, members: None });
         }
 
@@ -232,18 +233,18 @@ impl Tables {
     }
 
     /// The backends that own the tracked connections of each slot whose backend has changed.
-    pub fn tracked(&self) -> Result<BTreeSet<(Port, usize, Index)>, MapError> {
-        let mut tracked = BTreeSet::new();
+    pub fn tracked(&self) -> Result<SortedSet<(Port, usize, Index)>, MapError> {
+        let mut tracked = Vec::new();
         // The kernel restarts the iteration if an entry is deleted concurrently, so it must be bounded.
         for entry in self.tracked.iter().take(2 * TRACKED_MAX as usize) {
             let (Raw(flow), backend) = entry?;
-            tracked.insert((flow.port, slot_number(&flow), backend as Index));
+            tracked.push((flow.port, slot_number(&flow), backend as Index));
         }
-        Ok(tracked)
+        Ok(SortedSet::from_iter(tracked))
     }
 
     /// The ports with ongoing connections that are relayed to other nodes.
-    pub fn relayed(&self) -> Result<BTreeSet<Port>, MapError> {
+    pub fn relayed(&self) -> Result<SortedSet<Port>, MapError> {
         let tuples = self.relayed.keys().take(2 * RELAYED_MAX as usize);
         // Entries for replies contain a local port here, which is harmless.
         tuples.map(|tuple| Ok(tuple?.0.port)).collect()
@@ -256,7 +257,8 @@ impl Tables {
             return Ok(());
         }
 
-        let mut entries = BTreeMap::new();
+        #[expect(clippy::disallowed_types, reason = "it has an entry for each relayed connection")]
+        let mut entries = std::collections::BTreeMap::new();
         for entry in self.relayed.iter().take(2 * RELAYED_MAX as usize) {
             let (Raw(tuple), Raw(relay)) = entry?;
             entries.insert(tuple, relay);
@@ -265,7 +267,7 @@ impl Tables {
         // Read after the scan, so that no entry is newer.
         let now = now();
         let mut by_age: Vec<_> = entries.iter().map(|(tuple, relay)| (now.wrapping_sub(relay.seen), *tuple)).collect();
-        by_age.sort_unstable();
+        by_age.stable_sort();
 
         while entries.len() > keep
             && let Some((_, tuple)) = by_age.pop()
@@ -396,8 +398,8 @@ impl Tables {
     ///
     /// In a moving slot, a SYN from the same client port can replace an entry at any time, and [`remove_if`] may briefly remove
     /// the replacement. These entries therefore stay unless their indices are needed.
-    fn remove_retired_flows(&mut self, contents: &MapContents) -> Result<BTreeSet<Index>, MapError> {
-        let mut remaining = BTreeSet::new();
+    fn remove_retired_flows(&mut self, contents: &MapContents) -> Result<SortedSet<Index>, MapError> {
+        let mut remaining = SortedSet::new();
         let flows: Vec<_> = self.tracked.iter().take(2 * TRACKED_MAX as usize).collect::<Result<_, _>>()?;
         for (flow, backend) in flows.into_iter().filter(|(_, backend)| contents.retired.contains(&(*backend as Index)))
         {
@@ -414,13 +416,13 @@ impl Tables {
 
     /// Writes each ring to an unused location, then points the service at it.
     fn write_services(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
-        let used: BTreeSet<u32> = old.services.values().map(|balanced_port| balanced_port.service.ring).collect();
+        let used: SortedSet<u32> = old.services.values().map(|balanced_port| balanced_port.service.ring).collect();
         let mut free: VecDeque<u32> =
             (1..RINGS_MAX).filter(|ring| !used.contains(ring) && !self.retired_rings.contains(ring)).collect();
 
         // A ring must be freed before it is needed, so the ports that give one up come first.
         let mut ports: Vec<_> = new.services.iter_mut().collect();
-        ports.sort_by_key(|(_, balanced_port)| balanced_port.slots.has_backends);
+        ports.stable_sort_by_key(|(_, balanced_port)| balanced_port.slots.has_backends);
         for (port, balanced_port) in ports {
             let previous = old.services.get(port);
             if previous == Some(&*balanced_port) {
@@ -494,8 +496,8 @@ fn now() -> u32 {
 }
 
 /// The non-zero words of the bitmap of exposed ports.
-fn exposed_bitmap(contents: &MapContents) -> BTreeMap<u32, u64> {
-    let mut words = BTreeMap::new();
+fn exposed_bitmap(contents: &MapContents) -> SortedMap<u32, u64> {
+    let mut words = SortedMap::new();
     for port in contents.services.keys() {
         let (word, bit) = port.bit();
         *words.entry(word).or_default() |= bit;
@@ -505,8 +507,8 @@ fn exposed_bitmap(contents: &MapContents) -> BTreeMap<u32, u64> {
 
 /// Entries of a table that are new or different.
 fn changed<'a, K: Ord, V: PartialEq>(
-    old: &'a BTreeMap<K, V>,
-    new: &'a BTreeMap<K, V>,
+    old: &'a SortedMap<K, V>,
+    new: &'a SortedMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     new.iter().filter(|(key, value)| old.get(key) != Some(value))
 }

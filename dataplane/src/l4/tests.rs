@@ -2,7 +2,6 @@
 //! skipped. `guard` (XDP) and `limit` enforce the limits, `enter` forwards clients' packets, `guard_and_enter` does
 //! both, and `leave` rewrites replies.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,6 +10,7 @@ use aya::{Ebpf, EbpfLoader};
 use expect_test::expect;
 use ipnet::IpNet;
 use orca_ebpf::{Counts, Service};
+use orca_model::collections::{SortedMap, SortedSet};
 
 use super::network::{Device, DeviceAddress, Network};
 use super::plan::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
@@ -106,7 +106,7 @@ impl Harness {
         let device = self.device;
 
         let network = Network {
-            devices: BTreeMap::from([(device, ethernet_device("eth0")), (2, ethernet_device("br0"))]),
+            devices: SortedMap::from([(device, ethernet_device("eth0")), (2, ethernet_device("br0"))]),
             addresses: vec![
                 main_address(device, "192.0.2.1/24"),
                 main_address(device, "192.0.2.4/24"),
@@ -125,7 +125,8 @@ impl Harness {
             let from = if node.is_ipv4() { "192.0.2.1" } else { "2001:db8::1" };
             (node, NextHop { device, from: from.parse().unwrap(), mtu: self.node_mtu, client_mtu: 1500 })
         });
-        let host = HostNetwork::new(&network, &[device], veths).with_nodes(&BTreeSet::from(nodes), next_hops.collect());
+        let host =
+            HostNetwork::new(&network, &[device], veths).with_nodes(&SortedSet::from(nodes), next_hops.collect());
 
         let mut new = plan(&self.contents, exposed, &host, tracked).unwrap();
         self.tables.write(&self.contents, &mut new).unwrap();

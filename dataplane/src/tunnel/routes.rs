@@ -4,7 +4,6 @@
 //! which outlasts the peer and the device. Without that, packets would follow the default route unencrypted while
 //! either is missing. Blocks that no node has used are left alone, because other hosts may have addresses in them.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 
@@ -12,6 +11,7 @@ use ipnet::Ipv4Net;
 use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REPLACE, parse_u32};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use orca_model::collections::SortedSet;
 
 use super::Config;
 use crate::netlink;
@@ -32,7 +32,7 @@ fn reserve(block: Ipv4Net) -> io::Result<()> {
 }
 
 /// Adds the missing routes of this node's block and of these peers' blocks, and returns whether there were any.
-pub fn restore(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<bool> {
+pub fn restore(device: u32, config: &Config, blocks: &SortedSet<Ipv4Net>) -> io::Result<bool> {
     let mut was_missing = netlink::create_if_missing(unreachable_route(config.block))?;
     for block in blocks {
         was_missing |= netlink::create_if_missing(unreachable_route(*block))?;
@@ -62,7 +62,7 @@ pub fn release() -> io::Result<()> {
 }
 
 /// Routes exactly these blocks to the device.
-pub fn set_blocks(device: u32, config: &Config, blocks: &BTreeSet<Ipv4Net>) -> io::Result<()> {
+pub fn set_blocks(device: u32, config: &Config, blocks: &SortedSet<Ipv4Net>) -> io::Result<()> {
     for block in blocks {
         reserve(*block)?;
         netlink::execute(device_route(device, config, *block), NLM_F_CREATE | NLM_F_REPLACE)?;

@@ -6,13 +6,13 @@ mod qemu;
 mod relay;
 mod xdp_probe;
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::{fs, thread};
 
 use orca_dataplane::l4::{CALLS_TO_SETTLE, EbpfBalancer, ExposedPortConfig, PathKind, Protocol, Reason, XdpMode};
 use orca_ebpf::{COMPATIBLE_LAYOUT, LAYOUT};
+use orca_model::collections::SortedSet;
 
 use crate::topology::*;
 
@@ -24,7 +24,7 @@ fn clients_reach_every_container_and_keep_their_address() {
     topology.apply(&mut balancer, &exposed);
 
     for (node, client) in [(NODE, CLIENT), (NODE_V6, CLIENT_V6)] {
-        let mut reached = BTreeSet::new();
+        let mut reached = SortedSet::new();
         for _ in 0..32 {
             let (name, observed_client) = topology.connect(client, node).read_greeting();
             assert_eq!(observed_client, client);

@@ -1,7 +1,6 @@
 //! Network namespaces: `client` - `node` with a bridge - containers `a` and `b`.
 //! They are removed when the [`Topology`] is dropped.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -12,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use orca_dataplane::l4::{Backend, Config, EbpfBalancer, ExposedPortConfig, Protocol, XdpMode};
+use orca_model::collections::SortedSet;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Socket, Type};
 
@@ -47,7 +47,7 @@ pub struct Topology {
     pub containers: Vec<Container>,
     pub config: Config,
     /// Addresses of other nodes.
-    pub nodes: BTreeSet<IpAddr>,
+    pub nodes: SortedSet<IpAddr>,
 }
 
 pub struct Container {
@@ -117,7 +117,7 @@ impl Topology {
             addresses: Vec::new(),
             xdp: XdpMode::Auto,
         };
-        Some(Topology { client, node, containers: containers.into(), config, nodes: BTreeSet::new() })
+        Some(Topology { client, node, containers: containers.into(), config, nodes: SortedSet::new() })
     }
 
     pub fn balancer(&self) -> EbpfBalancer {

@@ -3,7 +3,6 @@
 
 pub mod cluster;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -12,6 +11,7 @@ use std::process::Command;
 
 use cluster::{Container, Node, TUNNEL_PORT, exchange, peer, udp};
 use orca_dataplane::tunnel::{self, Config, DEVICE, Kind, Peer, Tunnel, Unavailable};
+use orca_model::collections::SortedSet;
 
 use crate::skip;
 use crate::topology::{self, Host, REFUSAL_TIME};
@@ -105,7 +105,7 @@ fn another_project_reaches_only_internal_endpoints() {
 
     let mut established = web[0].host.connect(server.address.into(), internal);
     established.read_greeting();
-    tunnels[1].set_internal(&BTreeSet::new()).unwrap();
+    tunnels[1].set_internal(&SortedSet::new()).unwrap();
     established.echo();
     assert_times_out(&web[0].host, server.address, internal);
 }
@@ -146,7 +146,7 @@ fn traffic_that_the_host_forwards_does_not_enter_the_tunnel() {
     let to = udp(&server.host, server.address, 53);
     exchange(&from, &to, 1);
     // Without its eBPF program, the container's packets take the host's routes.
-    nodes[0].host.run_in_namespace(|| tunnels[0].retain(&BTreeSet::new())).unwrap();
+    nodes[0].host.run_in_namespace(|| tunnels[0].retain(&SortedSet::new())).unwrap();
     send_forbidden(&from, &to);
     exchange(&udp(&nodes[0].host, nodes[0].address(), 0), &to, 1);
     nodes[0].attach(&mut tunnels[0], &client);

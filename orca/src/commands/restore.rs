@@ -1,6 +1,5 @@
 //! `snapshot restore`: creates a server from a snapshot of the cluster state.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -13,6 +12,7 @@ use orca_client::output::text::{Text, TextStyle};
 use orca_client::time;
 use orca_control::bootstrap::restore::{self as restoring, RestoreInput, RestoreSummary};
 use orca_model::backup::incarnation::RestoreKind;
+use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::id::ServiceName;
 use serde::Serialize;
@@ -31,8 +31,8 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         services_without_data: &'a [ServiceName],
         #[serde(rename = "without_module")]
         services_without_module: &'a [ServiceName],
-        local_images: &'a BTreeSet<String>,
-        images_without_backup: &'a BTreeSet<String>,
+        local_images: &'a SortedSet<String>,
+        images_without_backup: &'a SortedSet<String>,
     }
 
     let SnapshotRestoreArgs { file, recovery_file, rehearsal, server } = args;

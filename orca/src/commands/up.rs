@@ -1,7 +1,6 @@
 //! `up`: starts a server in the foreground unless one is running on the data directory, deploys the project, prints its
 //! URLs, and follows the status until Ctrl-C. It ignores the current context; `--context` selects another cluster.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
@@ -21,6 +20,7 @@ use orca_client::output::{Output, status as display};
 use orca_client::session::Session;
 use orca_client::{files, time};
 use orca_control::Layout;
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::id::ServiceName;
 use orca_model::secret::SecretName;
@@ -183,7 +183,7 @@ async fn deploy_project(
         generate_secrets(session, output, &mut project_files).await?;
     }
 
-    let names: BTreeSet<ServiceName> = project_files
+    let names: SortedSet<ServiceName> = project_files
         .projects
         .iter()
         .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
@@ -201,7 +201,7 @@ async fn deploy_project(
     }
 }
 
-async fn urls(session: &Session, names: &BTreeSet<ServiceName>) -> Result<Urls, Failure> {
+async fn urls(session: &Session, names: &SortedSet<ServiceName>) -> Result<Urls, Failure> {
     // A node's proxy ports are known once it has sent a report.
     let nodes = deploy::wait_for_node_reports(session, FIRST_REPORT_TIMEOUT).await?;
     let services = session.status(None).await?.services.into_iter().filter(|service| names.contains(&service.name));
@@ -213,7 +213,7 @@ async fn urls(session: &Session, names: &BTreeSet<ServiceName>) -> Result<Urls, 
 async fn generate_secrets(session: &Session, output: &Output, project_files: &mut ProjectFiles) -> Result<(), Failure> {
     let Some(failure) = deploy::plan_failure(session, project_files).await? else { return Ok(()) };
 
-    let mut names = BTreeSet::new();
+    let mut names = SortedSet::new();
     let mut only_needs_random_secrets = !failure.conflicts.is_empty();
     for refusal in &failure.conflicts {
         let Refusal::SecretsMissing { missing } = refusal else {

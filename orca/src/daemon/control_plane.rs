@@ -79,7 +79,7 @@ impl ControlPlaneHandle {
             identity,
             local_address,
             bootstrap_info,
-            control: tokio::spawn(supervisor.supervise(opened)),
+            control: orca_task::spawn(supervisor.supervise(opened)),
         })
     }
 
@@ -92,7 +92,7 @@ impl ControlPlaneHandle {
         state.send_replace(ControlPlaneState::Open);
 
         let stopped = stop.clone().cancelled_owned();
-        let control = tokio::spawn(async move {
+        let control = orca_task::spawn(async move {
             stopped.await;
             Ok(())
         });

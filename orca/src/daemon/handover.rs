@@ -313,7 +313,7 @@ impl Predecessor {
         let (mut reader, writer) = into_async(stream.await?)?.into_split();
         // Read these before this process reports any counters: a decrease would be interpreted as lost counts.
         let (sender, reports) = watch::channel(timeout(STEP_TIMEOUT, read_report(&mut reader)).await??);
-        tokio::spawn(follow_reports(reader, sender));
+        orca_task::spawn(follow_reports(reader, sender));
         Ok((PredecessorConnection(writer), reports))
     }
 }
@@ -383,7 +383,7 @@ fn into_async(stream: UnixStream) -> io::Result<tokio::net::UnixStream> {
 }
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    orca_task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

@@ -135,7 +135,7 @@ pub async fn reload_periodically(data_dir: PathBuf) {
         tokio::time::sleep(RELOAD_INTERVAL).await;
 
         let data_dir = data_dir.clone();
-        if let Ok(Err(failure)) = tokio::task::spawn_blocking(move || reload(&data_dir)).await {
+        if let Ok(Err(failure)) = orca_task::spawn_blocking(move || reload(&data_dir)).await {
             error!(error = failure.message, causes = ?failure.causes, "cannot reload the firewall rules of the rehearsal");
         }
     }

@@ -65,7 +65,7 @@ pub async fn trim_periodically() {
                 }
             };
             // A trim walks all free memory, so it must not block a runtime thread.
-            if tokio::task::spawn_blocking(release).await.is_err() {
+            if orca_task::spawn_blocking(release).await.is_err() {
                 return;
             }
             let after = resident_bytes().unwrap_or(before);

@@ -100,7 +100,7 @@ impl Drain<'_> {
         tokio::join!(dataplane.end_keep_alive(), leave_cluster);
         self.wait_for_slow_requests(deadline).await;
 
-        tokio::spawn(dataplane.clone().shutdown(Duration::MAX));
+        orca_task::spawn(dataplane.clone().shutdown(Duration::MAX));
         let listeners_closed_at = Instant::now();
         // The order of the checks matters: the request of a connection that has closed has already been counted.
         let has_clients = || {

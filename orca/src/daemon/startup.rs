@@ -63,7 +63,7 @@ impl Server {
         let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
         if isolation::is_isolated(&data_dir) {
             isolation::enter(&data_dir)?;
-            tokio::spawn(isolation::reload_periodically(data_dir.clone()));
+            orca_task::spawn(isolation::reload_periodically(data_dir.clone()));
         }
 
         let is_witness = data_dir::is_witness(&data_dir);
@@ -158,7 +158,7 @@ impl Server {
             connections: ConnectionStore { store: systemd::descriptor_store(), inherited },
         };
         // Runs for the lifetime of the process and needs no shutdown.
-        tokio::spawn(memory::trim_periodically());
+        orca_task::spawn(memory::trim_periodically());
 
         let start_agent = async {
             let (connection, predecessor_counters) = match predecessor {
@@ -208,7 +208,7 @@ impl Server {
 
         // This must not happen earlier: the stored sockets of a successor that failed would take the traffic from its
         // predecessor.
-        tokio::spawn(listeners::store_discovery_sockets(socket_updates));
+        orca_task::spawn(listeners::store_discovery_sockets(socket_updates));
         // In a handover, the address is written only after the predecessor has been released.
         if let Some(address) = control_address {
             data_dir::write_address(&data_dir, address);

@@ -101,7 +101,7 @@ impl Server {
             systemd::disable_notifications();
             forwarded_connections.hand_over();
             // The reports run in a separate task, so that they continue while a signal stops this process.
-            reporter = connection.map(|connection| tokio::spawn(report_counters(connection, state)));
+            reporter = connection.map(|connection| orca_task::spawn(report_counters(connection, state)));
 
             let forwarding = async {
                 sleep(RESOLVER_OVERLAP).await;

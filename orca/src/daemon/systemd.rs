@@ -60,7 +60,7 @@ pub fn notify_ready() {
 
     let mut ticks = interval(Duration::from_micros(timeout_micros) / 3);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         loop {
             ticks.tick().await;
             notify("WATCHDOG=1");

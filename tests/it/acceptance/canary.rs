@@ -1,8 +1,8 @@
 //! The last part of the acceptance test: a canary outlasts the loss of the old replica's node.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use orca_model::collections::SortedMap;
 use orca_test_bed::MachinePart;
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ impl Shop {
     }
 
     /// The node of each revision's ready replica, if this server reports a canary that waits for its promotion.
-    fn canary_nodes(&self, server: u8) -> Option<BTreeMap<u64, u8>> {
+    fn canary_nodes(&self, server: u8) -> Option<SortedMap<u64, u8>> {
         // There is no status during an election.
         let status =
             Some(self.machines.orca(server, &["status", SERVICE, "--json"])).filter(|output| output.code == 0)?.json();

@@ -1,6 +1,5 @@
 //! The clients of the acceptance test. Each request has its own connection and is sent once.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -8,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedSet;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -31,9 +31,9 @@ pub struct Clients {
 #[derive(Debug, Clone, Default)]
 pub struct Results {
     /// The numbers of the requests that got a 200 response.
-    pub acknowledged: BTreeSet<u64>,
+    pub acknowledged: SortedSet<u64>,
     /// The distinct bodies of those responses.
-    pub bodies: BTreeSet<String>,
+    pub bodies: SortedSet<String>,
     pub failures: Vec<String>,
     pub slowest: Duration,
 }
@@ -76,7 +76,8 @@ impl Clients {
         let before = self.results().acknowledged;
         wait_until(&format!("responses through every node after {step}"), WAIT_TIMEOUT, || {
             let Results { acknowledged, failures, .. } = self.results();
-            let clients: BTreeSet<u64> = acknowledged.difference(&before).map(|number| number / REQUESTS_MAX).collect();
+            let clients: SortedSet<u64> =
+                acknowledged.difference(&before).map(|number| number / REQUESTS_MAX).collect();
             clients.len() == self.threads.len() || !failures.is_empty()
         });
         let results = self.results();

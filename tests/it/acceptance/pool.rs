@@ -1,8 +1,9 @@
 //! The application's pooled database connections survive restarts and crashes of Orca on every node.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+
+use orca_model::collections::{SortedMap, SortedSet};
 
 use super::clients::{Clients, Request};
 use super::{NODES, Shop};
@@ -16,7 +17,7 @@ const ESTABLISHED_CONDITION: &str = "backend_start < now() - interval '2 seconds
 const ORDERS_PER_CRASH: u64 = 2_000_000;
 
 /// The client address of each PostgreSQL backend, by process id.
-pub(super) type Backends = BTreeMap<u32, Ipv4Addr>;
+pub(super) type Backends = SortedMap<u32, Ipv4Addr>;
 
 impl Shop {
     /// The connections to the database, once every replica of the application has one and Orca forwards at least one.
@@ -26,7 +27,7 @@ impl Shop {
             wait_for("a database connection from every replica, and a forwarded one", WAIT_TIMEOUT, || {
                 let backends = self.backends(ESTABLISHED_CONDITION);
                 // Each node has one replica and a /16 block. Orca connects from the first address of a subnet in that block.
-                let nodes: BTreeSet<u8> = backends.values().map(|client| client.octets()[1]).collect();
+                let nodes: SortedSet<u8> = backends.values().map(|client| client.octets()[1]).collect();
                 let has_forwarded = backends.values().any(|client| client.octets()[3] == 1);
                 (nodes.len() == NODES.len() && has_forwarded).then_some(backends)
             });
@@ -67,7 +68,7 @@ impl Shop {
         }
 
         let stored = self.rows();
-        assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", acknowledged.difference(&stored));
+        assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", &acknowledged - &stored);
     }
 
     fn backends(&self, condition: &str) -> Backends {

@@ -1,7 +1,7 @@
 //! Checks that every rule of the diagnosis has a case in `cargo xtask long advice`, or a reason why it has none. The
 //! rules are the codes of diagnoses, the kinds of log errors, and the patterns of log lines.
 
-use std::collections::BTreeSet;
+use orca_model::collections::SortedSet;
 
 use super::cases::Case;
 
@@ -157,8 +157,8 @@ pub fn check(cases: &[Case]) {
     assert!(obsolete.is_empty(), "these rules have a case, or do not exist: {obsolete:?}");
 }
 
-fn rules_without_case(cases: &[Case]) -> BTreeSet<&'static str> {
-    let mut rules: BTreeSet<&str> = orca_diagnose::rule_causes().collect();
+fn rules_without_case(cases: &[Case]) -> SortedSet<&'static str> {
+    let mut rules: SortedSet<&str> = orca_diagnose::rule_causes().collect();
     rules.extend(variants(CODES, "pub enum Code {"));
     rules.extend(variants(LINE_ERRORS, "pub enum LineError {"));
 

@@ -1,10 +1,11 @@
 //! Listeners that stand for the network outside a rehearsal: on the test's own side of the switch, and a local resolver.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+
+use orca_model::collections::SortedMap;
 
 use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
 
@@ -52,8 +53,8 @@ pub fn start_local_resolver(machines: &Cluster, machine: u8) {
 
 /// The modification times of a directory and of everything in it. Those of the directories also reveal a file that existed
 /// only briefly, such as a lock.
-pub fn modification_times(path: &Path) -> BTreeMap<PathBuf, SystemTime> {
-    let mut times = BTreeMap::from([(path.to_owned(), fs::metadata(path).unwrap().modified().unwrap())]);
+pub fn modification_times(path: &Path) -> SortedMap<PathBuf, SystemTime> {
+    let mut times = SortedMap::from([(path.to_owned(), fs::metadata(path).unwrap().modified().unwrap())]);
     for entry in fs::read_dir(path).into_iter().flatten() {
         times.extend(modification_times(&entry.unwrap().path()));
     }

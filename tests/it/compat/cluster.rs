@@ -3,10 +3,10 @@
 //! The directories are moved to new paths and addresses. The clock of every process is set to shortly after they were
 //! written, so certificates, tokens and previews have the same age in every run.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::time::SystemTime;
 
+use orca_model::collections::SortedSet;
 use orca_model::version::ClusterVersion;
 use serde_json::{Map, Value, json};
 
@@ -122,7 +122,7 @@ fn check_values(release: Release, node: &Node, name: &str) {
 
 /// Requires the commands in `NAME.commands` to have the exit codes, fields and types in `NAME.txt`.
 fn check_shapes(release: Release, node: &Node, name: &str) {
-    let mut lines = BTreeSet::new();
+    let mut lines = SortedSet::new();
     for (line, code, value) in run_commands(release, node, &format!("{name}.commands")) {
         lines.insert(format!("{line}: exits {code}"));
         walk("", &value, &VOLATILE_KEYS, &mut |path, value| {
@@ -144,8 +144,8 @@ fn check_shapes(release: Release, node: &Node, name: &str) {
 }
 
 /// The type of each metric, and the labels of those that have samples.
-fn metrics(node: &Node) -> BTreeSet<String> {
-    let mut lines = BTreeSet::new();
+fn metrics(node: &Node) -> SortedSet<String> {
+    let mut lines = SortedSet::new();
     for line in node.api("GET", "/metrics", "").body.lines() {
         if let Some(declaration) = line.strip_prefix("# TYPE ") {
             lines.insert(declaration.to_owned());

@@ -1,7 +1,6 @@
 //! Comparisons that allow additions.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -71,7 +70,7 @@ pub fn walk(path: &str, value: &Value, opaque: &[&str], visit: &mut impl FnMut(&
 
 #[track_caller]
 pub fn assert_no_losses(source: &str, losses: impl IntoIterator<Item = String>) {
-    let losses: BTreeSet<String> = losses.into_iter().collect();
+    let losses: SortedSet<String> = losses.into_iter().collect();
     let shown: Vec<&str> = losses.iter().take(LOSSES_SHOWN_MAX).map(String::as_str).collect();
     assert!(
         losses.is_empty(),

@@ -1,7 +1,6 @@
 //! The command line and HTTP API of a release.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use super::compare::walk;
@@ -9,7 +8,7 @@ use super::release::RECORDED_RELEASES;
 use crate::support::{Node, NodeSetup};
 
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
-fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
+fn read_help(node: &Node, command: &[&str], lines: &mut SortedSet<String>) {
     let name = [&["orca"], command].concat().join(" ");
     let help = node.orca(&[command, &["--help"]].concat()).assert_success().stdout;
     lines.insert(name.clone());
@@ -71,7 +70,7 @@ fn annotation<'a>(item: &'a str, label: &str) -> Option<&'a str> {
 
 #[test]
 fn every_released_command_and_flag_exists() {
-    let mut lines = BTreeSet::new();
+    let mut lines = SortedSet::new();
     read_help(&Node::prepare(NodeSetup::default()), &[], &mut lines);
     for release in RECORDED_RELEASES {
         release.check_lines("command-line.txt", &lines);
@@ -81,7 +80,7 @@ fn every_released_command_and_flag_exists() {
 #[test]
 fn the_openapi_document_has_every_released_route_and_field() {
     let document = Node::start().api("GET", "/api/v1/openapi.json", "").json();
-    let mut lines = BTreeSet::new();
+    let mut lines = SortedSet::new();
     for part in ["paths", "components"] {
         walk(part, &document[part], &[], &mut |path, value| {
             let is_prose = value.is_string() && (path.ends_with(".description") || path.ends_with(".summary"));

@@ -1,10 +1,10 @@
 //! The fixtures of one release.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use super::compare::{assert_no_losses, losses};
@@ -76,10 +76,10 @@ impl Release {
     /// Requires every line of the fixture file to be in `current`. Recording again keeps only the lines that both runs
     /// produced, which removes those that depend on timing.
     #[track_caller]
-    pub fn check_lines(self, file: &str, current: &BTreeSet<String>) {
+    pub fn check_lines(self, file: &str, current: &SortedSet<String>) {
         if self.is_recording() {
             let earlier = self.path(file).exists().then(|| self.read(file));
-            let earlier: Option<BTreeSet<&str>> = earlier.as_ref().map(|text| text.lines().collect());
+            let earlier: Option<SortedSet<&str>> = earlier.as_ref().map(|text| text.lines().collect());
             let is_kept = |line: &&String| earlier.as_ref().is_none_or(|earlier| earlier.contains(line.as_str()));
             self.write(file, &current.iter().filter(is_kept).map(|line| format!("{line}\n")).collect::<String>());
         }

@@ -6,8 +6,8 @@
 //! `untagged`) take their values from `fixtures/compat/sample-values.json`.
 
 use std::any::type_name;
-use std::collections::{BTreeMap, BTreeSet};
 
+use orca_model::collections::{SortedMap, SortedSet};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, EnumAccess, IntoDeserializer as _, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
@@ -30,11 +30,11 @@ type ChoicePoint = (&'static str, &'static str, &'static str);
 pub struct Sampler {
     fill: Fill,
     /// Valid values by type name.
-    values: BTreeMap<String, Vec<Value>>,
+    values: SortedMap<String, Vec<Value>>,
     /// For each choice point, the number of alternatives that were not chosen yet.
-    unchosen_counts: BTreeMap<ChoicePoint, usize>,
+    unchosen_counts: SortedMap<ChoicePoint, usize>,
     /// The choice points that were reached through each alternative.
-    reachable_choice_points: BTreeMap<(ChoicePoint, usize), BTreeSet<ChoicePoint>>,
+    reachable_choice_points: SortedMap<(ChoicePoint, usize), SortedSet<ChoicePoint>>,
     /// The choices that enclose the current value.
     stack: Vec<(ChoicePoint, usize)>,
     /// Whether the current sample contains a new alternative.
@@ -46,12 +46,12 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    pub fn new(fill: Fill, values: BTreeMap<String, Vec<Value>>) -> Sampler {
+    pub fn new(fill: Fill, values: SortedMap<String, Vec<Value>>) -> Sampler {
         Sampler {
             fill,
             values,
-            unchosen_counts: BTreeMap::new(),
-            reachable_choice_points: BTreeMap::new(),
+            unchosen_counts: SortedMap::new(),
+            reachable_choice_points: SortedMap::new(),
             stack: Vec::new(),
             is_new: false,
             field: ("", ""),

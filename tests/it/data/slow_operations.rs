@@ -1,7 +1,6 @@
 //! The operations that only `cargo xtask long data` applies.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_test_bed::MachinePart;
 use rand::Rng as _;
 
@@ -74,13 +73,13 @@ impl Run {
 
         let directory = ["data", "index", "snapshots"][self.rng.random_range(0..3_usize)];
         let file = self.flip_bit(directory);
-        let earlier: BTreeSet<String> = self.backups.keys().cloned().collect();
+        let earlier: SortedSet<String> = self.backups.keys().cloned().collect();
         self.orca(&["backup", "drill"]);
         let created = self.back_up(|run| require_success(run.orca(&["backup", "create"])));
 
         let repaired = self.orca(&["backup", "repair"]);
         let listed = self.listed_backups();
-        let lost: BTreeSet<String> = self.backups.keys().filter(|id| !listed.contains(*id)).cloned().collect();
+        let lost: SortedSet<String> = self.backups.keys().filter(|id| !listed.contains(*id)).cloned().collect();
         eprintln!("corrupted {file}, which cost {} of {} backups", lost.len(), self.backups.len());
         let is_loss_expected = match directory {
             "data" => lost.is_subset(&earlier),
@@ -97,7 +96,7 @@ impl Run {
     }
 
     /// The IDs of the backups of all volumes. The result of a drill may also name a backup that no longer exists.
-    fn listed_backups(&self) -> BTreeSet<String> {
+    fn listed_backups(&self) -> SortedSet<String> {
         let listed = self.json(&["backup", "list"]);
         let volumes = listed["volumes"].as_array().unwrap().iter();
         let snapshots = volumes.flat_map(|volume| volume["snapshots"].as_array().into_iter().flatten());

@@ -1,10 +1,10 @@
 //! The running application. Every command that changes it is followed by all checks.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
+use orca_model::collections::SortedMap;
 use orca_test_bed::Init;
 use rand::rngs::StdRng;
 
@@ -38,7 +38,7 @@ pub struct Shop {
     pub machines: Cluster,
     pub rng: StdRng,
     /// The configuration that `orca rollback` returns to, where that is known and still works.
-    pub rollback_targets: BTreeMap<Role, Service>,
+    pub rollback_targets: SortedMap<Role, Service>,
     /// The state of the application that clients must currently observe.
     serving: Project,
     last_number: u32,
@@ -84,7 +84,7 @@ impl Shop {
             traffic,
             machines,
             rng,
-            rollback_targets: BTreeMap::new(),
+            rollback_targets: SortedMap::new(),
             serving,
             last_number: 0,
             repository: OnceCell::new(),

@@ -1,9 +1,10 @@
 //! The background clients, and the checks of their requests and their acknowledged rows.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use orca_model::collections::{SortedMap, SortedSet};
 
 use super::project::Project;
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
@@ -51,13 +52,13 @@ pub struct Traffic {
     first_id: u64,
     clients: Vec<(Stream, Clients)>,
     /// The IDs of all finished periods.
-    acknowledged: BTreeMap<Stream, BTreeSet<u64>>,
+    acknowledged: SortedMap<Stream, SortedSet<u64>>,
 }
 
 impl Traffic {
     pub fn start(nodes: [Ipv4Addr; 3]) -> Traffic {
         let clients = STREAMS.map(|stream| (stream, stream.start(&nodes, 0))).into();
-        let acknowledged = STREAMS.map(|stream| (stream, BTreeSet::new())).into();
+        let acknowledged = STREAMS.map(|stream| (stream, SortedSet::new())).into();
 
         Traffic { nodes: nodes.into(), first_id: 0, clients, acknowledged }
     }
@@ -127,7 +128,7 @@ impl Traffic {
     fn missing_rows(&self, table: &Table) -> Result<usize, Violation> {
         let body = http(self.nodes[0], 80, "api.test", table.request)
             .map_err(|error| Violation(format!("`{}` failed: {:?}", table.request, error.to_string())))?;
-        let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
+        let stored: SortedSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
 
         Ok(self.acknowledged[&table.writer].difference(&stored).count())
     }

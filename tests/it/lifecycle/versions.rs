@@ -1,8 +1,9 @@
 //! Checks that clients receive the expected code, setting and secret from each service, and from the expected number of
 //! replicas. The first wrong response is a violation: a command that has exited gets no further time.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+
+use orca_model::collections::SortedSet;
 
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
 use super::project::{Project, Service};
@@ -62,7 +63,7 @@ impl Endpoint {
         // A connection by name prefers replicas on the caller's node, so nginx may not reach all of them.
         let replicas_min = if self.required_roles.contains(&Nginx) { 1 } else { service.replicas };
 
-        let mut replicas = BTreeSet::new();
+        let mut replicas = SortedSet::new();
         for (count, node) in (1..=REQUESTS_MAX).zip(nodes.iter().cycle()) {
             let path =
                 if replicas.len() < replicas_min { self.path_excluding(&replicas) } else { self.path.to_owned() };
@@ -88,7 +89,7 @@ impl Endpoint {
     }
 
     /// All idle workers receive a job and the fastest one responds, so the slowest would never be seen by chance.
-    fn path_excluding(&self, replicas: &BTreeSet<String>) -> String {
+    fn path_excluding(&self, replicas: &SortedSet<String>) -> String {
         let excluded = replicas.iter().filter(|_| self.role == Worker);
         excluded.fold(self.path.to_owned(), |path, replica| format!("{path}/{replica}"))
     }

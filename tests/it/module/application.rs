@@ -60,6 +60,7 @@ fn files_follow_deploys_and_rollbacks_and_survive_a_restart() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_rollout_and_a_handover_wait_for_background_work_and_a_termination_is_in_the_receipt() {
     let mut node = Node::start();
     let toml = |version: u32, deploy: &str| {

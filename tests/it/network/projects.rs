@@ -1,10 +1,10 @@
 //! Far more projects on one node than Docker's default address pools allow.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
+use orca_model::collections::SortedSet;
 use orca_model::network::overlay::CONTAINER_CIDR;
 
 use crate::support::Cluster;
@@ -36,7 +36,7 @@ fn one_node_runs_250_projects() {
     assert_eq!(ready.count(), PROJECTS);
 
     let listed = machine.run(1, &["docker", "ps", "--format", "{{.ID}} {{.Label \"orca.service\"}}"]).assert_success();
-    let mut subnets = BTreeSet::new();
+    let mut subnets = SortedSet::new();
     for number in 0..PROJECTS {
         let label = format!(" p{number}/web");
         let container = listed.stdout.lines().find_map(|line| line.strip_suffix(label.as_str())).unwrap();

@@ -1,8 +1,8 @@
 //! Autoscaling and bin-packing on three machines with the systemd unit.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_test_bed::Init;
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ fn a_tenfold_load_adds_replicas_within_30_seconds_and_their_removal_drops_no_req
     cluster.deploy(1, &services("1")).assert_success();
     let packed = status(&cluster, "it/packed");
     let nodes = packed["replicas"].as_array().unwrap().iter().map(|replica| replica["node_name"].as_str().unwrap());
-    assert_eq!(BTreeSet::from_iter(nodes).len(), 1, "{packed}");
+    assert_eq!(SortedSet::from_iter(nodes).len(), 1, "{packed}");
 
     let web = || status(&cluster, "it/web");
     let base = start_load(&cluster, 1, LOW_RATE);

@@ -1,12 +1,12 @@
 //! A log collector for tests. It accepts the JSON formats of OTLP/HTTP and Loki, and any other POST.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use orca_model::collections::SortedMap;
 use serde_json::Value;
 
 /// One record, from either protocol.
@@ -15,7 +15,7 @@ pub struct LogRecord {
     /// Nanoseconds since 1970.
     pub at: u64,
     pub text: String,
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
 }
 
 pub struct Collector {
@@ -170,7 +170,7 @@ fn parse_loki(body: &Value) -> Vec<LogRecord> {
     let mut records = Vec::new();
     for stream in body["streams"].as_array().into_iter().flatten() {
         let labels = stream["stream"].as_object().unwrap().iter();
-        let labels: BTreeMap<_, _> =
+        let labels: SortedMap<_, _> =
             labels.map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned())).collect();
         for value in stream["values"].as_array().unwrap() {
             let [at, text] = [0, 1].map(|index| value[index].as_str().expect("a text").to_owned());

@@ -3,9 +3,9 @@
 //! A fault takes time to be detected. After one server has reported it, every healthy verdict is a miss, meaning a
 //! wrong verdict. Misses are collected, so that one run shows all of them.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use super::cluster::Cluster;
@@ -97,7 +97,7 @@ impl DiagnosisChecker {
         self.poll(state, DETECTION_TIME_MAX, || {
             let mut definite = Vec::new();
             let mut transient = Vec::new();
-            let mut first_keys = BTreeSet::new();
+            let mut first_keys = SortedSet::new();
             let mut statuses = String::new();
             for server in servers {
                 let report = CommandOutputs::collect(cluster, *server);

@@ -7,7 +7,7 @@
 //! proxy's own count. Clients are well-behaved: they do not reuse a connection that the server has closed or announced it
 //! will close, and they close WebSockets with a close frame. They never retry.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use orca_model::collections::SortedMap;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -560,8 +561,8 @@ impl Tally {
     }
 
     /// The number of responses with each body, by its first line.
-    pub fn counts_by_body(&self) -> BTreeMap<&str, usize> {
-        let mut bodies = BTreeMap::new();
+    pub fn counts_by_body(&self) -> SortedMap<&str, usize> {
+        let mut bodies = SortedMap::new();
         for body in self.records.iter().filter_map(|record| record.body.as_deref()) {
             *bodies.entry(body).or_default() += 1;
         }
@@ -618,7 +619,7 @@ impl Record {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut outcomes: BTreeMap<(RequestKind, &Outcome), u64> = BTreeMap::new();
+        let mut outcomes: SortedMap<(RequestKind, &Outcome), u64> = SortedMap::new();
         for record in &self.records {
             *outcomes.entry((record.kind, &record.outcome)).or_default() += 1;
         }

@@ -4,13 +4,13 @@
 
 #![expect(clippy::print_stdout, reason = "a program that reports what it did")]
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use orca_model::collections::SortedSet;
 use orca_tests::sim::counts::Counts;
 use orca_tests::sim::postgres::rule::Rule;
 use orca_tests::sim::{self, World, autoscale, failover, floating, gpus, hang, links, operations, rollouts, standby};
@@ -104,7 +104,7 @@ fn main() -> ExitCode {
 /// Runs all seeds even if some fail, and prints the events of the first failure.
 fn run_failover(seeds: Range<u64>, removed_rule: Option<Rule>, print_trace: bool) -> ExitCode {
     let started = std::time::Instant::now();
-    let failed = Mutex::new(BTreeSet::new());
+    let failed = Mutex::new(SortedSet::new());
     let counts = run_seeds(seeds.clone(), |seed| {
         let outcome = failover::run_seed(seed, removed_rule);
         if outcome.violation.is_some() {

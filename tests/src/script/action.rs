@@ -1,7 +1,8 @@
 //! The scenario commands that advance time, inject faults or change the simulated machines. They print nothing.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
+
+use orca_model::collections::SortedSet;
 
 use super::{node, service, version};
 use crate::sim::{World, gpus};
@@ -39,7 +40,7 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
         }
         // The replicas whose probes time out from now on: `overload r1 r2`.
         "overload" => {
-            let replicas: BTreeSet<_> =
+            let replicas: SortedSet<_> =
                 arguments.split_whitespace().map(|id| id.parse().expect("overload r1")).collect();
             world.nodes.values_mut().for_each(|node| node.runtime.overloaded.clone_from(&replicas));
         }

@@ -1,12 +1,11 @@
 //! The scenario commands that test the advice of `orca why` for a lost volume, by executing the commands in it.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_requested_node, suitable_nodes};
 use orca_cluster::plan::backup::restore::plan;
 use orca_cluster::view::View;
 use orca_diagnose::why::why;
 use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
+use orca_model::collections::SortedMap;
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{NodeId, ServiceName};
@@ -69,7 +68,7 @@ fn with_view<T>(world: &World, inspect: impl FnOnce(View<'_>) -> T) -> T {
         state: &world.state,
         inventory: leader.inventory(),
         sent_versions: leader.sent_versions(),
-        recent_traffic: &BTreeMap::new(),
+        recent_traffic: &SortedMap::new(),
         now: world.now,
     })
 }
@@ -111,7 +110,7 @@ fn restore(world: &mut World, name: &ServiceName, requested: Option<NodeId>) {
     let target = target.expect("the restore accepts the node");
     let restore = plan(&world.state, name, Some(target)).expect("the restore can be planned");
 
-    let mut copies = BTreeMap::new();
+    let mut copies = SortedMap::new();
     for volume in &restore.required {
         let record = &world.state.volumes[volume];
         let location = Location::Docker(format!("restored-{}-{}", record.id.0, record.generation));

@@ -1,10 +1,9 @@
 //! The scenario commands that print part of the simulated state, and change nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::plan::version::explain;
 use orca_cluster::view::View;
 use orca_diagnose::status;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
@@ -92,7 +91,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let routes = tables.routes.iter().map(|(route, name)| {
                 let route = String::from(route.clone());
                 let upstream = &tables.services[name];
-                let revisions: BTreeSet<String> =
+                let revisions: SortedSet<String> =
                     upstream.backends.iter().map(|backend| backend.revision.to_string()).collect();
                 match revisions.is_empty() {
                     true => format!("{route} by {name}, {:?}", upstream.no_backend_reason),
@@ -106,7 +105,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
         // The user-visible state of a service, as a word or as a sentence.
         "state" | "why" => {
             let leader = world.leader.as_ref().expect("there is a leader");
-            let recent = BTreeMap::new();
+            let recent = SortedMap::new();
             let state = &*world.state;
             let inventory = leader.inventory();
             let sent = leader.sent_versions();
@@ -157,7 +156,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
         // How many containers of each image a service runs: `ok:1 x2, ok:2 x1`. Nodes that are cut off do not count.
         "images" => {
             let name = service(arguments, world);
-            let mut counts = BTreeMap::<&str, u32>::new();
+            let mut counts = SortedMap::<&str, u32>::new();
             let nodes = world.nodes.values().filter(|node| !node.cut_off);
             for container in nodes.flat_map(|node| node.runtime.containers.values()) {
                 if container.service == name

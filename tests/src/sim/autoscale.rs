@@ -4,9 +4,9 @@
 //!
 //! The simulator's invariants, which run after every event, check that every replica is drained before it stops.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::report::replica::ReplicaUsage;
 use orca_model::resource::{Cpu, Memory};
@@ -132,7 +132,7 @@ impl Run {
         let share = rate / backends.len() as u32;
         let cpu = Cpu(if self.has_cpu_limit() { (share * CPU_LIMIT.0 / 1_000).min(CPU_LIMIT.0) } else { share });
         let replica_usage = ReplicaUsage { memory: Memory(1 << 20), cpu };
-        let usage: BTreeMap<_, _> = backends.iter().map(|backend| (backend.replica, replica_usage)).collect();
+        let usage: SortedMap<_, _> = backends.iter().map(|backend| (backend.replica, replica_usage)).collect();
         for reconciler in self.world.nodes.values_mut().filter_map(|node| node.reconciler.as_mut()) {
             reconciler.handle_usage(usage.clone());
         }

@@ -55,8 +55,7 @@ pub mod run_at_most_once;
 pub mod safe_rebalance;
 pub mod user_intent;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::route::RouteKey;
 use orca_model::time::Timestamp;
@@ -65,19 +64,19 @@ use orca_model::time::Timestamp;
 #[derive(Debug, Default)]
 pub struct Tracker {
     /// When a proxy could last send a new request to each draining replica.
-    pub last_routed_at: BTreeMap<ReplicaId, Timestamp>,
+    pub last_routed_at: SortedMap<ReplicaId, Timestamp>,
     /// Draining replicas whose node was declared dead meanwhile. Their drain is not awaited.
-    pub drains_on_dead_nodes: BTreeSet<ReplicaId>,
+    pub drains_on_dead_nodes: SortedSet<ReplicaId>,
     /// Replicas that the leader stopped while no other replica of their service was ready.
-    pub stopped_without_replacement: BTreeSet<ReplicaId>,
+    pub stopped_without_replacement: SortedSet<ReplicaId>,
     /// When a node was last down or unreachable.
     pub last_outage: Timestamp,
     /// Which service had a ready replica for each route, according to the newest routing tables.
-    pub served_routes: BTreeMap<RouteKey, ServiceName>,
+    pub served_routes: SortedMap<RouteKey, ServiceName>,
     /// The second in which each node last acted, and its number of actions.
-    pub actions_this_second: BTreeMap<NodeId, (u64, usize)>,
+    pub actions_this_second: SortedMap<NodeId, (u64, usize)>,
     /// The replica that started each scheduled run, by service, schedule and due time.
-    pub runs: BTreeMap<(ServiceName, String, Timestamp), ReplicaId>,
+    pub runs: SortedMap<(ServiceName, String, Timestamp), ReplicaId>,
     /// The last term in which the leader acted.
     pub last_deciding_term: u64,
     pub data: data_safety::Tracker,

@@ -1,6 +1,5 @@
 //! Drives the leader's state machine: elections, proposals and the delivery of desired states.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use orca_cluster::leader::{Leader, LeaderAction};
 use orca_cluster::plan::rebalance;
 use orca_cluster::view::View;
 use orca_diagnose::why::explain_failure;
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::desired::DesiredStateDelta;
 use orca_model::event::Actor;
@@ -138,7 +138,7 @@ impl World {
     /// Calls `read` with the leader's view of the cluster. Returns `None` while there is no leader.
     pub fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> Option<T> {
         let leader = self.leader.as_ref()?;
-        let recent = BTreeMap::new();
+        let recent = SortedMap::new();
         let inventory = leader.inventory();
         let sent = leader.sent_versions();
         Some(read(View { state: &self.state, inventory, sent_versions: sent, recent_traffic: &recent, now: self.now }))

@@ -5,12 +5,12 @@
 
 mod effects;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_cluster::operation::transfers::abandoned_move;
 use orca_cluster::operation::{OperationPlanner, OperationRequest, StepOutcome, cancel, must_stop};
 use orca_model::backup::{BackupUpdate, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::event::Actor;
@@ -38,16 +38,16 @@ struct Driver {
     term: u64,
     unstored: Operations,
     /// The operations that the leader runs, with the outcome of a step that has ended but is not recorded yet.
-    running: BTreeMap<OperationId, Option<StepOutcome>>,
+    running: SortedMap<OperationId, Option<StepOutcome>>,
     /// The rows that the final copy of each move has read.
-    copied_rows: BTreeMap<OperationId, BTreeSet<u64>>,
+    copied_rows: SortedMap<OperationId, SortedSet<u64>>,
     last_id: u64,
     /// Whether steps can fail.
     has_failures: bool,
     /// The copies that were created and never completed.
-    incomplete_copies: BTreeSet<(NodeId, Location)>,
+    incomplete_copies: SortedSet<(NodeId, Location)>,
     /// The restores that have data staged on a node.
-    staged: BTreeSet<OperationId>,
+    staged: SortedSet<OperationId>,
 }
 
 /// Panics with the event trace if an invariant is violated.
@@ -215,7 +215,7 @@ fn random_request(world: &mut World, id: OperationId) -> OperationRequest {
     let other_node = *world.nodes.keys().find(|other| **other != node).expect("there are two nodes");
 
     let mut caller = Actor::Token { id: "t".to_owned(), name: "ops".to_owned() };
-    let mut volume_sets = vec![BTreeSet::from([volume.clone()])];
+    let mut volume_sets = vec![SortedSet::from([volume.clone()])];
     let kind = match world.rng.random_range(0..9) {
         0 => OperationKind::Backup { service: Some(service), includes_state: false, is_retry: false },
         1 => {
@@ -232,15 +232,15 @@ fn random_request(world: &mut World, id: OperationId) -> OperationRequest {
         7 => OperationKind::PreviewCopy { project: service.project, preview: "pr".parse().expect("a label") },
         _ => {
             let volume = new_volume(id);
-            volume_sets = vec![BTreeSet::from([volume.clone()])];
+            volume_sets = vec![SortedSet::from([volume.clone()])];
             OperationKind::Seed { volume }
         }
     };
     OperationRequest { kind, caller, volume_sets }
 }
 
-fn all_volume_sets() -> Vec<BTreeSet<VolumeName>> {
-    (0..SERVICE_COUNT).map(|index| BTreeSet::from([volume(&format!("app/data{index}"))])).collect()
+fn all_volume_sets() -> Vec<SortedSet<VolumeName>> {
+    (0..SERVICE_COUNT).map(|index| SortedSet::from([volume(&format!("app/data{index}"))])).collect()
 }
 
 /// The volume that a seed or a preview's copy creates.

@@ -1,10 +1,9 @@
 //! Simulated users who rename the database service and its volume. As on a server, their commands first pass the
 //! data-safety guard, which refuses those that could lose data.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::guard::{self, Hazard, Intent};
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Command, CommandResult};
@@ -98,7 +97,7 @@ fn edit_volume_name(world: &World) -> Option<Command> {
 /// A deploy of all existing services with their current specifications.
 fn redeploy_current_services(world: &World) -> PutServices {
     let present = world.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let services: BTreeMap<_, _> =
+    let services: SortedMap<_, _> =
         present.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect();
 
     PutServices::replacing_project(Project { name: label("app"), services })

@@ -8,12 +8,12 @@
 //! pull behaviour: `1-large` is slow, and `1-stalls` never completes. `migrates` is ready after 200 seconds, within the
 //! start period of its image.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent, Task};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
 use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -39,23 +39,23 @@ const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 0);
 
 #[derive(Debug, Default)]
 pub struct Runtime {
-    pub containers: BTreeMap<ReplicaId, Container>,
-    requests: BTreeMap<u64, Request>,
+    pub containers: SortedMap<ReplicaId, Container>,
+    requests: SortedMap<u64, Request>,
     requests_started: u64,
     /// Idle TCP connections from this node to each replica. Only the replica closes them, when it exits.
-    pub connections: BTreeMap<ReplicaId, u32>,
-    traffic: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
+    pub connections: SortedMap<ReplicaId, u32>,
+    traffic: SortedMap<ServiceName, Arc<ServiceTraffic>>,
     pub storage: Storage,
     /// Running containers are unaffected, but the engine accepts no requests.
     pub engine_down: bool,
     /// The replicas whose probes time out.
-    pub overloaded: BTreeSet<ReplicaId>,
+    pub overloaded: SortedSet<ReplicaId>,
     /// The one-off containers created on this node. Each is recorded before its creation.
-    created_one_offs: BTreeSet<ReplicaId>,
+    created_one_offs: SortedSet<ReplicaId>,
     /// The digest that each replica fetched last.
-    fetched: BTreeMap<ReplicaId, String>,
+    fetched: SortedMap<ReplicaId, String>,
     /// The number of actions on each replica, excluding probes.
-    pub action_counts: BTreeMap<ReplicaId, u64>,
+    pub action_counts: SortedMap<ReplicaId, u64>,
     /// The overlay network in the routing tables that were last applied.
     overlay: Option<Arc<Overlay>>,
 }
@@ -332,7 +332,7 @@ impl Runtime {
 
     /// The first unused address of the bridge. The gateway's address precedes those of the containers.
     fn free_host_octet(&self) -> u8 {
-        let used_hosts: BTreeSet<u8> = self.containers.values().filter_map(|container| container.host_octet).collect();
+        let used_hosts: SortedSet<u8> = self.containers.values().filter_map(|container| container.host_octet).collect();
         (2..=u8::MAX)
             .find(|host_octet| !used_hosts.contains(host_octet))
             .expect("a node has fewer containers than addresses")
@@ -370,8 +370,8 @@ impl Runtime {
         self.containers.get(&replica).is_some_and(|container| container.image.starts_with("errs"))
     }
 
-    pub fn in_flight(&self) -> BTreeMap<ReplicaId, InFlight> {
-        let mut in_flight: BTreeMap<ReplicaId, InFlight> = BTreeMap::new();
+    pub fn in_flight(&self) -> SortedMap<ReplicaId, InFlight> {
+        let mut in_flight: SortedMap<ReplicaId, InFlight> = SortedMap::new();
         for request in self.requests.values() {
             in_flight.entry(request.replica).or_default().requests += 1;
         }
@@ -384,7 +384,7 @@ impl Runtime {
         in_flight
     }
 
-    pub fn traffic(&self) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
+    pub fn traffic(&self) -> SortedMap<ServiceName, Arc<ServiceTraffic>> {
         self.traffic.clone()
     }
 

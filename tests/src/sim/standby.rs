@@ -1,10 +1,10 @@
 //! The simulator workload that runs a database with a standby under the whole leader and the reconcilers, with random
 //! faults, deploys, drains and commands. Each container runs a server of the [model](super::postgres).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::plan::standby::check_switchover;
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::desired::{DesiredState, Workload};
@@ -33,9 +33,9 @@ struct Run {
     service: ServiceName,
     database: Database,
     /// The container and the start that each server last ran in.
-    starts: BTreeMap<ServerId, (ReplicaId, u64)>,
+    starts: SortedMap<ServerId, (ReplicaId, u64)>,
     /// Each with the incarnation of its agent.
-    supervisors: BTreeMap<ReplicaId, (u64, Supervisor)>,
+    supervisors: SortedMap<ReplicaId, (u64, Supervisor)>,
     /// A node that is cut off from the leader also loses its replication link.
     cuts_replication: bool,
 }
@@ -47,8 +47,8 @@ pub fn run_seed(seed: u64) -> World {
     let mut run = Run {
         service: world.service("app/db"),
         database: Database::new(seed, world.now),
-        starts: BTreeMap::new(),
-        supervisors: BTreeMap::new(),
+        starts: SortedMap::new(),
+        supervisors: SortedMap::new(),
         cuts_replication: world.rng.random_bool(0.7),
         world,
     };

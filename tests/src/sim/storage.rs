@@ -2,9 +2,8 @@
 //!
 //! An image whose tag ends in `-volume` declares `VOLUME /data`. A host path that ends in `.sock` is a socket.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
@@ -20,15 +19,15 @@ const ANONYMOUS_PREFIX: &str = "anonymous-";
 #[derive(Debug, Default)]
 pub struct Storage {
     /// The rows in each volume and host directory.
-    directories: BTreeMap<Location, BTreeSet<u64>>,
-    labels: BTreeMap<Location, CopyLabel>,
+    directories: SortedMap<Location, SortedSet<u64>>,
+    labels: SortedMap<Location, CopyLabel>,
     /// The storage at [`DATA_PATH`] of each container that has any.
-    pub mounts: BTreeMap<ReplicaId, Location>,
+    pub mounts: SortedMap<ReplicaId, Location>,
     /// Anonymous volumes with data whose container was removed, and which the cluster state does not track yet.
     leftovers: Vec<Leftover>,
     anonymous_volume_count: u64,
     /// The volumes with rows that Orca has deleted since the last check of the invariants.
-    pub deleted: Vec<(Location, BTreeSet<u64>)>,
+    pub deleted: Vec<(Location, SortedSet<u64>)>,
     /// Anonymous volumes are deleted with their containers.
     pub deletes_anonymous: bool,
 }
@@ -197,25 +196,25 @@ impl Storage {
     }
 
     /// Creates a volume with these rows, or replaces its content.
-    pub fn create(&mut self, location: Location, rows: BTreeSet<u64>) {
+    pub fn create(&mut self, location: Location, rows: SortedSet<u64>) {
         self.directories.insert(location, rows);
     }
 
     /// The rows of a volume, if it exists.
-    pub fn read(&self, location: &Location) -> Option<&BTreeSet<u64>> {
+    pub fn read(&self, location: &Location) -> Option<&SortedSet<u64>> {
         self.directories.get(location)
     }
 
-    pub fn rows(&self, replica: ReplicaId) -> BTreeSet<u64> {
+    pub fn rows(&self, replica: ReplicaId) -> SortedSet<u64> {
         self.mounts.get(&replica).and_then(|location| self.directories.get(location)).cloned().unwrap_or_default()
     }
 
-    pub fn rows_at(&self, location: &Location) -> BTreeSet<u64> {
+    pub fn rows_at(&self, location: &Location) -> SortedSet<u64> {
         self.directories.get(location).cloned().unwrap_or_default()
     }
 
     /// Creates a volume with the rows of a backup.
-    pub fn restore(&mut self, location: Location, rows: BTreeSet<u64>) {
+    pub fn restore(&mut self, location: Location, rows: SortedSet<u64>) {
         self.directories.insert(location, rows);
     }
 
@@ -230,7 +229,7 @@ impl Storage {
     }
 
     fn is_empty(&self, location: &Location) -> bool {
-        self.directories.get(location).is_none_or(BTreeSet::is_empty)
+        self.directories.get(location).is_none_or(SortedSet::is_empty)
     }
 }
 

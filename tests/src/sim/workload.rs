@@ -1,10 +1,10 @@
 //! Simulated users who deploy, scale, restart, stop, roll back and remove services at random times.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use orca_config::toml;
 use orca_config::toml::SourceFile;
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
@@ -225,7 +225,7 @@ fn data_key_id() -> DataKeyId {
 /// A command that deploys one service of a project and leaves the others unchanged.
 pub fn put_service(name: &ServiceName, spec: Service) -> Command {
     deploy_command(
-        Project { name: name.project.clone(), services: BTreeMap::from([(name.service.clone(), spec)]) },
+        Project { name: name.project.clone(), services: SortedMap::from([(name.service.clone(), spec)]) },
         false,
         false,
     )

@@ -513,13 +513,14 @@ impl WasiHttpHooks for HttpClient {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use orca_model::collections::SortedSet;
 
     use super::*;
 
     #[test]
     fn a_list_entry_matches_only_its_host_and_port() {
-        let list = BTreeSet::from(["api.example.com", "*.example.org:8443"].map(str::to_owned));
+        let list = SortedSet::from(["api.example.com", "*.example.org:8443"].map(str::to_owned));
         for (url, listed) in [
             ("https://api.example.com/x", true),
             ("http://API.example.com./x", true),

@@ -4,12 +4,12 @@
 //! loopback listener instead, which passes it to the node's forwarder. The forwarder then treats it like a container's
 //! connection by name: it selects and drains replicas, holds the connection during a restart, and follows a failover.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
@@ -52,7 +52,7 @@ struct State {
     /// In the order of their addresses.
     services: Vec<ServiceName>,
     /// The name of each lookup of WASI 0.2, by its handle.
-    lookups: BTreeMap<u32, String>,
+    lookups: SortedMap<u32, String>,
     resolved: Vec<(IpAddr, String)>,
     /// The listeners that wait for a connection from this instance.
     listeners: Vec<SocketAddr>,

@@ -58,14 +58,14 @@ async fn a_socket_needs_a_listed_host_and_port_and_an_allowed_address() {
         let address = start_backend().await;
         let unlisted_port = start_backend().await.port();
         let listed = format!("localhost:{}", address.port());
-        let module = fixture.module(bytes, |config| config.limits.outbound = BTreeSet::from([listed.clone()])).await;
+        let module = fixture.module(bytes, |config| config.limits.outbound = SortedSet::from([listed.clone()])).await;
         let assert_refused = async |destination: &str, setting: &str| {
             assert_eq!(fetch(&module, &format!("/tcp?{destination}")).await.0, StatusCode::BAD_GATEWAY);
             fixture.wait_for_log_line(setting).await;
         };
 
         assert_refused(&listed, "`[policy] allow_outbound` in cluster.toml").await;
-        fixture.engine.allow_outbound(&BTreeSet::from([address.ip().into()]));
+        fixture.engine.allow_outbound(&SortedSet::from([address.ip().into()]));
         assert!(fetch(&module, &format!("/tcp?{listed}")).await.1.ends_with("12 ropes\n"));
 
         let other_port = format!("localhost:{unlisted_port}");

@@ -18,7 +18,7 @@ struct Allowlist {
     dev_dependencies: &'static [&'static str],
 }
 
-const ALLOWLISTS: [Allowlist; 26] = [
+const ALLOWLISTS: [Allowlist; 27] = [
     Allowlist { package: "orca-model", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-config", dependencies: &["orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-cluster", dependencies: &["orca-model"], dev_dependencies: &["orca-config"] },
@@ -30,9 +30,18 @@ const ALLOWLISTS: [Allowlist; 26] = [
     Allowlist { package: "orca-compose", dependencies: &["orca-config", "orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-source", dependencies: &["orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-files", dependencies: &[], dev_dependencies: &[] },
-    Allowlist { package: "orca-wire", dependencies: &["orca-files", "orca-model"], dev_dependencies: &[] },
-    Allowlist { package: "orca-logs", dependencies: &["orca-files", "orca-model", "orca-wire"], dev_dependencies: &[] },
-    Allowlist { package: "orca-transfer", dependencies: &["orca-model", "orca-wire"], dev_dependencies: &[] },
+    Allowlist { package: "orca-task", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "orca-wire", dependencies: &["orca-files", "orca-model", "orca-task"], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-logs",
+        dependencies: &["orca-files", "orca-model", "orca-task", "orca-wire"],
+        dev_dependencies: &[],
+    },
+    Allowlist {
+        package: "orca-transfer",
+        dependencies: &["orca-model", "orca-task", "orca-wire"],
+        dev_dependencies: &[],
+    },
     Allowlist { package: "orca-dataplane", dependencies: &["orca-ebpf", "orca-model"], dev_dependencies: &[] },
     Allowlist {
         package: "orca-wasm",
@@ -60,6 +69,7 @@ const ALLOWLISTS: [Allowlist; 26] = [
             "orca-model",
             "orca-outbound",
             "orca-source",
+            "orca-task",
             "orca-transfer",
             "orca-wire",
         ],
@@ -75,6 +85,7 @@ const ALLOWLISTS: [Allowlist; 26] = [
             "orca-logs",
             "orca-model",
             "orca-outbound",
+            "orca-task",
             "orca-transfer",
             "orca-wasm",
             "orca-wire",
@@ -93,6 +104,7 @@ const ALLOWLISTS: [Allowlist; 26] = [
             "orca-model",
             "orca-outbound",
             "orca-source",
+            "orca-task",
             "orca-transfer",
             "orca-tui",
             "orca-wire",
@@ -111,6 +123,7 @@ const ALLOWLISTS: [Allowlist; 26] = [
             "orca-diagnose",
             "orca-files",
             "orca-model",
+            "orca-task",
             "orca-wasm",
             "orca-wire",
         ],

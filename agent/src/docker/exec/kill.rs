@@ -3,9 +3,9 @@
 //! The container runtime makes the command a session leader. The session includes orphans and other process groups, such
 //! as the one that `timeout` creates. A child that has started its own session is found through its parent.
 
-use std::collections::BTreeSet;
 use std::fs;
 
+use orca_model::collections::SortedSet;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A process can fork between the scan and its signal, so the scan is repeated until it finds no new process.
@@ -25,7 +25,7 @@ pub(super) fn kill_session(leader: i64, container: &str) {
     }
 
     // The processes are stopped first. Killing a parent would hide a child that it has forked since the scan.
-    let mut stopped = BTreeSet::new();
+    let mut stopped = SortedSet::new();
     for _ in 0..SCANS_MAX {
         let members = session_members(&list_processes(), leader);
         if members.is_subset(&stopped) {
@@ -54,8 +54,8 @@ fn parse_stat(stat: &str) -> Option<Process> {
     Some(Process { pid, parent, session })
 }
 
-fn session_members(processes: &[Process], leader: i64) -> BTreeSet<i64> {
-    let mut members = BTreeSet::from([leader]);
+fn session_members(processes: &[Process], leader: i64) -> SortedSet<i64> {
+    let mut members = SortedSet::from([leader]);
     loop {
         let count = members.len();
         for process in processes {
@@ -90,7 +90,7 @@ mod tests {
         // The application, the command, an orphan, a grandchild, and a child with its own session.
         let processes = [(10, 5, 10), (20, 5, 20), (21, 10, 20), (3, 22, 22), (22, 20, 22)];
         let processes = processes.map(|(pid, parent, session)| Process { pid, parent, session });
-        assert_eq!(session_members(&processes, 20), BTreeSet::from([3, 20, 21, 22]));
+        assert_eq!(session_members(&processes, 20), SortedSet::from([3, 20, 21, 22]));
     }
 
     proptest! {

@@ -6,6 +6,7 @@ use bollard::models::ExecInspectResponse;
 use futures_util::StreamExt as _;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
+use orca_task::SpawnBoxed as _;
 use tokio::time::timeout;
 
 use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
@@ -84,7 +85,7 @@ impl Drop for KillOnDrop {
         if let Some(control) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(async move { kill_command(&control).await });
+            runtime.spawn_boxed(async move { kill_command(&control).await });
         }
     }
 }

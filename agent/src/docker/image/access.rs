@@ -3,12 +3,12 @@
 //! The records are tags of the image itself, so they hold for each of its names and are removed with it. An image that
 //! Orca added is restricted until it is recorded as shared, so an interruption never exposes a private image.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bollard::auth::DockerCredentials;
 use bollard::models::ImageInspect;
 use orca_model::build::{image_name_component, is_built_image, project_of_built_image};
+use orca_model::collections::SortedSet;
 use orca_model::desired::Container;
 use orca_model::id::Label;
 use orca_model::image_access::{ImageUser, MARKER_PREFIX, canonical_name, is_engine_reference, is_registry_name};
@@ -177,7 +177,7 @@ fn access_of(tags: &[String], cluster: &str) -> ImageAccess {
         return ImageAccess::Shared;
     }
 
-    let mut owners: BTreeSet<String> =
+    let mut owners: SortedSet<String> =
         tags.iter().filter_map(|tag| owner_in(tag, cluster)).map(str::to_owned).collect();
     if owners.is_empty() && has_operator_name(tags, cluster) {
         return ImageAccess::Shared;

@@ -2,12 +2,11 @@
 //! engine deletes an image with its last tag. Any other image only loses the tags of this cluster. These tags are
 //! called markers: they record how Orca obtained or uses an image.
 
-use std::collections::BTreeSet;
-
 use bollard::models::ImageSummary;
 use bollard::query_parameters::{CreateImageOptionsBuilder, ListContainersOptionsBuilder, RemoveImageOptions};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use orca_model::collections::SortedSet;
 use orca_model::image_access::MARKER_PREFIX;
 use orca_model::report::replica::Cause;
 use orca_wire::message::image::{Cleanup, NodeCleanup, RemovedImage};
@@ -43,7 +42,7 @@ impl Docker {
         let client = self.client()?;
         let options = ListContainersOptionsBuilder::default().all(true).build();
         let containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-        let mut keep: BTreeSet<String> = containers.into_iter().filter_map(|container| container.image_id).collect();
+        let mut keep: SortedSet<String> = containers.into_iter().filter_map(|container| container.image_id).collect();
         keep.extend(cleanup.keep.iter().flat_map(|kept| [kept.clone(), name_digest(kept)]));
 
         for image in self.list_images().await? {
@@ -102,7 +101,7 @@ impl Docker {
 
 /// [`None`] for an image that is needed or has no tag of this cluster. `keep` has IDs, digests, content IDs and the
 /// digests of names.
-fn plan_removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Option<Removal> {
+fn plan_removal(image: &ImageSummary, cluster: &str, keep: &SortedSet<String>) -> Option<Removal> {
     let (markers, mut names): (Vec<String>, Vec<String>) =
         image.repo_tags.iter().cloned().partition(|tag| is_marker(tag, cluster));
 
@@ -111,10 +110,10 @@ fn plan_removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) ->
         .iter()
         .chain(&image.repo_digests)
         .filter(|reference| reference.contains('@') && !reference.starts_with(MARKER_PREFIX));
-    let pinned: BTreeSet<String> = pinned.cloned().collect();
+    let pinned: SortedSet<String> = pinned.cloned().collect();
     names.retain(|name| !name.contains('@'));
 
-    let name_digests: BTreeSet<String> = names.iter().map(|name| name_digest(name)).collect();
+    let name_digests: SortedSet<String> = names.iter().map(|name| name_digest(name)).collect();
     let is_needed = keep.contains(&image.id)
         || !keep.is_disjoint(&name_digests)
         || !keep.is_disjoint(&marked_digests(image, cluster, Marker::Content))
@@ -145,7 +144,7 @@ fn plan_removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) ->
 }
 
 /// The digests in the image's tags of this kind.
-fn marked_digests(image: &ImageSummary, cluster: &str, marker: Marker) -> BTreeSet<String> {
+fn marked_digests(image: &ImageSummary, cluster: &str, marker: Marker) -> SortedSet<String> {
     image.repo_tags.iter().filter_map(|tag| marker.digest_in(cluster, tag)).collect()
 }
 
@@ -170,10 +169,10 @@ mod tests {
     #[test]
     fn the_record_of_an_owner_is_removed_only_with_its_image() {
         let owner = vec![super::super::access::owner_tag("one", &"shop".parse().unwrap(), "sha256:1")];
-        assert_eq!(plan_removal(&image(&owner, &["mine:1"]), "one", &BTreeSet::new()), None);
+        assert_eq!(plan_removal(&image(&owner, &["mine:1"]), "one", &SortedSet::new()), None);
 
         let expected = Removal::Image { names: Vec::new(), markers: owner.clone() };
-        assert_eq!(plan_removal(&image(&owner, &[]), "one", &BTreeSet::new()), Some(expected));
+        assert_eq!(plan_removal(&image(&owner, &[]), "one", &SortedSet::new()), Some(expected));
     }
 
     #[test]
@@ -181,7 +180,7 @@ mod tests {
         let marker = |marker: Marker, digest: &str| marker.reference("one", digest);
         let markers = vec![marker(Marker::Pulled, "sha256:1"), marker(Marker::Name, &name_digest("docker.io/web:1"))];
         let pulled = image(&markers, &["web:1"]);
-        let keep_none = BTreeSet::new();
+        let keep_none = SortedSet::new();
 
         let names = vec!["web:1".to_owned(), "web@sha256:2".to_owned()];
         assert_eq!(plan_removal(&pulled, "one", &keep_none), Some(Removal::Image { names, markers: markers.clone() }));

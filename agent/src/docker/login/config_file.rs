@@ -1,12 +1,12 @@
 //! Reads the logins that `docker login` stores in `config.json`. As in Docker's client, the helper for a host takes
 //! precedence over the default helper, and that over the credentials in the file.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_model::collections::SortedMap;
 use orca_model::report::login::LoginProblem;
 use orca_model::spec::registry::canonical_host;
 use serde::Deserialize;
@@ -20,9 +20,9 @@ use super::{Credentials, server_name};
 pub(super) struct ConfigFile {
     #[serde(skip)]
     path: String,
-    auths: Option<BTreeMap<String, AuthEntry>>,
+    auths: Option<SortedMap<String, AuthEntry>>,
     creds_store: Option<String>,
-    cred_helpers: Option<BTreeMap<String, String>>,
+    cred_helpers: Option<SortedMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -106,7 +106,7 @@ pub fn path() -> PathBuf {
 }
 
 /// Older clients wrote keys as URLs. Below the URL of Docker Hub, newer ones also keep tokens that are not logins.
-fn find_entry<'a, T>(entries: Option<&'a BTreeMap<String, T>>, host: &str) -> Option<&'a T> {
+fn find_entry<'a, T>(entries: Option<&'a SortedMap<String, T>>, host: &str) -> Option<&'a T> {
     let entries = entries?;
     entries
         .get(server_name(host))

@@ -1,12 +1,12 @@
 //! Notifies log readers of writes and rotations. One thread and one inotify instance serve the whole process: a user may have
 //! only 128 instances, and the thread opens new files promptly even when the async runtime is busy.
 
-use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use orca_model::collections::SortedMap;
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
@@ -19,12 +19,12 @@ const BUFFER_SIZE: usize = 2 << 20;
 /// Lets the kernel merge the events of a busy writer.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
-static WATCHER: Mutex<Watcher> = Mutex::new(Watcher { inotify: None, readers: BTreeMap::new() });
+static WATCHER: Mutex<Watcher> = Mutex::new(Watcher { inotify: None, readers: SortedMap::new() });
 
 struct Watcher {
     inotify: Option<Arc<OwnedFd>>,
     /// Keyed by watch descriptor. Readers of one container share it.
-    readers: BTreeMap<i32, Vec<Arc<Backlog>>>,
+    readers: SortedMap<i32, Vec<Arc<Backlog>>>,
 }
 
 /// Adds new log files to a reader's backlog of unread files, until it is dropped.
@@ -77,7 +77,7 @@ fn run(instance: &OwnedFd) {
     let mut events = inotify::Reader::new(instance, buffer.spare_capacity_mut());
 
     // The number of log files created in each directory that had events.
-    let mut created_files = BTreeMap::<i32, usize>::new();
+    let mut created_files = SortedMap::<i32, usize>::new();
     let mut has_overflowed = false;
     loop {
         match events.next() {
@@ -97,7 +97,7 @@ fn run(instance: &OwnedFd) {
     }
 }
 
-fn notify(created_files: &BTreeMap<i32, usize>, has_overflowed: bool) {
+fn notify(created_files: &SortedMap<i32, usize>, has_overflowed: bool) {
     let mut affected = Vec::new();
     for (descriptor, readers) in &WATCHER.lock().readers {
         let created_files = created_files.get(descriptor).copied();

@@ -1,6 +1,6 @@
 //! Docker volumes for restored data, and the temporary container that checks them or replays WAL on them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, VolumeCreateRequest};
@@ -10,6 +10,7 @@ use bollard::query_parameters::{
 };
 use futures_util::StreamExt as _;
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::drill::Check;
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
@@ -63,7 +64,7 @@ impl Docker {
     pub async fn run_restore_check(
         &self,
         check: &Check,
-        copies: &BTreeMap<VolumeName, Location>,
+        copies: &SortedMap<VolumeName, Location>,
         scratch: Option<(&str, &Location)>,
     ) -> Result<String, CheckError> {
         let volumes = check.mounts.iter().filter_map(|(path, volume)| Some((path.as_str(), copies.get(volume)?)));

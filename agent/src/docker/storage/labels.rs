@@ -4,11 +4,11 @@
 //! Labels come from the desired state. One that the desired state does not include is kept, because it is the only
 //! evidence that the cluster state is outdated.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use bollard::models::Volume;
+use orca_model::collections::SortedMap;
 use orca_model::desired::Container;
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
@@ -32,7 +32,7 @@ static LABEL_LOCK: Mutex<()> = Mutex::new(());
 
 /// The labels of the newest desired state.
 #[derive(Debug, Default)]
-pub(crate) struct DesiredLabels(Mutex<BTreeMap<Location, CopyLabel>>);
+pub(crate) struct DesiredLabels(Mutex<SortedMap<Location, CopyLabel>>);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredLabel {
@@ -78,12 +78,12 @@ impl Docker {
         let updating = match location {
             Location::Docker(name) => {
                 let Some(volume) = self.inspect_volume(name).await? else { return Ok(None) };
-                tokio::task::spawn_blocking(move || LabelFile::of(&volume, &cluster).update(&desired))
+                orca_task::spawn_blocking(move || LabelFile::of(&volume, &cluster).update(&desired))
             }
             Location::Host(path) => {
                 let Some(directory) = self.host_label_directory().await else { return Ok(None) };
                 let path = path.clone();
-                tokio::task::spawn_blocking(move || update_host_label(&directory, &cluster, &path, &desired))
+                orca_task::spawn_blocking(move || update_host_label(&directory, &cluster, &path, &desired))
             }
         };
         updating.await.map_err(|error| Cause::Refused { reason: error.to_string() })

@@ -4,7 +4,6 @@
 //! A single file is mounted through a hard link beside the volume's directory. The engine would follow a symbolic link
 //! inside that directory, which any container of the volume can create.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -12,6 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bollard::models::{ContainerInspectResponse, Mount, MountType};
+use orca_model::collections::SortedMap;
 use orca_model::desired::Container;
 use orca_model::report::replica::Cause;
 use orca_model::spec::Volume;
@@ -33,13 +33,13 @@ const CONFLICTS_MAX: usize = 10;
 static MERGE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The conflicting paths of a volume, by the subpath that was merged into.
-type Conflicts = BTreeMap<String, Vec<String>>;
+type Conflicts = SortedMap<String, Vec<String>>;
 
 /// A container with the paths of its mounts on this node.
 struct MountedContainer {
     spec: Container,
     /// By the path in the container.
-    sources: BTreeMap<String, PathBuf>,
+    sources: SortedMap<String, PathBuf>,
 }
 
 impl Docker {
@@ -77,7 +77,7 @@ impl Docker {
         let sources = mounts.filter_map(|mount| Some((mount.destination.clone()?, mount.source.clone()?.into())));
         let container = MountedContainer { spec: spec.clone(), sources: sources.collect() };
 
-        let updating = tokio::task::spawn_blocking(move || container.update_volumes(is_new));
+        let updating = orca_task::spawn_blocking(move || container.update_volumes(is_new));
         updating.await.map_err(|error| Cause::Refused { reason: error.to_string() })?
     }
 }

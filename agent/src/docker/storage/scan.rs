@@ -4,13 +4,14 @@
 //! An anonymous volume has no labels, so a note on disk records its service and path before its container is removed.
 //! The note is deleted when a cluster record refers to the volume.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bollard::models::{MountPoint, Volume};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
@@ -47,7 +48,7 @@ impl AnonymousVolumes {
     }
 
     /// The notes by the names of their volumes.
-    fn read(&self) -> BTreeMap<String, Leftover> {
+    fn read(&self) -> SortedMap<String, Leftover> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_anonymous(name));
         let notes = names.filter_map(|name| {
@@ -71,7 +72,7 @@ impl Docker {
         desired: DesiredVolumes,
         anonymous_volumes: &AnonymousVolumes,
     ) -> Result<VolumeReport, Cause> {
-        let mut deletion_errors = BTreeMap::new();
+        let mut deletion_errors = SortedMap::new();
         for copy in desired.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location
                 && let Err(cause) = self.delete_copy(name, &desired).await
@@ -99,7 +100,7 @@ impl Docker {
             Scan { cluster, host_label_directory, desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
         let anonymous_volumes = anonymous_volumes.clone();
         // A host directory may be on a network file system that does not respond.
-        let reading = tokio::task::spawn_blocking(move || scan.report(&anonymous_volumes));
+        let reading = orca_task::spawn_blocking(move || scan.report(&anonymous_volumes));
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 
@@ -175,15 +176,15 @@ struct Scan {
     cluster: String,
     host_label_directory: Option<PathBuf>,
     desired: DesiredVolumes,
-    deletion_errors: BTreeMap<String, String>,
-    notes: BTreeMap<String, Leftover>,
-    mounts: BTreeMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
+    deletion_errors: SortedMap<String, String>,
+    notes: SortedMap<String, Leftover>,
+    mounts: SortedMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
     volumes: HashMap<String, Volume>,
 }
 
 impl Scan {
     fn report(&self, anonymous_volumes: &AnonymousVolumes) -> VolumeReport {
-        let recorded: BTreeSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
+        let recorded: SortedSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
         report.found =
@@ -191,10 +192,10 @@ impl Scan {
         if let Some(directory) = &self.host_label_directory {
             report.found.extend(scan_host_copies(directory, &self.cluster, &self.desired));
         }
-        report.found.sort_by(|one, other| one.location.cmp(&other.location));
+        report.found.stable_sort_by(|one, other| one.location.cmp(&other.location));
 
         for (replica, (service, mounts)) in &self.mounts {
-            let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
+            let paths: SortedMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
             if !paths.is_empty() {
                 report.paths.insert(*replica, paths);
             }
@@ -319,9 +320,9 @@ mod tests {
             cluster: String::new(),
             host_label_directory: None,
             desired: DesiredVolumes::default(),
-            deletion_errors: BTreeMap::new(),
-            notes: BTreeMap::new(),
-            mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
+            deletion_errors: SortedMap::new(),
+            notes: SortedMap::new(),
+            mounts: SortedMap::from([(ReplicaId(1), (service, mounts))]),
             volumes,
         };
 

@@ -1,10 +1,11 @@
 //! The Docker volumes on the source and the target node when a volume is moved.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use bollard::models::VolumeCreateRequest;
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::desired::DesiredReplica;
 use orca_model::volume::Location;
 use orca_transfer::docker::docker_name;
@@ -18,7 +19,7 @@ const NAMES_MAX: u32 = 1_000;
 
 impl Docker {
     /// A name for a copy of the volume that is neither `taken` nor in use on this node.
-    pub async fn unused_location(&self, volume: &VolumeName, taken: &BTreeSet<Location>) -> Result<Location, Error> {
+    pub async fn unused_location(&self, volume: &VolumeName, taken: &SortedSet<Location>) -> Result<Location, Error> {
         let plain_name = docker_volume_name(&volume.project, &volume.volume);
         for number in 1..=NAMES_MAX {
             let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };

@@ -295,8 +295,8 @@ fn unescape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
+    use orca_model::collections::SortedMap;
     use proptest::prelude::*;
 
     use super::*;
@@ -310,7 +310,7 @@ mod tests {
     const V2: &str = "29 22 0:25 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 
     fn limits(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> Limits {
-        let files: BTreeMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
+        let files: SortedMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
         Cgroups::parse(cgroups, mounts).limits(|path| files.get(path).map(|text| (*text).to_owned()))
     }
 

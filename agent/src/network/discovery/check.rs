@@ -2,7 +2,6 @@
 //! project, because a host firewall treats the host's own queries differently. It names one of the project's services, so
 //! it never leaves the node.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::symptoms::ResolverCheck;
 use orca_model::route::Tables;
@@ -33,7 +33,7 @@ const ATTEMPTS: usize = 3;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) type Checks = BTreeMap<Label, ResolverCheck>;
+pub(super) type Checks = SortedMap<Label, ResolverCheck>;
 
 pub(super) async fn run(docker: Docker, tables: watch::Receiver<Arc<Tables>>, checks: watch::Sender<Checks>) {
     loop {
@@ -48,7 +48,7 @@ async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) 
     let members = timeout(DOCKER_TIMEOUT, docker.network_members()).await.ok()?.ok()?;
     let tables = Arc::clone(&tables.borrow());
 
-    let mut by_project = BTreeMap::new();
+    let mut by_project = SortedMap::new();
     for member in members {
         if tables.services.contains_key(&member.service) {
             by_project.insert(member.service.project.clone(), member);

@@ -12,7 +12,7 @@ mod drain;
 mod legacy;
 mod stale;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -24,12 +24,14 @@ use orca_cluster::reachability::primary::Primaries;
 use orca_cluster::reachability::withdrawal::Withdrawals;
 use orca_dataplane::Services;
 use orca_dataplane::l4::direct::{Direct as ConnectHooks, Service};
+use orca_model::collections::SortedSet;
 use orca_model::id::Label;
 use orca_model::route::Tables;
+use orca_task::{SpawnBoxed as _, spawn_blocking};
 use orca_wire::cause::error_chain;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -105,7 +107,7 @@ impl DirectConnections {
         let (requests, request_receiver) = mpsc::channel(64);
         let status = Arc::<RwLock<DirectStatus>>::default();
         let (destinations, changes) = watch::channel(Destinations::default());
-        tasks.spawn(stale::run(changes));
+        tasks.spawn_boxed(stale::run(changes));
 
         let task = DirectTask {
             pins: switch.direct_connection_pins(),
@@ -128,7 +130,7 @@ impl DirectConnections {
             destinations,
         };
 
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             handed_over.run_until_cancelled(Box::pin(task.run(request_receiver))).await;
         });
 
@@ -301,7 +303,7 @@ impl DirectTask {
             let candidate = Candidate { address, network, pid: container.namespace.pid, is_attached: true };
             candidates.push((candidate, Admission::Admitted { namespace: container.namespace, is_attached: true }));
         }
-        let projects: BTreeSet<&Label> = tables.services.keys().map(|name| &name.project).collect();
+        let projects: SortedSet<&Label> = tables.services.keys().map(|name| &name.project).collect();
         // A project that has only jobs still calls the internal services of others.
         let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
@@ -335,7 +337,7 @@ impl DirectTask {
         self.publish_destinations(replicas);
     }
 
-    fn publish_destinations(&self, replicas: BTreeSet<Ipv4Addr>) {
+    fn publish_destinations(&self, replicas: SortedSet<Ipv4Addr>) {
         let status = self.status.read();
         let callers = status.callers.values().filter_map(|admission| match admission {
             Admission::Admitted { namespace, .. } => Some(*namespace),
@@ -354,7 +356,7 @@ impl DirectTask {
         });
     }
 
-    fn reset_connections(&self, addresses: BTreeSet<IpAddr>) {
+    fn reset_connections(&self, addresses: SortedSet<IpAddr>) {
         if addresses.is_empty() {
             return;
         }

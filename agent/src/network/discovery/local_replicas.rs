@@ -1,17 +1,17 @@
 //! Selects the replicas that a container can reach directly: those in its own network, and those behind a working tunnel.
 //! Docker isolates networks, so all other replicas are reached through a forwarder. This module performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::direct::Service;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::Overlay;
 use orca_model::route::{Backend, Tables, Upstream};
 
 /// The project of each Docker network. A project has two while its replicas move to routed addresses.
-pub type Networks = BTreeMap<Ipv4Net, Label>;
+pub type Networks = SortedMap<Ipv4Net, Label>;
 
 /// The routed networks in which the tables list a local replica. They replace Docker's list while Docker does not
 /// respond, so that a restart does not depend on it.
@@ -91,8 +91,8 @@ pub fn routed_address(backend: &Backend) -> Option<SocketAddrV4> {
     }
 }
 
-fn group_by_project(networks: &Networks) -> BTreeMap<&Label, Vec<Ipv4Net>> {
-    let mut by_project = BTreeMap::<_, Vec<_>>::new();
+fn group_by_project(networks: &Networks) -> SortedMap<&Label, Vec<Ipv4Net>> {
+    let mut by_project = SortedMap::<_, Vec<_>>::new();
     for (network, project) in networks {
         by_project.entry(project).or_default().push(*network);
     }
@@ -104,9 +104,9 @@ pub fn directly_reachable_replicas(
     tables: &Tables,
     networks: &Networks,
     overlay: Option<&Overlay>,
-) -> BTreeMap<ReplicaId, (ServiceName, u16)> {
+) -> SortedMap<ReplicaId, (ServiceName, u16)> {
     let by_project = group_by_project(networks);
-    let mut local = BTreeMap::new();
+    let mut local = SortedMap::new();
 
     for (name, upstream) in &tables.services {
         let subnet = overlay.and_then(|overlay| overlay.subnet(&name.project));
@@ -119,8 +119,8 @@ pub fn directly_reachable_replicas(
 }
 
 /// The replicas on other nodes that these entries list.
-pub fn remote_replica_ids(tables: &Tables, entries: &[Service]) -> BTreeSet<ReplicaId> {
-    let listed: BTreeSet<_> = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address).collect();
+pub fn remote_replica_ids(tables: &Tables, entries: &[Service]) -> SortedSet<ReplicaId> {
+    let listed: SortedSet<_> = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address).collect();
     let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
     backends
         .filter(|backend| routed_address(backend).is_some_and(|address| listed.contains(&address)))
@@ -187,7 +187,7 @@ mod tests {
             range: CONTAINER_CIDR,
             block: "10.224.0.0/16".parse().unwrap(),
             projects: [(Label::new("shop").unwrap(), 1)].into(),
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
         }
     }
 

@@ -4,10 +4,10 @@
 //! A replica receives its own address instead, so that it can bind to its name and check its own health. `tasks.NAME` has
 //! one address for each running replica.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::route::{Tables, Upstream};
 
@@ -22,7 +22,7 @@ pub(super) struct ListenerCoverage {
     /// Neither eBPF nor nftables is available.
     pub only_declared_ports: bool,
     /// Addresses at which another process would respond.
-    pub occupied_addresses: BTreeSet<Ipv4Addr>,
+    pub occupied_addresses: SortedSet<Ipv4Addr>,
 }
 
 /// `caller_address` is the caller's address if the caller is a replica of the service.
@@ -65,9 +65,9 @@ fn all_replicas(
     network: Ipv4Net,
     tables: &Tables,
     coverage: &ListenerCoverage,
-) -> BTreeSet<Ipv4Addr> {
+) -> SortedSet<Ipv4Addr> {
     let is_routed = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&service.name.project)) == Some(network);
-    let mut addresses: BTreeMap<ReplicaId, Ipv4Addr> = BTreeMap::new();
+    let mut addresses: SortedMap<ReplicaId, Ipv4Addr> = SortedMap::new();
 
     for backend in service.upstream.replicas() {
         let address = address_in(backend, network).or(routed_address(backend).filter(|_| is_routed));

@@ -13,6 +13,7 @@ use ipnet::Ipv4Net;
 use orca_model::network;
 use orca_model::report::symptoms::Observation;
 use orca_model::route::Tables;
+use orca_task::SpawnBoxed as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -57,8 +58,8 @@ pub(super) fn serve(
     let mut tasks = JoinSet::new();
 
     for (connections, datagrams) in sockets {
-        tasks.spawn(serve_datagrams(datagrams, Arc::clone(state), Arc::clone(&external)));
-        tasks.spawn(serve_connections(connections, Arc::clone(state), Arc::clone(&external)));
+        tasks.spawn_boxed(serve_datagrams(datagrams, Arc::clone(state), Arc::clone(&external)));
+        tasks.spawn_boxed(serve_connections(connections, Arc::clone(state), Arc::clone(&external)));
     }
 
     tasks
@@ -82,7 +83,7 @@ async fn serve_datagrams(socket: Datagrams, state: Arc<DiscoveryState>, external
             let socket = Arc::clone(&socket);
             let state = Arc::clone(&state);
             let external = Arc::clone(&external);
-            tokio::spawn(async move {
+            orca_task::spawn(async move {
                 let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Udp };
                 if let Some(response) = respond(&query, origin, &state, &external).await {
                     // The client may have closed its socket.
@@ -103,7 +104,7 @@ async fn serve_connections(listener: TcpListener, state: Arc<DiscoveryState>, ex
             continue;
         };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-        tokio::spawn(serve_connection(stream, from, Arc::clone(&state), Arc::clone(&external), permit));
+        orca_task::spawn(serve_connection(stream, from, Arc::clone(&state), Arc::clone(&external), permit));
     }
 }
 

@@ -11,9 +11,9 @@ use std::{fs, io};
 use ipnet::Ipv4Net;
 use orca_dataplane::tproxy;
 use orca_model::network;
+use orca_task::spawn_blocking;
 use socket2::SockRef;
 use tokio::net::TcpListener;
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::socket_store::FORWARDER;

@@ -5,7 +5,6 @@
 //! bound, and [nftables](super::tproxy) steers the traffic of services. If that fails too, only the declared port of each service
 //! is bound. A bound socket conflicts with a host process that listens on the same port on all addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd as _;
@@ -15,12 +14,14 @@ use std::sync::Arc;
 use ipnet::Ipv4Net;
 use orca_dataplane::l4::Unavailable;
 use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::network;
 use orca_model::route::Tables;
+use orca_task::{SpawnBoxed as _, spawn_blocking};
 use orca_wire::cause::error_chain;
 use tokio::net::TcpListener;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::socket_store::{FORWARDER, RESOLVER, duplicate};
@@ -39,7 +40,7 @@ pub struct Listeners {
 enum Mode {
     Steered(Lookup),
     Tproxy,
-    Bound { ports: BTreeMap<SocketAddrV4, JoinSet<()>>, reason: tproxy::TproxyError },
+    Bound { ports: SortedMap<SocketAddrV4, JoinSet<()>>, reason: tproxy::TproxyError },
 }
 
 /// Why the `sk_lookup` program is not used.
@@ -88,8 +89,8 @@ impl Listeners {
 
         state.sockets.replace(stored);
         let mut tasks = server::serve(vec![resolver], range, state);
-        tasks.spawn(state.forwarder().serve_connections(connections));
-        tasks.spawn(state.forwarder().serve_datagrams(datagrams));
+        tasks.spawn_boxed(state.forwarder().serve_connections(connections));
+        tasks.spawn_boxed(state.forwarder().serve_datagrams(datagrams));
         tproxy::remove(state).await;
         Ok(Listeners { mode: Mode::Steered(lookup), _tasks: tasks })
     }
@@ -110,12 +111,12 @@ impl Listeners {
             Ok(sockets) => {
                 stored.extend(duplicate(FORWARDER, &sockets)?);
                 let (connections, datagrams) = sockets;
-                tasks.spawn(state.forwarder().serve_connections(connections));
-                tasks.spawn(state.forwarder().serve_datagrams(datagrams));
-                tasks.spawn(tproxy::maintain(range, Arc::clone(state)));
+                tasks.spawn_boxed(state.forwarder().serve_connections(connections));
+                tasks.spawn_boxed(state.forwarder().serve_datagrams(datagrams));
+                tasks.spawn_boxed(tproxy::maintain(range, Arc::clone(state)));
                 Mode::Tproxy
             }
-            Err(reason) => Mode::Bound { ports: BTreeMap::new(), reason },
+            Err(reason) => Mode::Bound { ports: SortedMap::new(), reason },
         };
 
         state.sockets.replace(stored);
@@ -135,7 +136,7 @@ impl Listeners {
     }
 
     /// Listens for these services and no others. Returns the addresses at which that failed.
-    pub fn apply(&mut self, range: Ipv4Net, tables: &Tables, state: &DiscoveryState) -> BTreeSet<Ipv4Addr> {
+    pub fn apply(&mut self, range: Ipv4Net, tables: &Tables, state: &DiscoveryState) -> SortedSet<Ipv4Addr> {
         match &mut self.mode {
             Mode::Steered(lookup) => {
                 let desired = destinations(range, tables);
@@ -151,7 +152,7 @@ impl Listeners {
                     .map(|missing| missing.address)
                     .collect()
             }
-            Mode::Tproxy => BTreeSet::new(),
+            Mode::Tproxy => SortedSet::new(),
             Mode::Bound { ports, .. } => bind_services(ports, tables, state),
         }
     }
@@ -203,7 +204,7 @@ fn steered_sockets(
     }
 }
 
-fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listener> {
+fn destinations(range: Ipv4Net, tables: &Tables) -> SortedMap<Destination, Listener> {
     let resolvers = resolver_addresses(range)
         .map(|address| (Destination { address, port: Some(server::PORT) }, Listener::Resolver));
 
@@ -224,14 +225,14 @@ fn declared_ports(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &Servi
 }
 
 fn bind_services(
-    bound: &mut BTreeMap<SocketAddrV4, JoinSet<()>>,
+    bound: &mut SortedMap<SocketAddrV4, JoinSet<()>>,
     tables: &Tables,
     state: &DiscoveryState,
-) -> BTreeSet<Ipv4Addr> {
-    let desired: BTreeMap<_, _> = declared_ports(tables).collect();
+) -> SortedSet<Ipv4Addr> {
+    let desired: SortedMap<_, _> = declared_ports(tables).collect();
     bound.retain(|address, _| desired.contains_key(address));
 
-    let mut occupied_addresses = BTreeSet::new();
+    let mut occupied_addresses = SortedSet::new();
     for (address, service) in desired {
         if bound.contains_key(&address) {
             continue;

@@ -4,18 +4,18 @@
 //! the other process after a reboot. So are the ports that Orca serves: they never become contested, so that a process
 //! that holds one briefly during a restart does not prolong the outage.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::report::network::HOST_PORTS_MAX;
 use orca_model::spec::{ExposedPort, Transport};
 use orca_model::time::Timestamp;
+use orca_task::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::socket_diagnostics::query_listeners;
@@ -30,10 +30,10 @@ const REPORT_PERIOD: Duration = Duration::from_secs(5 * 60);
 pub struct HostPorts {
     /// The file of the [`PortHolders`].
     path: Option<PathBuf>,
-    last_seen: BTreeMap<ExposedPort, Timestamp>,
-    previous_scan: BTreeSet<ExposedPort>,
+    last_seen: SortedMap<ExposedPort, Timestamp>,
+    previous_scan: SortedSet<ExposedPort>,
     /// The ports that Orca has opened. Its socket may outlive the exposure for a moment, or during a handover.
-    own: BTreeSet<ExposedPort>,
+    own: SortedSet<ExposedPort>,
     holders: PortHolders,
 }
 
@@ -41,8 +41,8 @@ pub struct HostPorts {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct PortHolders {
-    served: BTreeSet<ExposedPort>,
-    contested: BTreeSet<ExposedPort>,
+    served: SortedSet<ExposedPort>,
+    contested: SortedSet<ExposedPort>,
 }
 
 impl HostPorts {
@@ -55,7 +55,7 @@ impl HostPorts {
         HostPorts { path, last_seen, own: holders.served.clone(), holders, ..HostPorts::default() }
     }
 
-    pub fn record_scan(&mut self, listening: BTreeSet<ExposedPort>, exposed: &BTreeSet<ExposedPort>, now: Timestamp) {
+    pub fn record_scan(&mut self, listening: SortedSet<ExposedPort>, exposed: &SortedSet<ExposedPort>, now: Timestamp) {
         self.own.retain(|port| listening.contains(port) || exposed.contains(port));
 
         for port in listening.difference(&self.own) {
@@ -87,7 +87,7 @@ impl HostPorts {
     }
 
     /// `occupied` are the exposed ports that are closed because another process holds them, or recently did.
-    pub async fn store_holders(&mut self, open: &BTreeSet<ExposedPort>, occupied: &BTreeSet<ExposedPort>) {
+    pub async fn store_holders(&mut self, open: &SortedSet<ExposedPort>, occupied: &SortedSet<ExposedPort>) {
         let holders = PortHolders {
             served: occupied.intersection(&self.own).chain(open).copied().collect(),
             contested: occupied.difference(&self.own).copied().collect(),
@@ -105,14 +105,14 @@ impl HostPorts {
     }
 
     /// The ports that the host uses or used recently, lowest first.
-    pub fn report(&self) -> BTreeSet<ExposedPort> {
+    pub fn report(&self) -> SortedSet<ExposedPort> {
         self.last_seen.keys().copied().take(HOST_PORTS_MAX).collect()
     }
 }
 
 /// The host's ports that have a listening socket. Sockets whose address satisfies `is_ignored` are skipped.
-pub fn listening_ports(is_ignored: impl Fn(IpAddr) -> bool) -> BTreeSet<ExposedPort> {
-    let mut ports = BTreeSet::new();
+pub fn listening_ports(is_ignored: impl Fn(IpAddr) -> bool) -> SortedSet<ExposedPort> {
+    let mut ports = SortedSet::new();
     for transport in [Transport::Tcp, Transport::Udp] {
         let listeners = query_listeners(transport).unwrap_or_else(|_| read_host_listeners(transport));
         for listener in listeners.iter().filter(|listener| !is_ignored(listener.ip().to_canonical())) {
@@ -135,9 +135,9 @@ mod tests {
     #[test]
     fn ports_of_other_servers_are_reported_until_they_have_been_free_for_a_while() {
         let mut ports = HostPorts::default();
-        let none = BTreeSet::new();
-        let servers = BTreeSet::from([port("53/udp"), port("2222/tcp")]);
-        let listening: BTreeSet<ExposedPort> = servers.iter().copied().chain([port("5432/tcp")]).collect();
+        let none = SortedSet::new();
+        let servers = SortedSet::from([port("53/udp"), port("2222/tcp")]);
+        let listening: SortedSet<ExposedPort> = servers.iter().copied().chain([port("5432/tcp")]).collect();
         ports.record_opened(port("5432/tcp"));
 
         ports.record_scan(listening.iter().copied().chain([port("40000/udp")]).collect(), &none, START);
@@ -159,7 +159,7 @@ mod tests {
         ports.record_in_use(ssh, START);
         assert!(!ports.awaits_release(ssh, START), "a port that was freed before it was exposed opens immediately");
 
-        ports.store_holders(&BTreeSet::new(), &BTreeSet::from([ssh])).await;
+        ports.store_holders(&SortedSet::new(), &SortedSet::from([ssh])).await;
         assert!(ports.awaits_release(ssh, START + Duration::from_secs(59)));
         assert!(!ports.awaits_release(ssh, START + RELEASE_DELAY));
 
@@ -172,17 +172,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ports.json");
         let database = port("5432/tcp");
-        let exposed = BTreeSet::from([database]);
-        HostPorts::load(Some(path.clone()), START).store_holders(&exposed, &BTreeSet::new()).await;
+        let exposed = SortedSet::from([database]);
+        HostPorts::load(Some(path.clone()), START).store_holders(&exposed, &SortedSet::new()).await;
 
         for _ in 0..2 {
             let mut ports = HostPorts::load(Some(path.clone()), START);
             ports.record_in_use(database, START);
-            ports.store_holders(&BTreeSet::new(), &exposed).await;
+            ports.store_holders(&SortedSet::new(), &exposed).await;
             ports.record_scan(exposed.clone(), &exposed, START);
 
             assert!(!ports.awaits_release(database, START));
-            assert_eq!(ports.report(), BTreeSet::new());
+            assert_eq!(ports.report(), SortedSet::new());
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The agent's part of `[network] connections_per_second`. The proxy enforces the limit when it accepts a connection. The
 //! kernel can drop the connection request before that, which costs much less.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use orca_dataplane::{ConnectionLimit, DataPlane};
+use orca_model::collections::SortedSet;
 use orca_model::report::port_traffic::{DropReason, PortsTraffic};
 use orca_model::spec::{ExposedPort, Transport};
 use tracing::warn;
@@ -19,7 +19,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct HttpLimit {
     proxy_limit: Arc<ConnectionLimit>,
-    ports: BTreeSet<ExposedPort>,
+    ports: SortedSet<ExposedPort>,
     /// The number of rejections that need no further warning; `None` before the first reading.
     reported_rejections: Option<u64>,
     warned_at: Option<Instant>,
@@ -32,7 +32,7 @@ impl HttpLimit {
     }
 
     /// The proxy's ports that the kernel may limit.
-    pub(super) fn ports(&self) -> &BTreeSet<ExposedPort> {
+    pub(super) fn ports(&self) -> &SortedSet<ExposedPort> {
         &self.ports
     }
 
@@ -70,7 +70,7 @@ impl HttpLimit {
 }
 
 /// The kernel limits a port on all addresses. If the proxy listens on only one, other programs may use the port too.
-fn kernel_ports(listeners: &[SocketAddr]) -> BTreeSet<ExposedPort> {
+fn kernel_ports(listeners: &[SocketAddr]) -> SortedSet<ExposedPort> {
     listeners
         .iter()
         .filter(|listener| listener.ip().is_unspecified())

@@ -7,7 +7,6 @@
 //! A relayed connection is neither relayed again nor limited again: limits apply on the node where the client arrives.
 //! The kernel's counters outlive the process, so a handover does not transfer them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -18,6 +17,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use orca_dataplane::l4::{self, EbpfBalancer, ExposedPortConfig, Protocol};
 use orca_dataplane::{InFlightGuard, Services};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::network::xdp::DeviceHook;
 use orca_model::report::host_network::RepairSubject;
@@ -25,8 +25,8 @@ use orca_model::report::network::{PortPath, PortPathKind};
 use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
 use orca_model::spec::{ExposedPort, PortLimits, Transport};
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
@@ -48,9 +48,9 @@ pub struct KernelForwarder {
     mesh: Arc<Mesh>,
     programs: Option<EbpfBalancer>,
     /// Local containers that have received connections through eBPF and may still have some.
-    containers: BTreeMap<ReplicaId, KnownContainer>,
+    containers: SortedMap<ReplicaId, KnownContainer>,
     /// The current and former addresses of the other nodes.
-    peer_addresses: BTreeSet<IpAddr>,
+    peer_addresses: SortedSet<IpAddr>,
     /// A description of how the ports are served; `None` while there is nothing to serve.
     description: Option<String>,
     /// Why eBPF is not used although a port needs it.
@@ -58,10 +58,10 @@ pub struct KernelForwarder {
     /// The devices that had a default route when the tables were last applied.
     devices: Vec<String>,
     /// The plan of each open port.
-    plans: BTreeMap<ExposedPort, Forwarding>,
-    failed_plans: BTreeMap<ExposedPort, FailedPlan>,
+    plans: SortedMap<ExposedPort, Forwarding>,
+    failed_plans: SortedMap<ExposedPort, FailedPlan>,
     /// The ports in the kernel's tables, including those that it only limits.
-    paths: BTreeMap<ExposedPort, l4::PortPath>,
+    paths: SortedMap<ExposedPort, l4::PortPath>,
 }
 
 #[derive(Debug)]
@@ -102,14 +102,14 @@ impl KernelForwarder {
             services,
             mesh,
             programs: None,
-            containers: BTreeMap::new(),
-            peer_addresses: BTreeSet::new(),
+            containers: SortedMap::new(),
+            peer_addresses: SortedSet::new(),
             description: None,
             failure: None,
             devices: Vec::new(),
-            plans: BTreeMap::new(),
-            failed_plans: BTreeMap::new(),
-            paths: BTreeMap::new(),
+            plans: SortedMap::new(),
+            failed_plans: SortedMap::new(),
+            paths: SortedMap::new(),
         }
     }
 
@@ -176,7 +176,12 @@ impl KernelForwarder {
 
     /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others. `proxy_ports`
     /// are the ports to which the HTTP connection limit applies.
-    pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy_ports: &BTreeSet<ExposedPort>) {
+    pub async fn apply(
+        &mut self,
+        tables: &Tables,
+        open: &SortedSet<ExposedPort>,
+        proxy_ports: &SortedSet<ExposedPort>,
+    ) {
         self.write(tables, open, proxy_ports).await;
 
         // The forwarder cannot compensate for exactly the share that the kernel misses, so it takes all new clients.
@@ -222,7 +227,7 @@ impl KernelForwarder {
         })
     }
 
-    async fn write(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy_ports: &BTreeSet<ExposedPort>) {
+    async fn write(&mut self, tables: &Tables, open: &SortedSet<ExposedPort>, proxy_ports: &SortedSet<ExposedPort>) {
         let ephemeral_ports = read_ephemeral_ports();
         self.devices = routes::default_route_devices();
         self.plan(tables, open, &ephemeral_ports);
@@ -322,7 +327,7 @@ impl KernelForwarder {
     }
 
     /// Plans each open port. A weighted plan that has failed is not tried again until it or its replicas change.
-    fn plan(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, ephemeral_ports: &RangeInclusive<u16>) {
+    fn plan(&mut self, tables: &Tables, open: &SortedSet<ExposedPort>, ephemeral_ports: &RangeInclusive<u16>) {
         let ports = tables.exposed.iter().filter(|(port, _)| open.contains(*port));
         self.plans =
             ports.map(|(port, exposed)| (*port, Forwarding::plan(tables, *port, exposed, ephemeral_ports))).collect();
@@ -337,11 +342,11 @@ impl KernelForwarder {
     /// Records the ready local containers that the kernel may forward to, and marks the others as draining.
     async fn update_containers(&mut self, tables: &Tables) {
         let forwarded = self.plans.iter().filter(|(_, plan)| !matches!(plan, Forwarding::LimitsOnly { .. }));
-        let served: BTreeSet<&ServiceName> =
+        let served: SortedSet<&ServiceName> =
             forwarded.filter_map(|(port, _)| Some(&tables.exposed.get(port)?.service)).collect();
         self.containers.retain(|_, container| served.contains(&container.service));
 
-        let mut ready = BTreeMap::new();
+        let mut ready = SortedMap::new();
         for service in served {
             let Some(upstream) = tables.services.get(service) else { continue };
             for backend in &upstream.backends {
@@ -568,7 +573,7 @@ fn read_ephemeral_ports() -> RangeInclusive<u16> {
 /// Counts the connections to these ports in a process's network namespace from outside its networks, which are those
 /// forwarded by eBPF. All others come from containers in the same network or in the `overlay` range, or were opened by
 /// Orca, and are counted elsewhere.
-fn count_external_connections(pid: u32, ports: &BTreeSet<u16>, overlay: Option<Ipv4Net>) -> usize {
+fn count_external_connections(pid: u32, ports: &SortedSet<u16>, overlay: Option<Ipv4Net>) -> usize {
     let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();
     let mut own_networks = routes::on_link_networks(&read("route"));
     own_networks.extend(overlay.map(IpNet::V4));

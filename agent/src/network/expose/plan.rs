@@ -1,10 +1,10 @@
 //! Decides how much of a port's traffic the kernel may forward. A client that it does not forward reaches the userspace
 //! forwarder.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use orca_dataplane::l4;
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::route::{Backend, BackendLocation, Exposed, Tables};
 use orca_model::spec::ExposedPort;
@@ -102,8 +102,8 @@ impl Forwarding {
 }
 
 /// The total weight of the ready replicas on each other node.
-fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
-    let mut weights: BTreeMap<NodeId, u16> = BTreeMap::new();
+fn node_weights(backends: &[Backend]) -> SortedMap<NodeId, u16> {
+    let mut weights: SortedMap<NodeId, u16> = SortedMap::new();
     for backend in backends {
         if let BackendLocation::Remote(node) = backend.location {
             let weight = weights.entry(node).or_default();

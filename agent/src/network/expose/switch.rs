@@ -9,7 +9,7 @@ use orca_dataplane::l4::direct::Direct;
 use orca_dataplane::nftables::Table;
 use orca_dataplane::tunnel::Tunnel;
 use orca_dataplane::{bridges, tproxy};
-use tokio::task::spawn_blocking;
+use orca_task::spawn_blocking;
 use tracing::warn;
 
 /// The directory on the BPF file system where nodes pin their eBPF objects.

@@ -66,7 +66,7 @@ impl ServicePorts for Forwarder {
         Some(Box::new(move |caller| {
             if let (Ok(from), Ok(to)) = (caller.peer_addr(), caller.local_addr()) {
                 let unassigned = forwarder.forwarded.unassigned.token();
-                tokio::spawn(forwarder.forward_to(target, caller, (from, to), unassigned));
+                orca_task::spawn(forwarder.forward_to(target, caller, (from, to), unassigned));
             }
         }))
     }

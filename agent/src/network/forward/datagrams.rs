@@ -93,7 +93,7 @@ impl Forwarder {
 
         let socket = Arc::clone(socket);
         let forwarder = self.clone();
-        tokio::spawn(async move {
+        orca_task::spawn(async move {
             if let Some(target) = forwarder.admit(from, to).await {
                 forwarder.assigned_count.fetch_add(1, Ordering::Relaxed);
                 Flow { socket, from, to, queue, tables: forwarder.tables.clone() }.run(&target, &forwarder).await;

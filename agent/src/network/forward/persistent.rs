@@ -12,7 +12,6 @@ mod splice;
 mod tests;
 mod transfer;
 
-use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -22,11 +21,12 @@ use std::{fmt, io};
 
 use orca_dataplane::Services;
 use orca_dataplane::drain::{ActivityGuard, Stage};
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
+use orca_task::{SpawnBoxed as _, spawn_blocking};
 use parking_lot::Mutex as BlockingMutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -145,7 +145,7 @@ impl PersistentConnections {
             tasks,
         };
 
-        let mut by_name: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
+        let mut by_name: SortedMap<String, Vec<OwnedFd>> = SortedMap::new();
         for (name, descriptor) in inherited {
             by_name.entry(name).or_default().push(descriptor);
         }
@@ -157,7 +157,7 @@ impl PersistentConnections {
         }
         if is_successor {
             match TransferSocket::bind(&connections.transfer_socket) {
-                Ok(socket) => drop(connections.tasks.spawn(connections.clone().receive(socket))),
+                Ok(socket) => drop(connections.tasks.spawn_boxed(connections.clone().receive(socket))),
                 Err(error) => warn!(%error, "cannot receive forwarded connections; the previous process keeps them"),
             }
         }
@@ -232,7 +232,7 @@ impl PersistentConnections {
                 descriptors.iter().for_each(splice::reset);
                 let connections = self.clone();
                 let name = text.to_owned();
-                self.tasks.spawn(async move { connections.remove(name).await });
+                self.tasks.spawn_boxed(async move { connections.remove(name).await });
             }
         }
     }
@@ -242,7 +242,7 @@ impl PersistentConnections {
         let (Destination::Local(replica) | Destination::Tunnel(replica)) = connection.name.destination;
         let connections = self.clone();
         let in_flight = self.services.begin_in_flight(replica);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if let Err(error) = connections.run(Arc::new(connection), storage, store_after).await {
                 debug!(%replica, %error, "a connection was interrupted");
             }

@@ -1,11 +1,11 @@
 //! Attaches containers to an open tunnel, and keeps its list of internal endpoints: the addresses and ports that other
 //! projects may call. An address is routed if other nodes reach it through the tunnel. All calls block.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use orca_dataplane::tunnel::{Container, Tunnel};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::network::overlay::Overlay;
 
@@ -21,12 +21,12 @@ pub struct Attachments {
     /// Whether all running containers have been attached. Until then, the entries of the previous process must stay.
     is_complete: bool,
     /// The addresses and endpoints that were last written.
-    written: Option<(BTreeSet<Ipv4Addr>, BTreeSet<SocketAddrV4>)>,
+    written: Option<(SortedSet<Ipv4Addr>, SortedSet<SocketAddrV4>)>,
 }
 
 impl Attachments {
     pub fn new(tunnel: Tunnel) -> Attachments {
-        Attachments { tunnel, containers: BTreeMap::new(), is_complete: false, written: None }
+        Attachments { tunnel, containers: SortedMap::new(), is_complete: false, written: None }
     }
 
     /// Attaches all running containers, except those that are attached already and have not been reconnected.
@@ -34,7 +34,7 @@ impl Attachments {
         &mut self,
         overlay: &Overlay,
         mut running: Vec<RunningContainer>,
-        reconnected: &BTreeSet<ReplicaId>,
+        reconnected: &SortedSet<ReplicaId>,
     ) -> io::Result<()> {
         running.retain(|container| {
             let attached = self.containers.get(&container.address);
@@ -80,7 +80,7 @@ impl Attachments {
 
     /// Removes the containers that have exited, and updates the internal endpoints. Docker's list cannot show
     /// which have exited, because a container may have started after it was read.
-    pub fn update(&mut self, overlay: &Overlay, internal_ports: &BTreeMap<ReplicaId, u16>) -> io::Result<()> {
+    pub fn update(&mut self, overlay: &Overlay, internal_ports: &SortedMap<ReplicaId, u16>) -> io::Result<()> {
         self.containers.retain(|address, attached| {
             overlay.is_routed(&attached.project, *address) && attached.namespace.is_alive()
         });
@@ -88,11 +88,11 @@ impl Attachments {
             return Ok(());
         }
 
-        let addresses: BTreeSet<Ipv4Addr> = self.containers.keys().copied().collect();
+        let addresses: SortedSet<Ipv4Addr> = self.containers.keys().copied().collect();
         let endpoints = self.containers.iter().filter_map(|(address, attached)| {
             Some(SocketAddrV4::new(*address, *internal_ports.get(&attached.replica)?))
         });
-        let desired = (addresses, endpoints.collect::<BTreeSet<_>>());
+        let desired = (addresses, endpoints.collect::<SortedSet<_>>());
 
         if self.written.take().as_ref() != Some(&desired) {
             self.tunnel.set_internal(&desired.1)?;

@@ -1,10 +1,10 @@
 //! Selects the peers of the tunnel, and explains the path to each node. This module performs no I/O.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use orca_dataplane::tunnel::Peer;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredPhase, DesiredState};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, TunnelKind};
@@ -27,12 +27,12 @@ const SAME_MACHINE: &str = "the peer runs on the same machine";
 pub struct DesiredTunnel {
     pub overlay: Option<Arc<Overlay>>,
     /// The host address of each other node.
-    pub addresses: BTreeMap<NodeId, IpAddr>,
+    pub addresses: SortedMap<NodeId, IpAddr>,
     /// The peers that NAT separates from this node.
-    pub nat_peers: BTreeMap<NodeId, NatAddresses>,
+    pub nat_peers: SortedMap<NodeId, NatAddresses>,
     /// The port of each local replica that other projects may call. Starting replicas are included, because another node
     /// may receive its tables first. Draining replicas are included, because they still have connections.
-    pub internal_ports: BTreeMap<ReplicaId, u16>,
+    pub internal_ports: SortedMap<ReplicaId, u16>,
     /// Whether other nodes would send traffic to a local replica through the tunnel.
     pub has_routed_replicas: bool,
     /// The service that exposes the tunnel's port. It takes precedence, because the mesh can replace the tunnel.
@@ -50,9 +50,9 @@ pub struct NatAddresses {
 /// The other nodes, divided by whether the tunnel could reach them.
 #[derive(Debug, Default)]
 pub struct PeerPlan {
-    pub eligible: BTreeMap<NodeId, Peer>,
+    pub eligible: SortedMap<NodeId, Peer>,
     /// The reason why each remaining node is not eligible.
-    pub excluded: BTreeMap<NodeId, &'static str>,
+    pub excluded: SortedMap<NodeId, &'static str>,
 }
 
 impl DesiredTunnel {
@@ -104,7 +104,7 @@ matches!(backend.location.address(), Some(SocketAddr::V4(address)) if overlay.bl
     pub fn peers(&self, known_peers: &KnownPeers, is_local: impl Fn(IpAddr) -> bool) -> PeerPlan {
         let reason = if self.overlay.is_some() { NO_PEER_BLOCK } else { NO_OWN_BLOCK };
         let excluded = self.addresses.keys().map(|node| (*node, reason)).collect();
-        let mut plan = PeerPlan { eligible: BTreeMap::new(), excluded };
+        let mut plan = PeerPlan { eligible: SortedMap::new(), excluded };
 
         for (node, peer) in self.overlay.iter().flat_map(|overlay| &overlay.peers) {
             let Some(underlay) = self.underlay(*node, known_peers) else { continue };
@@ -189,7 +189,7 @@ mod tests {
             vni: 1,
             range: CONTAINER_CIDR,
             block: block(1),
-            projects: BTreeMap::new(),
+            projects: SortedMap::new(),
             peers: (2..=6).map(tunnel_peer).collect(),
         }
     }
@@ -209,7 +209,7 @@ mod tests {
         let eligible: Vec<_> = eligible.into_iter().map(|(node, peer)| (node.0, peer.underlay)).collect();
         assert_eq!(eligible, [(2, address(2)), (5, address(5))]);
         let expected = [(NodeId(3), NO_PEER_KEY), (NodeId(4), SAME_MACHINE), (NodeId(7), NO_PEER_BLOCK)];
-        assert_eq!(excluded, BTreeMap::from(expected));
+        assert_eq!(excluded, SortedMap::from(expected));
 
         let plan = DesiredTunnel { overlay: None, ..desired }.peers(&known_peers, |_| false);
         assert_eq!((plan.eligible.len(), plan.excluded[&NodeId(2)]), (0, NO_OWN_BLOCK));

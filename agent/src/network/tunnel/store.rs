@@ -1,15 +1,15 @@
 //! The tunnel's files in the agent's directory: the private key, and the peers as the last process knew them.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tracing::debug;
 use zeroize::Zeroizing;
 
@@ -17,7 +17,7 @@ const KEY_FILE: &str = "tunnel.key";
 const PEERS_FILE: &str = "tunnel-peers.json";
 
 pub type PrivateKey = Zeroizing<[u8; 32]>;
-pub type KnownPeers = BTreeMap<NodeId, KnownPeer>;
+pub type KnownPeers = SortedMap<NodeId, KnownPeer>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownPeer {

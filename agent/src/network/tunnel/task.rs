@@ -3,7 +3,6 @@
 //! A peer that reaches this node assumes that all of its routed containers are attached. The tunnel therefore has peers,
 //! and responds to their probes, only while that is true.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,17 +10,19 @@ use std::time::Duration;
 use std::{fs, io};
 
 use orca_dataplane::tunnel::{Config, Kind, Peer, Tunnel, public_key};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::network::overlay::{Overlay, TunnelKind, WireguardKey, node_address};
 use orca_model::report::host_network::RepairSubject;
 use orca_model::report::network::{PeerPath, ROUTES_MAX};
 use orca_model::time::Timestamp;
+use orca_task::{SpawnBoxed as _, spawn_blocking};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file::PrivateFileError;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
@@ -84,12 +85,12 @@ struct OpenTunnel {
     suspended: Option<String>,
     /// The peers that were last written.
     written: Option<Vec<Peer>>,
-    paths: BTreeMap<NodeId, PathMonitor>,
+    paths: SortedMap<NodeId, PathMonitor>,
     /// The running scan, if there is one. Its result is `None` if Docker did not respond.
     scans: JoinSet<Option<Vec<RunningContainer>>>,
     scan_at: Option<Timestamp>,
     /// The replicas that the next scan attaches again.
-    reconnected: BTreeSet<ReplicaId>,
+    reconnected: SortedSet<ReplicaId>,
     attach_failures: Failures,
 }
 
@@ -198,7 +199,7 @@ impl TunnelTask {
         let Ok(open) = &mut self.tunnel else { return };
         if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
             let docker = self.docker.clone();
-            open.scans.spawn(async move { timeout(SCAN_TIMEOUT, docker.running_containers()).await.ok()?.ok() });
+            open.scans.spawn_boxed(async move { timeout(SCAN_TIMEOUT, docker.running_containers()).await.ok()?.ok() });
         }
 
         let responses = open.prober.responses();
@@ -420,10 +421,10 @@ impl TunnelTask {
             prober,
             suspended: (!is_serving).then(|| NOT_SCANNED.to_owned()),
             written: None,
-            paths: BTreeMap::new(),
+            paths: SortedMap::new(),
             scans: JoinSet::new(),
             scan_at: Some(monotonic_now()),
-            reconnected: BTreeSet::new(),
+            reconnected: SortedSet::new(),
             attach_failures: Failures::default(),
         });
     }
@@ -433,7 +434,7 @@ impl TunnelTask {
         let Ok(open) = &mut self.tunnel else { return };
         let Some(desired) = self.desired.clone() else { return };
 
-        let no_peers = BTreeMap::new();
+        let no_peers = SortedMap::new();
         let eligible = if open.suspended.is_some() { &no_peers } else { &self.peers.eligible };
         open.paths.retain(|node, _| eligible.contains_key(node));
         for node in eligible.keys() {
@@ -477,7 +478,7 @@ impl TunnelTask {
     async fn close(&mut self, reason: ClosedReason) {
         let open = std::mem::replace(&mut self.tunnel, Err(reason)).ok();
         self.publish_paths();
-        publish(&self.channels.attached, BTreeMap::new());
+        publish(&self.channels.attached, SortedMap::new());
         remove_from_kernel(open.map(|open| open.attachments), self.pins.clone(), Tunnel::remove).await;
     }
 
@@ -504,7 +505,7 @@ impl TunnelTask {
         publish(&self.known_peers, known_peers.collect());
 
         let excluded = self.peers.excluded.iter().map(|(node, reason)| (*node, plan::mesh_path(*reason)));
-        let paths: BTreeMap<NodeId, PeerPath> =
+        let paths: SortedMap<NodeId, PeerPath> =
             eligible.iter().map(|(node, peer)| (*node, self.peer_path(node, peer))).chain(excluded).collect();
 
         self.channels.report.send_modify(|report| {
@@ -606,7 +607,7 @@ mod tests {
             vni: 1,
             range: CONTAINER_CIDR,
             block: "10.224.0.0/16".parse().unwrap(),
-            projects: BTreeMap::new(),
+            projects: SortedMap::new(),
             peers: [(NodeId(2), TunnelPeer { block: "10.225.0.0/16".parse().unwrap(), key })].into(),
         };
         let mesh_peers = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();

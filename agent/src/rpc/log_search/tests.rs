@@ -23,8 +23,8 @@ fn service(name: &str) -> ServiceName {
 }
 
 fn scope(name: &str) -> ServiceScope {
-    let replicas = BTreeSet::new();
-    let current = BTreeSet::new();
+    let replicas = SortedSet::new();
+    let current = SortedSet::new();
     ServiceScope { service: service(name), replicas, current, includes_past: true, history_start: None }
 }
 
@@ -110,7 +110,7 @@ async fn services_are_filtered_and_merged_by_time() {
 #[tokio::test]
 async fn a_follower_receives_new_replicas_and_the_search_ends_when_it_leaves() {
     let (_directory, logs) = store();
-    let web = ServiceScope { current: BTreeSet::from([ReplicaId(2)]), includes_past: false, ..scope("web") };
+    let web = ServiceScope { current: SortedSet::from([ReplicaId(2)]), includes_past: false, ..scope("web") };
     let selection = LogSelection { follow: true, tail: Some(1), ..LogSelection::default() };
     let mut response = start(&logs, NodeLogSource::Output(vec![web, scope("new")]), selection).await;
     assert_eq!(summary(&response.stored().await), "e");
@@ -143,7 +143,7 @@ async fn requests_are_selected_by_status_replica_and_route() {
         logs.process_writer(name).write(&batch);
     }
 
-    let first_replica = ServiceScope { replicas: BTreeSet::from([ReplicaId(1)]), ..scope("web") };
+    let first_replica = ServiceScope { replicas: SortedSet::from([ReplicaId(1)]), ..scope("web") };
     let new_project = ServiceScope { history_start: Some(Timestamp(4)), ..scope("web") };
     for (web, includes_unrouted, expected) in [
         (scope("web"), true, "/unrouted /first /second"),

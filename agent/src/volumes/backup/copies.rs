@@ -3,7 +3,6 @@
 //! A staged Docker volume has a marker file beside its data, and is deleted once its operation releases it. A commit removes the marker before
 //! the volume holds anything but the backup. A host directory is staged in a sibling directory.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::time::Instant;
 use orca_backup::{Outcome, Task};
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::{Drill, Snapshot, VolumeName};
+use orca_model::collections::SortedMap;
 use orca_model::desired::drill::Check;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
@@ -33,7 +33,7 @@ use crate::docker::storage::renames::{Rename, sync_parent};
 
 /// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
 /// directory deletes the data.
-static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+static STAGED_HOST_DIRECTORIES: Mutex<SortedMap<String, PathBuf>> = Mutex::new(SortedMap::new());
 
 /// The file, inside the staging directory of a host directory, with the time in the name of the empty directory that
 /// reserves the place of the replaced data. A commit removes it.
@@ -59,10 +59,10 @@ impl StagedContent {
 impl Backups<'_> {
     pub(super) async fn stage_copies(
         &self,
-        copies: BTreeMap<VolumeName, StagedCopyRequest>,
+        copies: SortedMap<VolumeName, StagedCopyRequest>,
         replay: Option<Box<WalReplay>>,
     ) -> Result<(), BackupError> {
-        let mut locations = BTreeMap::new();
+        let mut locations = SortedMap::new();
         for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node, path }) in copies {
             let current_directory = match path.is_some() && in_place {
                 true => Some(self.directory_of(&location).await?),
@@ -93,7 +93,7 @@ impl Backups<'_> {
     async fn replay_on_copies(
         &self,
         replay: &WalReplay,
-        mut copies: BTreeMap<VolumeName, Location>,
+        mut copies: SortedMap<VolumeName, Location>,
     ) -> Result<bool, BackupError> {
         // The data of a host directory reaches its location only with the commit.
         for location in copies.values_mut() {
@@ -284,13 +284,13 @@ impl Backups<'_> {
     /// `check_repository`, it also checks the integrity of the repository.
     pub(super) async fn test_restore_of_set(
         &self,
-        snapshots: BTreeMap<VolumeName, String>,
+        snapshots: SortedMap<VolumeName, String>,
         replay: Option<Box<WalReplay>>,
         command: Option<Box<Check>>,
         check_repository: bool,
     ) -> Result<(), BackupError> {
         let mut drills = Vec::new();
-        let mut copies = BTreeMap::new();
+        let mut copies = SortedMap::new();
         for (volume, snapshot_id) in snapshots {
             let at = now();
             let started = Instant::now();

@@ -1,17 +1,17 @@
 //! Checks whether this node sees the same repository directory as the node that wrote a backup. That needs no key,
 //! because a snapshot's file is named after its ID.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
 use orca_model::backup::Snapshot;
+use orca_model::collections::SortedSet;
 use orca_model::spec::backup::Repository;
 use tokio::sync::oneshot;
 
 /// The IDs of those snapshots whose files this node can open.
-pub(super) async fn readable_snapshots(repository: &Repository, mut snapshots: BTreeSet<String>) -> BTreeSet<String> {
-    let Repository::Directory(root) = repository else { return BTreeSet::new() };
+pub(super) async fn readable_snapshots(repository: &Repository, mut snapshots: SortedSet<String>) -> SortedSet<String> {
+    let Repository::Directory(root) = repository else { return SortedSet::new() };
     let directory = Path::new(root).join("snapshots");
 
     // A share that hangs must not occupy a thread of the runtime, which would delay its shutdown.

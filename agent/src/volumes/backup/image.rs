@@ -1,11 +1,11 @@
 //! Streams images to and from a backup repository. The repository takes the place of a node in an
 //! [image transfer](orca_wire::message::image), and the archive is not stored on this node.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use orca_backup::{Access, CheckedImage, Job, NewImage, Outcome, RunningJob, Task, WorkerMessage};
 use orca_model::backup::image::ImageBackup;
+use orca_model::collections::SortedSet;
 use orca_model::time::Timestamp;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -21,7 +21,7 @@ impl Backups<'_> {
     pub(super) async fn check_images(
         &self,
         host: String,
-        contents: BTreeSet<String>,
+        contents: SortedSet<String>,
         reads_data: bool,
     ) -> Result<(), BackupError> {
         match self.run_job(None, Task::CheckImages { host, contents, reads_data }).await? {

@@ -4,15 +4,15 @@
 //! The volume is copied while its services run. The commit copies the files that have changed since, and then moves the
 //! restored path into the copy.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use orca_model::backup::path::VolumePath;
+use orca_model::collections::SortedMap;
+use orca_task::spawn_blocking;
 use orca_transfer::directory::{self, TreeSender};
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use super::error::{BackupError, path_error};
 
@@ -22,7 +22,7 @@ const RESTORED_DIRECTORY: &str = ".orca-path";
 const PATH_FILE: &str = ".orca-path-name";
 
 /// The state of the first pass, by staging directory. Without it, the commit copies all files again.
-static FIRST_PASSES: Mutex<BTreeMap<PathBuf, TreeSender>> = Mutex::new(BTreeMap::new());
+static FIRST_PASSES: Mutex<SortedMap<PathBuf, TreeSender>> = Mutex::new(SortedMap::new());
 
 /// `staged` is inside `staging` and has only the restored path. Sets that aside, and fills `staged` with a copy of
 /// `current`.

@@ -3,18 +3,18 @@
 //! The server runs in a temporary container without a network, and with archiving disabled. It has only staged copies, so
 //! a failure or a crash leaves the live data as it is. The result is a promoted database that was shut down cleanly.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use orca_backup::{Outcome, Task};
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::drill::Check;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
+use orca_task::spawn_blocking;
 use orca_wire::message::backup::{BackupStep, WalReplay};
-use tokio::task::spawn_blocking;
 
 use super::error::{BackupError, path_error, unexpected_outcome};
 use super::postgres::list_directories;
@@ -41,7 +41,7 @@ impl Backups<'_> {
     pub(super) async fn replay_wal(
         &self,
         replay: &WalReplay,
-        copies: &BTreeMap<VolumeName, Location>,
+        copies: &SortedMap<VolumeName, Location>,
         root: PathBuf,
     ) -> Result<bool, BackupError> {
         let WalReplay { volume, snapshot, until, container } = replay;
@@ -119,8 +119,8 @@ fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Re
 
 /// A volume without a staged copy that is mounted on a part of the database. It would hide the replayed files.
 fn missing_mount<'a>(
-    mounts: &'a BTreeMap<String, VolumeName>,
-    copies: &BTreeMap<VolumeName, Location>,
+    mounts: &'a SortedMap<String, VolumeName>,
+    copies: &SortedMap<VolumeName, Location>,
     data: &Path,
 ) -> Option<(&'a String, &'a VolumeName)> {
     mounts.iter().filter(|(_, volume)| !copies.contains_key(*volume)).find(|(path, _)| {
@@ -167,11 +167,11 @@ mod tests {
     #[test]
     fn a_volume_that_is_mounted_on_a_part_of_the_database_must_be_restored_too() {
         let volume: VolumeName = "shop/other".parse().unwrap();
-        let staged = BTreeMap::from([(volume.clone(), Location::Docker("staged".to_owned()))]);
+        let staged = SortedMap::from([(volume.clone(), Location::Docker("staged".to_owned()))]);
 
         for (path, is_needed) in [("/data/pg_wal", true), ("/data/pg_hba.conf", false), ("/pg_wal", false)] {
-            let mounts = BTreeMap::from([(path.to_owned(), volume.clone())]);
-            assert_eq!(missing_mount(&mounts, &BTreeMap::new(), Path::new("/data")).is_some(), is_needed, "{path}");
+            let mounts = SortedMap::from([(path.to_owned(), volume.clone())]);
+            assert_eq!(missing_mount(&mounts, &SortedMap::new(), Path::new("/data")).is_some(), is_needed, "{path}");
             assert_eq!(missing_mount(&mounts, &staged, Path::new("/data")), None);
         }
     }

@@ -3,7 +3,6 @@
 
 mod uploads;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::time::Duration;
 use orca_backup::Access;
 use orca_backup::wal::{Marker, SpooledFile, list_spool};
 use orca_model::backup::wal::WalReport;
+use orca_model::collections::SortedMap;
 use orca_model::id::VolumeId;
 use orca_model::volume::Location;
 use orca_wire::Stream;
@@ -38,7 +38,7 @@ const STATUS_ENTRIES_MAX: usize = 100_000;
 #[derive(Debug, Clone, Default)]
 pub struct WalArchiver {
     uploads: WalUploads,
-    servers: Arc<Mutex<BTreeMap<VolumeId, Server>>>,
+    servers: Arc<Mutex<SortedMap<VolumeId, Server>>>,
 }
 
 /// A running server, as of the last report.

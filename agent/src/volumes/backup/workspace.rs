@@ -4,10 +4,10 @@
 //! only what is not claimed. Claims are in memory, so everything that a previous process left is deleted. Requests of
 //! one operation run one at a time. Those without an operation, which an earlier release sends, count as one operation.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::OperationId;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -20,9 +20,9 @@ const IDLE_CLAIM_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// Held while temporary data is deleted.
 pub static CLEANUP_LOCK: AsyncMutex<()> = AsyncMutex::const_new(());
 
-static REQUEST_LOCKS: Mutex<BTreeMap<Option<OperationId>, Weak<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
+static REQUEST_LOCKS: Mutex<SortedMap<Option<OperationId>, Weak<AsyncMutex<()>>>> = Mutex::new(SortedMap::new());
 /// By the name of a Docker volume, or the path of a host directory.
-static CLAIMS: Mutex<BTreeMap<String, Claim>> = Mutex::new(BTreeMap::new());
+static CLAIMS: Mutex<SortedMap<String, Claim>> = Mutex::new(SortedMap::new());
 
 struct Claim {
     operation: Option<OperationId>,

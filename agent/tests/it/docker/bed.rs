@@ -1,6 +1,5 @@
 //! An isolated test environment in the real engine: a private cluster label and project, removed afterwards.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use orca_agent::docker::{Config, ContainerEvent, Docker, Events, UnsealError, socket_from_environment};
 use orca_cluster::reconciler::{ActionResult, RuntimeEvent};
+use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::Cause;
@@ -71,7 +71,7 @@ impl TestBed {
                 awaits_digest: false,
                 secrets_as: SecretsAs::Env,
                 volumes: vec![],
-                mounts: BTreeMap::new(),
+                mounts: SortedMap::new(),
                 host: HostAccess::default(),
                 init: None,
                 options: Default::default(),
@@ -80,8 +80,8 @@ impl TestBed {
                 postgres: None,
             }),
             port: Some(8080),
-            env: BTreeMap::new(),
-            secrets: BTreeMap::new(),
+            env: SortedMap::new(),
+            secrets: SortedMap::new(),
             resources: Resources::default(),
             liveness: None,
             readiness: None,
@@ -89,7 +89,7 @@ impl TestBed {
             probe_timeouts: Default::default(),
             depends_on: Default::default(),
             shutdown_step: None,
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
             deploy: Deploy {
                 strategy: Strategy::Rolling,
                 max_unavailable: 0,
@@ -109,10 +109,10 @@ impl TestBed {
     /// The default replica after `change`, which also receives the environment variables to fill in.
     pub fn desired_with<'a>(
         &self,
-        change: impl FnOnce(&mut DesiredReplica, &mut BTreeMap<&'a str, &'a str>),
+        change: impl FnOnce(&mut DesiredReplica, &mut SortedMap<&'a str, &'a str>),
     ) -> DesiredReplica {
         let mut desired = self.desired();
-        let mut env = BTreeMap::new();
+        let mut env = SortedMap::new();
         change(&mut desired, &mut env);
         desired.env = env.into_iter().map(|(name, text)| (name.to_owned(), text.parse().unwrap())).collect();
         desired

@@ -1,9 +1,9 @@
 //! Obtaining an image: locally, from a registry, or failing to.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::reconciler::ActionResult;
+use orca_model::collections::SortedSet;
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::report::replica::{Cause, PullProgress};
 use orca_model::spec::Registry as Credentials;
@@ -48,7 +48,7 @@ async fn only_the_names_of_existing_images_are_resolved() {
     let known = ["orca-test/app:1", "docker.io/orca-test/app:2"].map(str::to_owned);
     let unknown = (0..10).map(|number| format!("orca-test/none:{number}"));
 
-    for names in [known.clone().into(), unknown.chain(known.clone()).collect::<BTreeSet<String>>()] {
+    for names in [known.clone().into(), unknown.chain(known.clone()).collect::<SortedSet<String>>()] {
         let images = bed.docker.images(&names).await.unwrap();
         let expected = known.clone().map(|name| {
             let id = image_id(name.trim_start_matches("docker.io/"));
@@ -56,7 +56,7 @@ async fn only_the_names_of_existing_images_are_resolved() {
         });
         assert!(images.values().all(|image| image.digests.is_empty() && image.content.is_some()), "{images:?}");
         assert_ne!(images[&known[0]].content, images[&known[1]].content);
-        let ids: BTreeSet<_> = images.into_iter().map(|(name, image)| (name, image.id)).collect();
+        let ids: SortedSet<_> = images.into_iter().map(|(name, image)| (name, image.id)).collect();
         assert_eq!(ids, expected.into());
     }
 }

@@ -5,8 +5,8 @@ use orca_model::network::nat::NatPeer;
 use super::*;
 
 impl Cluster {
-    pub(super) fn nat_peers(&self, node: u64) -> BTreeMap<NodeId, NatPeer> {
-        let mut peers = BTreeMap::new();
+    pub(super) fn nat_peers(&self, node: u64) -> SortedMap<NodeId, NatPeer> {
+        let mut peers = SortedMap::new();
         for (number, other) in self.nodes.iter().filter(|(number, _)| **number != node) {
             let advertised = self.behind_nat.contains_key(&node).then_some(other.address);
             if let Some(public_address) = self.behind_nat.get(number).copied().or(advertised) {

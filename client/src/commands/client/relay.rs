@@ -56,7 +56,7 @@ async fn forward_input(responses: mpsc::Sender<Datagram>) -> io::Result<()> {
             Entry::Vacant(_) if is_full => continue,
             Entry::Vacant(entry) => {
                 let Ok(socket) = connect(server).await.map(Arc::new) else { continue };
-                tokio::spawn(receive(Arc::clone(&socket), server, responses.clone()));
+                orca_task::spawn(receive(Arc::clone(&socket), server, responses.clone()));
                 entry.insert(socket)
             }
         };

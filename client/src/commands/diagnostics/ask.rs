@@ -93,7 +93,7 @@ pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Resu
 }
 
 async fn read_line() -> Option<String> {
-    let read = tokio::task::spawn_blocking(|| {
+    let read = orca_task::spawn_blocking(|| {
         let mut line = String::new();
         io::stdin().read_line(&mut line).ok().filter(|read| *read > 0).map(|_| line)
     });

@@ -14,11 +14,11 @@ pub mod live_restore;
 pub(crate) mod plan;
 pub(crate) mod ssh;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::spec::Settings;
 use orca_model::state::NodeRole;
 use orca_model::status::NodeStatus;
@@ -48,7 +48,7 @@ pub(crate) const UNOPTIMIZED_WARNING: &str = "the binary to copy is an unoptimiz
     for a server; build one with `cargo install --locked --path orca`, and run that or pass it with --binary";
 
 /// The payload for each architecture.
-pub(crate) type Payloads = BTreeMap<String, Payload>;
+pub(crate) type Payloads = SortedMap<String, Payload>;
 
 /// A host with its connection and its confirmed plan.
 pub(crate) struct Machine {
@@ -204,7 +204,7 @@ pub(crate) async fn load_binaries(
     args: &NodeAddArgs,
     contains_server: bool,
 ) -> Result<Payloads, Failure> {
-    let architectures: BTreeSet<&str> =
+    let architectures: SortedSet<&str> =
         hosts.iter().filter(|host| host.needs_binary()).map(|host| host.facts.architecture.as_str()).collect();
     let (version, settings) = match cluster {
         // An error is ignored: the settings only provide a default for --from, and older servers cannot return them.
@@ -219,7 +219,7 @@ pub(crate) async fn load_binaries(
 
 pub(crate) fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: &Payloads, output: &Output) {
     let receivers = hosts.iter().zip(plans).filter(|(_, plan)| plan.copies_binary);
-    let architectures: BTreeSet<&String> = receivers.map(|(host, _)| &host.facts.architecture).collect();
+    let architectures: SortedSet<&String> = receivers.map(|(host, _)| &host.facts.architecture).collect();
 
     if architectures.into_iter().filter_map(|architecture| payloads.get(architecture)).any(Payload::is_unoptimized) {
         output.warn(UNOPTIMIZED_WARNING);
@@ -290,7 +290,7 @@ async fn apply(
 
     let mut nodes = Vec::new();
     // Existing nodes come first, because the cluster may need their votes.
-    machines.sort_by_key(|machine| machine.plan.membership == Membership::Join);
+    machines.stable_sort_by_key(|machine| machine.plan.membership == Membership::Join);
     for machine in machines {
         let NodeStatus { name, role, witness, .. } = Box::pin(machine.become_node(&cluster, timeout, output)).await?;
 

@@ -15,12 +15,12 @@ pub mod read;
 pub mod schedule;
 mod urls;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use orca_model::certificate::UntrustedReason;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, ServiceName};
@@ -122,7 +122,7 @@ pub struct DeployOptions {
     /// The volumes that the deploy creates with existing data.
     pub seeds: Vec<compose::seed::PlannedSeed>,
     /// Entries that the deploy adds to `[policy] allow_host`.
-    pub allow_host: BTreeSet<Allowance>,
+    pub allow_host: SortedSet<Allowance>,
 }
 
 impl DeployOptions {
@@ -143,7 +143,7 @@ impl DeployOptions {
 }
 
 /// The outcome of each service of a deploy.
-type ServiceOutcomes = BTreeMap<ServiceName, ServiceOutcome>;
+type ServiceOutcomes = SortedMap<ServiceName, ServiceOutcome>;
 
 #[derive(Debug, Serialize)]
 struct PlanOutput<'a> {
@@ -160,23 +160,23 @@ struct PlanOutput<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     schedules: Vec<NextRuns>,
     /// Deployed services that are not in the files.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
     #[serde(rename = "unlisted")]
-    unlisted_services: &'a BTreeSet<ServiceName>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    unlisted_services: &'a SortedSet<ServiceName>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "taken_away")]
-    revoked_host_access: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    revoked_host_access: &'a SortedMap<ServiceName, SortedSet<Allowance>>,
     /// Hosts whose certificate clients will not trust.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "untrusted")]
-    untrusted_hosts: &'a BTreeMap<String, UntrustedReason>,
+    untrusted_hosts: &'a SortedMap<String, UntrustedReason>,
     /// The node ports that the deploy opens.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    opened_ports: &'a BTreeMap<ServiceName, Vec<ExposedPort>>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    opened_ports: &'a SortedMap<ServiceName, Vec<ExposedPort>>,
     /// Services that currently have too few eligible nodes.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "unplaced")]
-    unplaced_services: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
+    unplaced_services: &'a SortedMap<ServiceName, orca_model::state::RolloutFailure>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
@@ -454,7 +454,7 @@ impl DeployTarget {
             .iter()
             .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
             .collect();
-        let mut selection: BTreeMap<Label, Vec<Label>> = BTreeMap::new();
+        let mut selection: SortedMap<Label, Vec<Label>> = SortedMap::new();
         for arg in &options.services {
             if let ServiceArg::Project(project) = arg
                 && known.iter().any(|name| name.project == *project)
@@ -491,7 +491,7 @@ impl DeployTarget {
             settings: settings.clone(),
             allow_host: options.allow_host.clone(),
             allow_empty_volumes: options.allow_empty_volumes,
-            omitted: Some(BTreeSet::new()),
+            omitted: Some(SortedSet::new()),
             context: Box::default(),
             inputs: files.deploy_inputs(selection.get(&project.name).map(Vec::as_slice), options.secret_update),
         });

@@ -1,7 +1,6 @@
 //! `import`: converts projects of other tools. `orca-compose` performs the conversion; this module reads and writes the
 //! files.
 
-use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_compose::{ImportResult, Note, NoteSeverity};
+use orca_model::collections::SortedMap;
 use orca_model::human::count;
 use serde::Serialize;
 
@@ -182,7 +182,7 @@ fn write_failure(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Writes the secrets in the format of `orca secrets import`, to a new file that only its owner can read.
-fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Result<String, Failure> {
+fn write_secrets(path: &Path, secrets: &SortedMap<String, Option<String>>) -> Result<String, Failure> {
     let mut text = String::new();
     let mut unknown = Vec::new();
     for (name, value) in secrets {

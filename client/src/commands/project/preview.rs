@@ -2,13 +2,13 @@
 
 mod directory;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use orca_cluster::verdict::AwaitedChange;
+use orca_model::collections::SortedMap;
 use orca_model::human::age;
 use orca_model::id::{Generation, Label, LabelError};
 use orca_model::secret::SecretName;
@@ -116,7 +116,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
     let secrets = secrets.map(|file| import(&file, &GLOBAL_SCOPE)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-    let mut images: BTreeMap<Label, String> = images.into_iter().collect();
+    let mut images: SortedMap<Label, String> = images.into_iter().collect();
     let (session, from) = match from {
         Some(from) => (connect_session_for_wait(global).await?, from),
         None => {

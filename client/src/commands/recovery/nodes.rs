@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
+use orca_model::collections::StableSort as _;
 use orca_model::state::NodeRole;
 use orca_wire::message::recovery::RecoveryFile;
 use zeroize::Zeroizing;
@@ -103,7 +104,7 @@ impl Recovery<'_> {
 
         // Existing nodes come first, because the cluster may need their votes.
         let mut machines: Vec<&mut Machine> = self.machines.iter_mut().collect();
-        machines.sort_by_key(|machine| machine.plan.membership == Membership::Join);
+        machines.stable_sort_by_key(|machine| machine.plan.membership == Membership::Join);
         for machine in machines {
             Box::pin(machine.become_node(&cluster, timeout, output)).await?;
         }

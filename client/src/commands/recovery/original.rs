@@ -39,7 +39,8 @@ pub fn check_stopped(cluster: &str, activity: &ClusterActivity, now: Timestamp) 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+
+    use orca_model::collections::SortedMap;
 
     use super::*;
 
@@ -47,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_responding_server_is_refused_and_a_recent_backup_is_a_warning() {
-        let mut activity = ClusterActivity { running_servers: BTreeMap::new(), last_backup_at: BACKUP_AT };
+        let mut activity = ClusterActivity { running_servers: SortedMap::new(), last_backup_at: BACKUP_AT };
         let later = BACKUP_AT + RECENT_BACKUP_AGE;
         assert_eq!(check_stopped("n1", &activity, later).unwrap(), None);
 

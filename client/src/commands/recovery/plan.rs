@@ -2,8 +2,8 @@
 //! add`, it follows from the current facts alone, so a repeated command continues an interrupted one.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{ClusterId, ServiceName};
 use orca_model::spec::Placement;
 use orca_model::state::NodeRole;
@@ -23,7 +23,7 @@ pub struct Assignment {
     /// `None` for an additional machine, which gets the cluster's default.
     pub role: Option<NodeRole>,
     pub is_witness: bool,
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     pub is_first_server: bool,
 }
 
@@ -56,13 +56,14 @@ pub fn started_recovery(
 /// it replaces the node with its host name, or the remaining node that most services need.
 pub fn assign_nodes(hosts: &[Host], contents: &BackupContents) -> Vec<Assignment> {
     let mut names: Vec<Option<String>> = hosts.iter().map(fixed_name).collect();
-    let fixed_names: BTreeSet<String> = names.iter().flatten().cloned().collect();
+    let fixed_names: SortedSet<String> = names.iter().flatten().cloned().collect();
     let is_started = hosts.iter().any(|host| node_marker(host).is_some());
 
     let mut remaining: Vec<&FormerNode> =
         contents.nodes.iter().filter(|node| !fixed_names.contains(&node.name)).collect();
-    remaining
-        .sort_by_key(|node| (Reverse(dependent_count(node, contents)), node.is_witness, node.role != NodeRole::Server));
+    remaining.stable_sort_by_key(|node| {
+        (Reverse(dependent_count(node, contents)), node.is_witness, node.role != NodeRole::Server)
+    });
     remaining.truncate(names.iter().filter(|name| name.is_none()).count());
 
     for (host, name) in hosts.iter().zip(&mut names).filter(|(_, name)| name.is_none()) {
@@ -71,7 +72,7 @@ pub fn assign_nodes(hosts: &[Host], contents: &BackupContents) -> Vec<Assignment
     }
 
     // The first host becomes a server, so it should replace one.
-    remaining.sort_by_key(|node| (node.is_witness, node.role != NodeRole::Server));
+    remaining.stable_sort_by_key(|node| (node.is_witness, node.role != NodeRole::Server));
     let mut remaining = remaining.into_iter();
     let assignments = hosts.iter().zip(names).enumerate().map(|(index, (host, name))| {
         let name = name.or_else(|| remaining.next().map(|node| node.name.clone()));
@@ -86,7 +87,7 @@ pub fn unplaceable_services(
     hosts: &[Host],
     assignments: &[Assignment],
     contents: &BackupContents,
-) -> BTreeMap<ServiceName, String> {
+) -> SortedMap<ServiceName, String> {
     let workers = hosts.iter().zip(assignments).filter(|(_, node)| !node.is_witness);
     let unplaceable = contents.placements.iter().filter(|(_, placement)| {
         !workers.clone().any(|(host, node)| satisfies(placement, &node.name, &node.labels, &host.facts.architecture))
@@ -136,7 +137,7 @@ fn accepts_former_node(placement: &Placement, node: &FormerNode) -> bool {
     !node.is_witness && satisfies(placement, &node.name, &node.labels, architecture)
 }
 
-fn satisfies(placement: &Placement, name: &str, labels: &BTreeMap<String, String>, architecture: &str) -> bool {
+fn satisfies(placement: &Placement, name: &str, labels: &SortedMap<String, String>, architecture: &str) -> bool {
     let has_labels = placement.labels.iter().all(|(key, value)| {
         labels.get(key).map(String::as_str).or((key == ARCHITECTURE_LABEL).then_some(architecture))
             == Some(value.as_str())
@@ -178,9 +179,9 @@ mod tests {
 
     /// A server, a witness, and two agents that each are the only node for one service.
     fn contents() -> BackupContents {
-        let gpu = BTreeMap::from([("gpu".to_owned(), "yes".to_owned())]);
+        let gpu = SortedMap::from([("gpu".to_owned(), "yes".to_owned())]);
         let server =
-            FormerNode { name: "a".into(), role: NodeRole::Server, is_witness: false, labels: BTreeMap::new() };
+            FormerNode { name: "a".into(), role: NodeRole::Server, is_witness: false, labels: SortedMap::new() };
         let nodes = vec![
             server.clone(),
             FormerNode { name: "w".into(), is_witness: true, ..server.clone() },
@@ -188,7 +189,7 @@ mod tests {
             FormerNode { name: "c".into(), role: NodeRole::Agent, labels: gpu.clone(), ..server },
         ];
 
-        let placements = BTreeMap::from([
+        let placements = SortedMap::from([
             ("shop/db".parse().unwrap(), Placement { node: Some("b".to_owned()), ..Placement::default() }),
             ("shop/ml".parse().unwrap(), Placement { labels: gpu, ..Placement::default() }),
         ]);
@@ -199,7 +200,7 @@ mod tests {
             backup,
             nodes,
             placements,
-            min_healthy: BTreeMap::new(),
+            min_healthy: SortedMap::new(),
             warnings: Vec::new(),
         }
     }
@@ -247,7 +248,10 @@ mod tests {
 
         let one = hosts("h1");
         let unplaceable = unplaceable_services(&one, &assign_nodes(&one, &contents()), &contents());
-        assert_eq!(unplaceable, BTreeMap::from([("shop/ml".parse().unwrap(), "a node with the label gpu=yes".into())]));
+        assert_eq!(
+            unplaceable,
+            SortedMap::from([("shop/ml".parse().unwrap(), "a node with the label gpu=yes".into())])
+        );
     }
 
     #[test]

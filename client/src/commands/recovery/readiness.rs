@@ -1,11 +1,11 @@
 //! Decides whether the services of a recovered cluster work, by the conditions of a deploy. Their replicas start without a
 //! rollout, so the leader does not enforce `min_healthy_secs`, and it is checked here.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_cluster::reconciler::backoff::RESET_FAILURES_AFTER;
 use orca_cluster::verdict::{AwaitedChange, Verdict};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::health::VOLUME_DIVERGED;
 use orca_model::human::age;
 use orca_model::id::ServiceName;
@@ -20,7 +20,7 @@ use crate::exit::{Exit, Failure};
 #[derive(Debug, Clone, Copy)]
 pub struct Readiness<'a> {
     /// The `min_healthy_secs` of the services that set it.
-    pub min_healthy: &'a BTreeMap<ServiceName, Duration>,
+    pub min_healthy: &'a SortedMap<ServiceName, Duration>,
 }
 
 impl Readiness<'_> {
@@ -30,7 +30,7 @@ impl Readiness<'_> {
     }
 
     /// A failure for each service, node and volume that does not work yet.
-    pub fn find_problems(self, status: &Status, ignored: &BTreeSet<ServiceName>) -> Vec<Failure> {
+    pub fn find_problems(self, status: &Status, ignored: &SortedSet<ServiceName>) -> Vec<Failure> {
         let services = status.services.iter().filter(|service| !ignored.contains(&service.name));
         let services = services.filter_map(|service| {
             let name = &service.name;
@@ -115,8 +115,8 @@ mod tests {
     }
 
     fn problems(status: &Status) -> String {
-        let min_healthy = BTreeMap::from([(sample::service_name("shop/db"), Duration::from_secs(30))]);
-        let problems = Readiness { min_healthy: &min_healthy }.find_problems(status, &BTreeSet::new());
+        let min_healthy = SortedMap::from([(sample::service_name("shop/db"), Duration::from_secs(30))]);
+        let problems = Readiness { min_healthy: &min_healthy }.find_problems(status, &SortedSet::new());
         problems.iter().map(|failure| failure.message.as_str()).collect()
     }
 

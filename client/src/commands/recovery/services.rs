@@ -1,9 +1,9 @@
 //! Brings the services of a recovered cluster back, and waits until they are ready.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::status::moves::{MoveState, MoveStatus};
 use orca_wire::message::call;
@@ -25,12 +25,12 @@ const INCOMPLETE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// services from returning.
 pub async fn restore(
     cluster: &Cluster,
-    unplaceable: &BTreeMap<ServiceName, String>,
+    unplaceable: &SortedMap<ServiceName, String>,
     readiness: Readiness<'_>,
     timeout: Option<Duration>,
     output: &Output,
 ) -> Result<Vec<VolumeName>, Failure> {
-    let mut failures = BTreeMap::new();
+    let mut failures = SortedMap::new();
     for (service, requirement) in unplaceable {
         let failure = Failure::new(Exit::Degraded, format!("{service} cannot be placed: it needs {requirement}"))
             .with_fix("list another machine too, or deploy the service with another `[service.placement]`");
@@ -38,7 +38,7 @@ pub async fn restore(
     }
 
     let lost = volumes::list_lost(cluster).await?;
-    for service in lost.iter().flat_map(|volume| &volume.services).collect::<BTreeSet<_>>() {
+    for service in lost.iter().flat_map(|volume| &volume.services).collect::<SortedSet<_>>() {
         if !failures.contains_key(service)
             && let Err(failure) = Box::pin(volumes::restore_service(cluster, service, output)).await
         {
@@ -48,7 +48,7 @@ pub async fn restore(
     let unused_failures = Box::pin(volumes::restore_unused(cluster, output)).await?;
 
     let default_timeout = if failures.is_empty() { PROGRESS_TIMEOUT } else { INCOMPLETE_PROGRESS_TIMEOUT };
-    let failed: BTreeSet<ServiceName> = failures.keys().cloned().collect();
+    let failed: SortedSet<ServiceName> = failures.keys().cloned().collect();
     let unready =
         Box::pin(wait_until_ready(cluster, &failed, readiness, timeout.unwrap_or(default_timeout), output)).await?;
 
@@ -90,7 +90,7 @@ pub async fn rebalance(
     }
 
     let unready =
-        Box::pin(wait_until_ready(cluster, &BTreeSet::new(), readiness, timeout.unwrap_or(PROGRESS_TIMEOUT), output))
+        Box::pin(wait_until_ready(cluster, &SortedSet::new(), readiness, timeout.unwrap_or(PROGRESS_TIMEOUT), output))
             .await?;
     Failure::combine(unready).map_or(Ok(()), Err)
 }
@@ -108,7 +108,7 @@ async fn wait_for_moves(cluster: &Cluster) -> Result<Vec<MoveStatus>, Failure> {
 /// Returns a failure for each problem that remains when nothing has improved for `timeout`.
 async fn wait_until_ready(
     cluster: &Cluster,
-    ignored: &BTreeSet<ServiceName>,
+    ignored: &SortedSet<ServiceName>,
     readiness: Readiness<'_>,
     timeout: Duration,
     output: &Output,

@@ -2,7 +2,6 @@
 
 mod generation;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_config::env_file;
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::human::count;
 use orca_model::id::{Label, ServiceName};
@@ -268,7 +268,7 @@ fn parse_jwt_option(scope: &SecretScopeArgs, text: &str) -> Result<(SecretName, 
 /// Re-encrypts the secrets of one project, or of every scope that the caller may change, one scope at a time.
 async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
     let scopes = match project {
-        Some(project) => BTreeSet::from([Some(project)]),
+        Some(project) => SortedSet::from([Some(project)]),
         None => writable_scopes(session).await?,
     };
 
@@ -293,11 +293,11 @@ async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> R
 }
 
 /// The scopes that the caller may change. Each is a project, or `None` for the global secrets.
-async fn writable_scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
+async fn writable_scopes(session: &Session) -> Result<SortedSet<Option<Label>>, Failure> {
     let own_project = session.call(call::Whoami).await?.project;
     // A project-scoped caller also sees the global secrets, but may not change them.
     if own_project.is_some() {
-        return Ok(BTreeSet::from([own_project]));
+        return Ok(SortedSet::from([own_project]));
     }
     let secrets = list_secrets(session, None).await?;
     Ok(secrets.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())

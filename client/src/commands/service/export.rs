@@ -1,7 +1,6 @@
 //! `export`: prints the configuration of a service or a project as a `service.toml` that deploys without a change. The
 //! dashboards use the same functions.
 
-use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use orca_config::export::{Export, SERVICE_FILE, required_services};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::spec::Project;
 use orca_wire::message::call;
@@ -49,7 +49,7 @@ pub enum ExportError {
 struct ExportOutput<'a> {
     toml: &'a str,
     /// The error pages, by file name.
-    pages: &'a BTreeMap<String, String>,
+    pages: &'a SortedMap<String, String>,
     /// The path of the written service file.
     file: Option<&'a Path>,
 }
@@ -95,14 +95,14 @@ pub async fn export_service(
     };
 
     let required = required_services(&response.spec).cloned().collect();
-    let services = BTreeMap::from([(service.service.clone(), *response.spec)]);
+    let services = SortedMap::from([(service.service.clone(), *response.spec)]);
     let mut project = Project { name: service.project.clone(), services };
     add_services(session, &mut project, required).await?;
     Ok(Export::new(&project, service.service.as_str()))
 }
 
 async fn export_project(session: &Session, name: Label, services: Vec<ServiceName>) -> Result<Export, Failure> {
-    let mut project = Project { name, services: BTreeMap::new() };
+    let mut project = Project { name, services: SortedMap::new() };
     add_services(session, &mut project, services.into_iter().map(|name| name.service).collect()).await?;
     Ok(Export::new(&project, ""))
 }
@@ -158,9 +158,9 @@ mod tests {
     fn an_export_replaces_no_file() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("shop/api");
-        let pages = BTreeMap::from([("api.503.html".to_owned(), "busy".to_owned())]);
+        let pages = SortedMap::from([("api.503.html".to_owned(), "busy".to_owned())]);
         write_export(&Export { text: "first".to_owned(), pages }, &directory).unwrap();
-        let second = Export { text: "second".to_owned(), pages: BTreeMap::new() };
+        let second = Export { text: "second".to_owned(), pages: SortedMap::new() };
         assert!(write_export(&second, &directory).unwrap_err().to_string().contains("service.toml already exists"));
         let contents = [SERVICE_FILE, "api.503.html"].map(|name| fs::read_to_string(directory.join(name)).unwrap());
         assert_eq!(contents, ["first", "busy"]);

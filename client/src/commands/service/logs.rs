@@ -6,10 +6,10 @@ pub mod output;
 pub mod reader;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::{Label, ServiceName};
 use orca_wire::message::logs::{LogRecord, LogSearch, LogSource, LogTarget, RecordRole};
 use tokio::time::sleep;
@@ -102,7 +102,7 @@ async fn resolve_targets(session: &Session, args: &LogsArgs) -> Result<(Vec<LogT
 
 /// A prefix has the parts that can differ between lines.
 fn prefix_for(args: &LogsArgs, targets: &[LogTarget]) -> Prefix {
-    let projects: BTreeSet<&Label> = targets.iter().map(LogTarget::project).collect();
+    let projects: SortedSet<&Label> = targets.iter().map(LogTarget::project).collect();
     Prefix {
         // These lines have no time of their own.
         timestamp: args.timestamps || args.requests || args.node.is_some(),

@@ -10,6 +10,7 @@ use clap::Args;
 use orca_model::id::ServiceName;
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::{Service, Transport};
+use orca_task::SpawnBoxed as _;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::call;
@@ -119,7 +120,7 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => {
                     let target = Connect { service: service.clone(), replica, port };
-                    connections.spawn(relay(Arc::clone(&session), client, target));
+                    connections.spawn_boxed(relay(Arc::clone(&session), client, target));
                 }
                 Err(error) => return Err(Failure::general("cannot accept connections").with_cause(error.to_string())),
             },

@@ -3,13 +3,13 @@
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 pub use orca_cluster::deploy::awaited_condition;
 use orca_cluster::verdict::trace::Trace;
 use orca_cluster::verdict::{AwaitedChange, Verdict};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Generation, OperationId, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_wire::message::client::{Progress, Request};
@@ -29,7 +29,7 @@ use crate::session::{ResponseStreamError, Session};
 use crate::time;
 
 /// The URLs of each service.
-pub type Urls = BTreeMap<ServiceName, Vec<String>>;
+pub type Urls = SortedMap<ServiceName, Vec<String>>;
 
 /// The default for `--timeout`. Rollouts have their own timeouts; this covers waits that need an operator, such as a
 /// dependency that never becomes ready. The time for which a canary is observed is added to it.
@@ -297,7 +297,7 @@ pub async fn wait_with_limit(
 struct Report {
     progress: Progress,
     /// For each such service, the rollout that decides the result of the awaited change.
-    traces: BTreeMap<ServiceName, Trace>,
+    traces: SortedMap<ServiceName, Trace>,
 }
 
 struct RolloutWatcher<'a> {
@@ -411,7 +411,7 @@ async fn forward_reports(
     reports: mpsc::Sender<Report>,
 ) -> Failure {
     let request = Request::Watch { services: awaited.iter().map(|(name, _)| name.clone()).collect(), changes: true };
-    let mut awaited: BTreeMap<ServiceName, AwaitedChange> = awaited.iter().cloned().collect();
+    let mut awaited: SortedMap<ServiceName, AwaitedChange> = awaited.iter().cloned().collect();
     loop {
         match forward_stream(session, &request, &mut awaited, since, &reports).await {
             Err(failure) if !failure.is_transient() => return failure,
@@ -427,7 +427,7 @@ async fn forward_reports(
 async fn forward_stream(
     session: &Session,
     request: &Request,
-    awaited: &mut BTreeMap<ServiceName, AwaitedChange>,
+    awaited: &mut SortedMap<ServiceName, AwaitedChange>,
     since: Generation,
     reports: &mpsc::Sender<Report>,
 ) -> Result<(), Failure> {
@@ -444,7 +444,7 @@ async fn forward_stream(
             continue;
         }
 
-        let mut traces = BTreeMap::new();
+        let mut traces = SortedMap::new();
         for service in &progress.services {
             let Some(condition) = awaited.get_mut(&service.name).filter(|condition| condition.needs_history(service))
             else {

@@ -60,7 +60,7 @@ pub async fn search(session: &Session, screen: &Screen, scope: LogScope, query: 
     let stream = session.follow(&request).await?;
 
     let (sender, lines) = mpsc::channel(LINE_QUEUE_MAX);
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         tokio::select! {
             () = forward_lines(stream, &sender) => {}
             () = sender.closed() => {}

@@ -16,8 +16,7 @@ pub mod overview;
 pub mod service;
 pub mod webhooks;
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
 use orca_model::status::{ServiceState, ServiceStatus};
@@ -92,8 +91,8 @@ struct Row {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     verbatim: Vec<Text>,
     /// The target of each cell that is a link, by column.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    links: BTreeMap<usize, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    links: SortedMap<usize, String>,
     /// A button in the last cell.
     #[serde(skip_serializing_if = "Option::is_none")]
     action: Option<Action>,

@@ -290,9 +290,9 @@ fn canary_lines(name: &ServiceName, prefix: &str, rollout: &TrackedRollout) -> V
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use expect_test::expect;
+    use orca_model::collections::SortedSet;
     use orca_model::id::Generation;
     use orca_wire::message::client::Progress;
 
@@ -369,8 +369,8 @@ mod tests {
     fn failed_shop() -> (Tracker, Progress) {
         let [api, db, worker] = ["shop/api", "shop/db", "shop/worker"].map(service_name);
         let dependencies = ServiceDependencies::from([
-            (api.clone(), BTreeSet::from([db.clone()])),
-            (worker.clone(), BTreeSet::from([api.clone()])),
+            (api.clone(), SortedSet::from([db.clone()])),
+            (worker.clone(), SortedSet::from([api.clone()])),
         ]);
         let tracker = Tracker::new(
             [api, db, worker].map(|name| (name, AwaitedChange::Revision(Revision(1)))),

@@ -125,12 +125,12 @@ pub fn needs_build(old: &BuildSpec, new: &BuildSpec) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
     use std::time::Duration;
 
     use orca_cluster::apply::Apply as _;
     use orca_config::toml::{self, SourceFile};
     use orca_model::build::Entry as FileEntry;
+    use orca_model::collections::{SortedMap, SortedSet};
     use orca_model::command::put::PutServices;
     use orca_model::command::{Command, Entry};
     use orca_model::event::Actor;
@@ -170,14 +170,14 @@ mod tests {
     fn the_fingerprint_depends_only_on_the_inputs_of_the_image() {
         let fingerprint_of = |spec: BuildSpec| fingerprint(&spec, &manifest(0o644));
         let base = BuildSpec::default;
-        let pair = || BTreeMap::from([("a".to_owned(), "B".to_owned())]);
+        let pair = || SortedMap::from([("a".to_owned(), "B".to_owned())]);
 
         assert_eq!(
             fingerprint_of(base()),
             fingerprint_of(BuildSpec { path: "api".to_owned(), timeout: Duration::ZERO, ..base() })
         );
 
-        let different = BTreeSet::from([
+        let different = SortedSet::from([
             fingerprint_of(base()),
             fingerprint_of(BuildSpec { target: Some("test".to_owned()), ..base() }),
             fingerprint_of(BuildSpec { args: pair(), ..base() }),

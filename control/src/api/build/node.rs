@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use orca_cluster::inventory::Inventory;
+use orca_model::collections::StableSort as _;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Engine;
 use orca_model::spec::Placement;
@@ -93,7 +94,7 @@ pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeI
     }
 
     nodes.retain(|node| node.unavailable_reason.is_none());
-    nodes.sort_by_cached_key(|node| {
+    nodes.stable_sort_by_cached_key(|node| {
         (!node.is_eligible, digest(&SHA256, format!("{service} {}", node.name).as_bytes()).as_ref().to_vec())
     });
     Ok(nodes.iter().map(|node| node.id).collect())
@@ -107,7 +108,8 @@ fn eligible_counts(candidates: &[Candidate], architecture: &str) -> (usize, usiz
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use orca_model::collections::SortedSet;
 
     use super::*;
 
@@ -129,7 +131,7 @@ mod tests {
     #[test]
     fn services_are_spread_and_each_keeps_its_node_while_that_is_available() {
         let mut nodes = nodes(&["amd64"; 3]);
-        let first_choices: BTreeSet<NodeId> =
+        let first_choices: SortedSet<NodeId> =
             (0..50).map(|n| order(&nodes, &format!("shop/s{n}")).unwrap()[0]).collect();
         assert_eq!(first_choices.len(), 3);
 

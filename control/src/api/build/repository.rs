@@ -1,9 +1,9 @@
 //! Builds the images of a project that is deployed from a checkout.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use orca_model::collections::SortedSet;
 use orca_model::spec::{Project, Settings};
 use orca_wire::message::client::Refused;
 
@@ -35,7 +35,8 @@ pub async fn build_project(
     const MISSING_PATHS_MAX: usize = 5;
 
     let PushedSource { tree, directory, settings } = source;
-    let mut warnings: BTreeSet<String> = tree.missing.iter().take(MISSING_PATHS_MAX).map(ToString::to_string).collect();
+    let mut warnings: SortedSet<String> =
+        tree.missing.iter().take(MISSING_PATHS_MAX).map(ToString::to_string).collect();
 
     for service in project.services.values_mut() {
         if let Some(missing) = service.container.files.iter().find_map(|file| tree.find_pointer(&file.content)) {

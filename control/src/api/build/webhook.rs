@@ -9,8 +9,8 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::spec::Service;
 use orca_model::state::State;
 use orca_source::Context;
+use orca_task::spawn_blocking;
 use orca_wire::message::client::Refused;
-use tokio::task::spawn_blocking;
 
 use super::Build;
 use crate::auth::{Action, Caller, Object, Verb};

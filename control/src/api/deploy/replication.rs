@@ -1,13 +1,13 @@
 //! Replicates Wasm modules to every server. The state references modules by digest and their content is stored outside
 //! Raft, so it must be copied separately to survive the loss of a server.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use orca_model::collections::SortedSet;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::Blob;
 use orca_wire::message::client::Refused;
@@ -46,7 +46,7 @@ enum CopyError {
 }
 
 /// Requests that other servers fetch these modules from this one, and waits until a majority of the voters has them.
-pub async fn replicate_to_majority(core: &Core, digests: &BTreeSet<String>) -> Result<(), Refused> {
+pub async fn replicate_to_majority(core: &Core, digests: &SortedSet<String>) -> Result<(), Refused> {
     let voters = core.raft.metrics().voters;
     let others: Vec<Member> = core.raft.members().into_iter().filter(|member| member.id != core.raft.id()).collect();
     let needed = voters.len() / 2;
@@ -76,7 +76,7 @@ pub async fn replicate_to_majority(core: &Core, digests: &BTreeSet<String>) -> R
     )))
 }
 
-async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>) -> Result<(), CopyError> {
+async fn request_copies(core: &Core, server: &Member, digests: &SortedSet<String>) -> Result<(), CopyError> {
     for digest in digests {
         let request = PeerRequest::KeepModule { digest: digest.clone() };
         let mut stream = core.peers.open_request(server, &request).await?;
@@ -116,7 +116,7 @@ async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, CopyErr
     };
 
     // The module is about to be referenced, so the limit on unreferenced modules does not apply.
-    let referenced = BTreeSet::from([digest]);
+    let referenced = SortedSet::from([digest]);
     let mut upload = core.blobs.receive(digest, size, &referenced).await?;
     while !upload.is_complete() {
         let Some(bytes) = stream.next_bytes().await? else { break };

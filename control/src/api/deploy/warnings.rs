@@ -1,9 +1,8 @@
 //! The warnings of a deploy. A plan and an applied deploy compute them in the same way.
 
-use std::collections::BTreeSet;
-
 use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::host_inputs::warning::unprotected_input_warnings;
+use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices};
 use orca_model::state::State;
 use orca_wire::message::client::Refused;
@@ -59,7 +58,7 @@ pub(super) async fn collect(
     warnings.extend(warning::unshared_data_warnings(view, put));
     warnings.extend(orca_cluster::merge_conflicts::plan_warnings(view, put));
 
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     warnings.retain(|warning| seen.insert(warning.clone()));
     Ok(warnings)
 }

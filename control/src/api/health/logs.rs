@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use orca_diagnose::health::{LogSource, TimedLine, condense};
 use orca_model::id::ServiceName;
 use orca_model::state::State;
+use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 

@@ -1,11 +1,11 @@
 //! Collects the facts for the [selection of images](orca_cluster::image) from the nodes, for a deploy and a redeploy.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_cluster::image::identical::{keep_identical_images, list_replaced_images};
 use orca_cluster::image::{Copies, Findings, Selection, SelectionError, Selector, record_selections};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutServices;
@@ -55,7 +55,7 @@ pub async fn select_for_deploy(
     }
     let results = join_all(requests).await;
 
-    let mut selections = BTreeMap::new();
+    let mut selections = SortedMap::new();
     let mut warnings = Vec::new();
     for (name, result) in names.iter().zip(results) {
         let mut selection = result.map_err(|error| selection_refusal(&error))?;
@@ -67,7 +67,7 @@ pub async fn select_for_deploy(
     Ok(warnings)
 }
 
-fn list_image_names(put: &PutServices) -> BTreeSet<String> {
+fn list_image_names(put: &PutServices) -> SortedSet<String> {
     let images = put.services.values().filter_map(|service| match &service.source {
         Source::Image(image) => Some(image.clone()),
         Source::Module(_) => None,
@@ -84,7 +84,7 @@ pub async fn select_for_redeploy(
     name: &str,
 ) -> Command {
     let user = image_user(state, state.owner(&service.project));
-    let node_images = look_up(core, state, &BTreeSet::from([name.to_owned()])).await;
+    let node_images = look_up(core, state, &SortedSet::from([name.to_owned()])).await;
     let selector = Selector::new(state, &service.project, &user, name, [deployed.spec()]);
 
     // The selection for a service that exists is never refused.
@@ -106,7 +106,7 @@ async fn select(
     state: &State,
     selector: &Selector<'_>,
     name: &str,
-    node_images: &BTreeMap<NodeId, NodeImages>,
+    node_images: &SortedMap<NodeId, NodeImages>,
 ) -> Result<Selection, SelectionError> {
     let copies: Copies =
         node_images.iter().filter_map(|(node, images)| Some((*node, images.get(name)?.clone()))).collect();

@@ -1,10 +1,10 @@
 //! A feed reads the selected lines of one node, or of one replica on an older node, and reconnects while it follows.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_logs::matcher::Matcher;
+use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::state::PlacementState;
 use orca_model::time::Timestamp;
@@ -52,12 +52,12 @@ pub struct Location {
 #[derive(Debug, Default)]
 pub struct Locations {
     /// The nodes that may hold selected logs.
-    pub nodes: BTreeSet<NodeId>,
-    pub current: BTreeSet<Location>,
+    pub nodes: SortedSet<NodeId>,
+    pub current: SortedSet<Location>,
     /// Removed replicas. The set is complete only for older nodes.
-    pub past: BTreeSet<Location>,
+    pub past: SortedSet<Location>,
     /// Removed replicas whose node does not know their service.
-    pub unlisted: BTreeSet<Location>,
+    pub unlisted: SortedSet<Location>,
 }
 
 #[derive(Debug)]

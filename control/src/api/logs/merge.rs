@@ -1,13 +1,14 @@
 //! Merges the feeds of a search by time. Stored lines are merged exactly. Live lines from several nodes can arrive out
 //! of order, so they are buffered briefly.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{Label, NodeId};
 use orca_model::state::State;
+use orca_task::SpawnBoxed as _;
 use orca_wire::message::client::Refused;
 use orca_wire::message::logs::{LogRecord, NodeLogSource};
 use tokio::sync::mpsc;
@@ -42,16 +43,16 @@ struct Feeds {
     search: Arc<Search>,
     tasks: JoinSet<Result<(), ReadError>>,
     /// The nodes that have a [`NodeFeed`].
-    nodes: BTreeSet<NodeId>,
+    nodes: SortedSet<NodeId>,
     /// The replicas that have a [`ReplicaFeed`].
-    replicas: BTreeSet<Location>,
+    replicas: SortedSet<Location>,
 }
 
 pub async fn run(search: Arc<Search>, locations: Locations, output: &Output) {
     let state = search.core.raft.state();
     let owners = project_owners(&search, &state);
     let mut feeds =
-        Feeds { search: search.clone(), tasks: JoinSet::new(), nodes: BTreeSet::new(), replicas: BTreeSet::new() };
+        Feeds { search: search.clone(), tasks: JoinSet::new(), nodes: SortedSet::new(), replicas: SortedSet::new() };
     let mut queues = feeds.start(locations);
 
     let mut result = send_stored(&search, &mut queues, output).await;
@@ -83,13 +84,13 @@ impl Feeds {
             }
         }
 
-        let mut replicas: BTreeSet<Location> = current.into_iter().chain(past).collect();
+        let mut replicas: SortedSet<Location> = current.into_iter().chain(past).collect();
         replicas.retain(|location| !self.nodes.contains(&location.node));
         replicas.extend(unlisted);
         for location in replicas {
             let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
             self.replicas.insert(location.clone());
-            self.tasks.spawn(ReplicaFeed::new(self.search.clone(), location, sender).run());
+            self.tasks.spawn_boxed(ReplicaFeed::new(self.search.clone(), location, sender).run());
             queues.push(queue);
         }
         queues
@@ -98,7 +99,7 @@ impl Feeds {
     fn start_node(&mut self, node: NodeId, replicas: Vec<Location>) -> mpsc::Receiver<FeedItem> {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         self.nodes.insert(node);
-        self.tasks.spawn(NodeFeed::new(self.search.clone(), node, replicas, sender).run());
+        self.tasks.spawn_boxed(NodeFeed::new(self.search.clone(), node, replicas, sender).run());
         queue
     }
 
@@ -141,7 +142,7 @@ impl Feeds {
 
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         self.replicas.insert(location.clone());
-        self.tasks.spawn(ReplicaFeed::new(self.search.clone(), location, sender).follow(None));
+        self.tasks.spawn_boxed(ReplicaFeed::new(self.search.clone(), location, sender).follow(None));
         Some(queue)
     }
 }
@@ -149,7 +150,7 @@ impl Feeds {
 /// Sends the stored lines in order. Read errors are reported after the last line.
 async fn send_stored(search: &Search, queues: &mut [mpsc::Receiver<FeedItem>], output: &Output) -> Result<(), Stop> {
     let mut errors = Vec::new();
-    let mut heads = BTreeMap::new();
+    let mut heads = SortedMap::new();
     for (index, queue) in queues.iter_mut().enumerate() {
         heads.extend(next_stored(queue, &mut errors).await?.map(|record| ((record.at, index), record)));
     }
@@ -252,7 +253,7 @@ impl ReorderBuffer {
     async fn flush(&mut self, output: &Output) -> Result<(), Stop> {
         let mut records = std::mem::take(self).records;
         // A stable sort: lines with equal timestamps keep their arrival order.
-        records.sort_by_key(|record| record.at);
+        records.stable_sort_by_key(|record| record.at);
         for record in records {
             send(output, record).await?;
         }

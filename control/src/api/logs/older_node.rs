@@ -144,7 +144,7 @@ impl ReplicaFeed {
     /// Marks the lines that do not match as context.
     async fn classify(&mut self, mut records: Vec<LogRecord>) -> Result<Vec<LogRecord>, ReadError> {
         let matcher = self.search.matcher.clone();
-        let matching = tokio::task::spawn_blocking(move || {
+        let matching = orca_task::spawn_blocking(move || {
             let start = Instant::now();
             for record in &mut records {
                 if record.role == RecordRole::Match && !matcher.matches(record.text.as_bytes()) {

@@ -1,10 +1,10 @@
 //! Determines which logs a search may read, and where they are. Every node can hold requests and the output of past
 //! replicas, so a search of services goes to all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::state::State;
 use orca_wire::message::agent::{AgentRpc, LogRead, LogsRpc, PastLogs};
@@ -55,7 +55,7 @@ pub async fn resolve(
     // A client that only follows does not receive the output of removed replicas, unless it names them.
     let includes_past = !selection.follow || selection.since.is_some();
     let mut services = Vec::new();
-    let mut current = BTreeSet::new();
+    let mut current = SortedSet::new();
     for (service, replicas) in select_replicas(caller, state, targets)? {
         let existing = current_locations(core, state, &service, &replicas);
         services.push(ServiceScope {
@@ -118,9 +118,9 @@ async fn has_stored_output(core: &Core, state: &State, scope: &ServiceScope) -> 
 }
 
 /// The only nodes that must be searched, if the search names its replicas and all of them were found.
-fn known_holders(services: &[ServiceScope], locations: &Locations) -> Option<BTreeSet<NodeId>> {
+fn known_holders(services: &[ServiceScope], locations: &Locations) -> Option<SortedSet<NodeId>> {
     let listed = locations.current.iter().chain(&locations.past);
-    let found: BTreeSet<ReplicaId> =
+    let found: SortedSet<ReplicaId> =
         listed.clone().chain(&locations.unlisted).map(|location| location.replica).collect();
     let is_complete = services.iter().all(|scope| !scope.replicas.is_empty() && scope.replicas.is_subset(&found));
     is_complete.then(|| listed.map(|location| location.node).collect())
@@ -133,7 +133,7 @@ fn resolve_node(core: &Core, state: &State, name: &str) -> Result<Scope, Refused
         return Err(conflict(message, "run `journalctl -u orca` on that node, or upgrade it"));
     }
 
-    let locations = Locations { nodes: BTreeSet::from([node]), ..Locations::default() };
+    let locations = Locations { nodes: SortedSet::from([node]), ..Locations::default() };
     Ok(Scope { source: NodeLogSource::Node, locations, is_finished: false })
 }
 
@@ -142,9 +142,9 @@ fn select_replicas(
     caller: &Caller,
     state: &State,
     targets: &[LogTarget],
-) -> Result<BTreeMap<ServiceName, BTreeSet<ReplicaId>>, Refused> {
-    let mut whole_services = BTreeSet::new();
-    let mut selected = BTreeMap::<ServiceName, BTreeSet<ReplicaId>>::new();
+) -> Result<SortedMap<ServiceName, SortedSet<ReplicaId>>, Refused> {
+    let mut whole_services = SortedSet::new();
+    let mut selected = SortedMap::<ServiceName, SortedSet<ReplicaId>>::new();
     if targets.is_empty() {
         whole_services.extend(state.services.keys().filter(|name| caller.can_see(state.owner(&name.project))));
     }
@@ -169,7 +169,7 @@ fn select_replicas(
         }
     }
 
-    selected.extend(whole_services.into_iter().map(|service| (service.clone(), BTreeSet::new())));
+    selected.extend(whole_services.into_iter().map(|service| (service.clone(), SortedSet::new())));
     Ok(selected)
 }
 
@@ -178,7 +178,7 @@ fn current_locations(
     core: &Core,
     state: &State,
     service: &ServiceName,
-    selected: &BTreeSet<ReplicaId>,
+    selected: &SortedSet<ReplicaId>,
 ) -> Vec<Location> {
     let placed = state.placements_of(service).map(|(replica, placement)| (replica, placement.node));
     let mut replicas: Vec<(ReplicaId, NodeId)> = placed.collect();
@@ -193,7 +193,12 @@ fn current_locations(
 }
 
 /// The removed replicas whose logs these nodes still have.
-async fn past_locations(core: &Core, state: &State, nodes: &[NodeId], services: &[ServiceScope]) -> BTreeSet<Location> {
+async fn past_locations(
+    core: &Core,
+    state: &State,
+    nodes: &[NodeId],
+    services: &[ServiceScope],
+) -> SortedSet<Location> {
     let mut requests = Vec::new();
     for scope in services.iter().filter(|scope| scope.includes_past) {
         for node in nodes {
@@ -201,7 +206,7 @@ async fn past_locations(core: &Core, state: &State, nodes: &[NodeId], services: 
         }
     }
 
-    let mut past: BTreeSet<Location> = join_all(requests).await.into_iter().flatten().collect();
+    let mut past: SortedSet<Location> = join_all(requests).await.into_iter().flatten().collect();
     past.retain(|location| !state.placements.contains_key(&location.replica));
     past
 }
@@ -213,9 +218,9 @@ async fn list_past(core: &Core, node: NodeId, scope: &ServiceScope) -> Vec<Locat
         Ok(Some(PastLogs::Found(replicas))) => replicas,
         Ok(Some(PastLogs::Failed { reason })) => {
             warn!(node = %core.raft.state().node_name(node), reason, "the logs of removed replicas cannot be read");
-            BTreeSet::new()
+            SortedSet::new()
         }
-        Ok(None) | Err(_) => BTreeSet::new(),
+        Ok(None) | Err(_) => SortedSet::new(),
     };
 
     replicas.retain(|replica| scope.replicas.is_empty() || scope.replicas.contains(replica));
@@ -224,7 +229,7 @@ async fn list_past(core: &Core, node: NodeId, scope: &ServiceScope) -> Vec<Locat
 
 /// Finds the log of a removed replica that no node lists under its service, by requesting its last line. The replica's
 /// project is unknown, so the caller must have cluster-wide access.
-async fn find_unlisted(core: &Core, state: &State, nodes: &[NodeId], scope: &ServiceScope) -> BTreeSet<Location> {
+async fn find_unlisted(core: &Core, state: &State, nodes: &[NodeId], scope: &ServiceScope) -> SortedSet<Location> {
     let module = state.services.get(&scope.service).is_some_and(|service| service.spec().is_module());
     let mut requests = Vec::new();
     for replica in scope.replicas.iter().filter(|replica| !state.placements.contains_key(replica)) {
@@ -248,7 +253,7 @@ async fn probe(core: &Core, location: Location, module: bool) -> Option<Location
 fn check_readable(core: &Core, state: &State, scope: &ServiceScope, locations: &Locations) -> Result<(), Refused> {
     let connected = core.sessions.connected_nodes();
     let all = locations.current.iter().chain(&locations.past).chain(&locations.unlisted);
-    let holders: BTreeSet<NodeId> = all.map(|location| location.node).collect();
+    let holders: SortedSet<NodeId> = all.map(|location| location.node).collect();
     let service = &scope.service;
 
     if holders.is_empty() {

@@ -1,8 +1,9 @@
 //! Keeps the last matches of each service, with their context lines. Each node sends its own last matches, so the
 //! server must select among them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::time::Timestamp;
 use orca_wire::message::logs::{LogRecord, LogSelection, RecordRole};
@@ -17,7 +18,7 @@ pub struct Tail {
     length: usize,
     before: usize,
     has_context: bool,
-    services: BTreeMap<Option<ServiceName>, ServiceTail>,
+    services: SortedMap<Option<ServiceName>, ServiceTail>,
     bytes: usize,
     bytes_max: usize,
     last_sequence: u64,
@@ -29,7 +30,7 @@ type Entry = (u64, LogRecord);
 #[derive(Debug, Default)]
 struct ServiceTail {
     /// The lines of each source that has a context of its own.
-    lines: BTreeMap<ContextKey, VecDeque<Entry>>,
+    lines: SortedMap<ContextKey, VecDeque<Entry>>,
     /// The source of each kept match, oldest first.
     matches: VecDeque<ContextKey>,
     notices: VecDeque<Entry>,
@@ -48,7 +49,7 @@ impl Tail {
             length: length as usize,
             before: selection.before as usize,
             has_context: selection.has_context(),
-            services: BTreeMap::new(),
+            services: SortedMap::new(),
             bytes: 0,
             bytes_max: TAIL_BYTES_MAX,
             last_sequence: 0,
@@ -110,7 +111,7 @@ impl Tail {
             }
         }
 
-        entries.sort_by_key(|(sequence, record)| (record.at, *sequence));
+        entries.stable_sort_by_key(|(sequence, record)| (record.at, *sequence));
         entries.into_iter().map(|(_, record)| record).collect()
     }
 }

@@ -1,15 +1,14 @@
 //! `orca rebalance`: its plan, its start and its progress.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::plan::rebalance;
 use orca_diagnose::status::moves;
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, Refusal};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::status::moves::MoveStatus;
 use orca_model::status::rebalance::Rebalance;
+use orca_task::spawn_blocking;
 use orca_wire::message::client::{Refused, Response};
-use tokio::task::spawn_blocking;
 
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
@@ -23,7 +22,7 @@ pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 /// Starts the replica moves that the user confirmed, unless planning again gives different ones.
-pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
+pub async fn start(core: &Core, caller: &Caller, targets: SortedMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..CONFLICT_ATTEMPTS_MAX {
         let overview = core.overview_after_reports().await?;

@@ -3,11 +3,10 @@
 //! The copies have unique names and are attached only by the log entry that creates the preview, so no container sees a
 //! partial one.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures_util::future::BoxFuture;
 use orca_cluster::preview::data::select_originals;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_wire::message::client::{PreviewRequest, Reason, Refused, Response};
@@ -23,7 +22,7 @@ struct PreviewSteps<'a> {
     caller: &'a Caller,
     request: &'a PreviewRequest,
     preview: &'a PutServices,
-    originals: BTreeSet<VolumeName>,
+    originals: SortedSet<VolumeName>,
     copies: VolumeCopies,
     response: Option<Response>,
 }
@@ -34,7 +33,7 @@ pub async fn create(core: &Core, caller: &Caller, request: &PreviewRequest, prev
     let originals =
         select_originals(&core.raft.state(), &params.from, &preview.project, &preview.services, request.with_data);
     if originals.is_empty() {
-        return commit(core, caller, request, &BTreeMap::new()).await;
+        return commit(core, caller, request, &SortedMap::new()).await;
     }
 
     let kind = OperationKind::PreviewCopy { project: params.from.clone(), preview: params.name.clone() };
@@ -43,7 +42,7 @@ pub async fn create(core: &Core, caller: &Caller, request: &PreviewRequest, prev
         request,
         preview,
         originals: originals.clone(),
-        copies: BTreeMap::new(),
+        copies: SortedMap::new(),
         response: None,
     };
     let operation_request = OperationRequest { kind, caller: caller.actor(), volume_sets: vec![originals] };

@@ -1,10 +1,9 @@
 //! The secrets of a preview environment, which is a temporary copy of a project. This module encrypts the preview's own
 //! values, and checks those that it inherits from the original project.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::preview::address::{Addresses, texts_with_secrets};
 use orca_cluster::preview::database::connections;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::secret::{Scope, SealedValue, SecretName};
 use orca_model::spec::Service;
@@ -24,8 +23,8 @@ pub async fn seal(
     caller: &Caller,
     project: &Label,
     secrets: &[SetSecret],
-) -> Result<BTreeMap<SecretName, SealedValue>, Refused> {
-    let mut sealed = BTreeMap::new();
+) -> Result<SortedMap<SecretName, SealedValue>, Refused> {
+    let mut sealed = SortedMap::new();
     for SetSecret { name, value } in secrets {
         if !name.is_global() {
             return Err(invalid_request(
@@ -57,8 +56,8 @@ fn open_text(core: &Core, state: &State, name: &SecretName) -> Option<Zeroizing<
 /// The secrets that a preview reads from its original or from the global scope.
 #[derive(Debug, Default)]
 pub struct InheritedSecrets {
-    pub names: BTreeSet<SecretName>,
-    pub warnings: BTreeSet<String>,
+    pub names: SortedSet<SecretName>,
+    pub warnings: SortedSet<String>,
 }
 
 /// Refuses inherited secrets that connect the preview to the original's data, unless they are `accepted`. The state already
@@ -67,12 +66,12 @@ pub fn check(
     core: &Core,
     state: &State,
     project: &Label,
-    services: &BTreeMap<Label, Service>,
+    services: &SortedMap<Label, Service>,
     addresses: &Addresses,
-    accepted: &BTreeSet<String>,
+    accepted: &SortedSet<String>,
 ) -> Result<InheritedSecrets, Refused> {
     let mut inherited = InheritedSecrets::default();
-    let mut refusals = BTreeMap::new();
+    let mut refusals = SortedMap::new();
     let inherited_name =
         |name: &str| Some(state.secret(project, name)?.0).filter(|full_name| full_name.project() != Some(project));
 

@@ -22,7 +22,7 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
     let (sender, events) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     let caller_project = caller.project.clone();
-    tokio::spawn(async move {
+    orca_task::spawn(async move {
         let is_selected =
             |event: &&Event| is_visible_in(&core, caller_project.as_ref(), event) && matches_query(&query, event);
         let sending = async {

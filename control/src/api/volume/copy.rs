@@ -2,11 +2,11 @@
 //!
 //! The first passes copy the data in use, and the last one copies the differences while its writers are paused.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use orca_cluster::preview::data::{self, CopyError, CopyGroup};
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId};
 use orca_model::operation::PendingCopy;
@@ -23,12 +23,12 @@ use crate::volume::relay::{LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::volume::{check_locked, check_space, relay};
 
 /// The copies for one preview, by their volume name in the preview.
-pub type VolumeCopies = BTreeMap<VolumeName, CopiedVolume>;
+pub type VolumeCopies = SortedMap<VolumeName, CopiedVolume>;
 
 /// Copies these volumes for the preview's services. The copies are deleted unless the operation succeeds.
 pub async fn create(
     context: &StepContext<'_>,
-    originals: BTreeSet<VolumeName>,
+    originals: SortedSet<VolumeName>,
     preview: &PutServices,
 ) -> Result<VolumeCopies, Refused> {
     let state = context.core.read().await?;
@@ -104,7 +104,7 @@ async fn check_target_space(core: &Core, from: NodeId, sources: &[Location], to:
         return Err(relay::unexpected_reply(&state.node_name(from)).into());
     };
 
-    let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
+    let prepare = TransferRpc::Prepare { volumes: SortedMap::new(), replicas: Vec::new(), secrets: SortedMap::new() };
     let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
         return Err(relay::unexpected_reply(&state.node_name(to)).into());
     };

@@ -1,10 +1,10 @@
 //! Warnings about a new image that stores its data at a different path from the previous image, so that the service's
 //! volume may not cover it. The data paths of an image are known only to the nodes that have pulled it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::apply::warning::image::{ImageUpdate, deployed_update, is_awaiting_image, updates};
+use orca_model::collections::SortedSet;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::state::State;
@@ -39,7 +39,7 @@ pub async fn collect_after_pull(core: &Core, services: &[ServiceName]) -> Vec<St
 }
 
 async fn collect_warnings(core: &Core, state: &State, updates: Vec<ImageUpdate<'_>>) -> Vec<String> {
-    let names: BTreeSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
+    let names: SortedSet<String> = updates.iter().flat_map(ImageUpdate::images).cloned().collect();
     if names.is_empty() {
         return Vec::new();
     }

@@ -4,12 +4,12 @@
 //! unless the volume exists by then. Only earlier initial content (a seed) that no service has mounted is replaced. No
 //! container can therefore see a partial copy, and no written data is lost. It runs as an [operation](crate::operation).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use orca_cluster::plan::seed;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::VolumeUpdate;
@@ -54,7 +54,11 @@ enum Requester<'a> {
 }
 
 /// Looks for Docker volumes on every node.
-pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<ItemStream<FoundVolumes>, Refused> {
+pub async fn find(
+    core: &Core,
+    caller: &Caller,
+    names: &SortedSet<String>,
+) -> Result<ItemStream<FoundVolumes>, Refused> {
     core.authorize(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
@@ -70,7 +74,12 @@ pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Res
     Ok(items)
 }
 
-pub async fn search_nodes(core: &Core, state: &State, names: &BTreeSet<String>, is_allowed: bool) -> Vec<FoundVolumes> {
+pub async fn search_nodes(
+    core: &Core,
+    state: &State,
+    names: &SortedSet<String>,
+    is_allowed: bool,
+) -> Vec<FoundVolumes> {
     let mut searches = Vec::new();
     for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
         searches.push(find_on(core, *id, state.node_name(*id), names, is_allowed));
@@ -78,7 +87,7 @@ pub async fn search_nodes(core: &Core, state: &State, names: &BTreeSet<String>, 
     join_all(searches).await
 }
 
-async fn find_on(core: &Core, id: NodeId, node: String, names: &BTreeSet<String>, is_allowed: bool) -> FoundVolumes {
+async fn find_on(core: &Core, id: NodeId, node: String, names: &SortedSet<String>, is_allowed: bool) -> FoundVolumes {
     if !is_allowed {
         return FoundVolumes { node, names: Err("only an admin can read the Docker volumes of a node".to_owned()) };
     }
@@ -121,7 +130,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, requester: Request
     check_target_volume(core, caller, &state, volume)?;
 
     let kind = OperationKind::Seed { volume: volume.clone() };
-    let volume_sets = vec![BTreeSet::from([volume.clone()])];
+    let volume_sets = vec![SortedSet::from([volume.clone()])];
     let mut steps = SeedSteps { caller, request, requester, bytes: 0 };
     operation::run(core, OperationRequest { kind, caller: caller.actor(), volume_sets }, &mut steps).await?;
     Ok(steps.bytes)
@@ -225,7 +234,7 @@ async fn copy_content(
     let core = context.core;
     let to = copy.node;
     let node = core.raft.state().node_name(to);
-    let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
+    let prepare = TransferRpc::Prepare { volumes: SortedMap::new(), replicas: Vec::new(), secrets: SortedMap::new() };
     let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
         return Err(relay::unexpected_reply(&node).into());
     };

@@ -1,8 +1,7 @@
 //! Stores the local images that the repository lacks, or has only in a corrupt pack.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::image::{ImageBackup, ImageUpdate};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
 use orca_model::state::image_backups::BackedUpImage;
@@ -38,10 +37,10 @@ pub async fn create(
     only: Option<&ServiceName>,
     is_retry: bool,
     progress: &ProgressSender,
-) -> BTreeSet<NodeId> {
+) -> SortedSet<NodeId> {
     let core = context.core;
-    let mut handled = BTreeSet::new();
-    let mut writers = BTreeSet::new();
+    let mut handled = SortedSet::new();
+    let mut writers = SortedSet::new();
 
     for _ in 0..ROUNDS_MAX {
         let state = core.raft.state();
@@ -51,7 +50,7 @@ pub async fn create(
             break;
         }
 
-        let mut results = BTreeMap::new();
+        let mut results = SortedMap::new();
         for node in connected_servers(core, &state).await {
             if Box::pin(store_on(context, access, node, &images, &mut results)).await {
                 writers.insert(node);
@@ -78,12 +77,12 @@ async fn store_on(
     context: &StepContext<'_>,
     access: &Access,
     node: NodeId,
-    images: &BTreeMap<String, BackedUpImage>,
-    results: &mut BTreeMap<String, ImageResult>,
+    images: &SortedMap<String, BackedUpImage>,
+    results: &mut SortedMap<String, ImageResult>,
 ) -> bool {
     let core = context.core;
     let node_name = core.raft.state().node_name(node);
-    let mut pending: BTreeSet<String> = images.keys().cloned().collect();
+    let mut pending: SortedSet<String> = images.keys().cloned().collect();
     // All nodes see the same bucket.
     if !access.repository.is_directory() {
         pending.retain(|content| results.get(content).is_none_or(|result| result.backup.is_none()));

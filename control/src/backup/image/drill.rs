@@ -1,10 +1,10 @@
 //! Reads the backups of local images completely, once for each snapshot.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use orca_model::backup::Drill;
 use orca_model::backup::image::ImageUpdate;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep};
@@ -22,7 +22,7 @@ pub async fn drill(core: &Core, access: &Access, only: Option<&ServiceName>, pro
     let at = now();
     let started = Instant::now();
 
-    let mut tested = BTreeMap::new();
+    let mut tested = SortedMap::new();
     let mut read_error = None;
     for node in connected_servers(core, &state).await {
         match verify_on(core, node, access, images.keys().cloned().collect(), &tested).await {
@@ -61,8 +61,8 @@ async fn verify_on(
     core: &Core,
     node: NodeId,
     access: &Access,
-    mut contents: BTreeSet<String>,
-    tested: &BTreeMap<String, CheckedBackup>,
+    mut contents: SortedSet<String>,
+    tested: &SortedMap<String, CheckedBackup>,
 ) -> Result<Vec<CheckedBackup>, TaskError> {
     if !tested.is_empty() {
         let listed = check_backups(core, node, access, contents, false).await?;

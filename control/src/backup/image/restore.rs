@@ -1,12 +1,12 @@
 //! Loads a local image from the repository into the engine of a node that needs it. The node verifies its content ID.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup::image::{RecordedOwner, recorded_owner, restorable_name, restore_kind};
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_model::backup::image::ImageUpdate;
+use orca_model::collections::SortedSet;
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
 use orca_model::state::State;
@@ -115,7 +115,7 @@ async fn receive_request(core: &Core, state: &State, content: &str) -> AgentRpc 
 
 /// Whether no connected node has an image of this name, such as a build that is about to be deployed.
 async fn is_unused_name(core: &Core, name: &str) -> bool {
-    let request = AgentRpc::Images(BTreeSet::from([name.to_owned()]));
+    let request = AgentRpc::Images(SortedSet::from([name.to_owned()]));
     for node in core.sessions.workers().await {
         let Ok(mut stream) = core.call_agent(node, &request).await else { return false };
         let response = stream.next_with_timeout::<Images>(LOOKUP_TIMEOUT).await;

@@ -3,12 +3,12 @@
 //! The operation's record names them first. So does `Backups::stopped`, which is all that the next leader has if the
 //! cluster keeps its operations in memory.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_diagnose::status;
 use orca_model::backup::BackupUpdate;
+use orca_model::collections::SortedSet;
 use orca_model::command::{Command, CommandResult};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::ServiceName;
@@ -31,7 +31,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn stop(
     context: &StepContext<'_>,
     caller: &Caller,
-    services: &BTreeSet<ServiceName>,
+    services: &SortedSet<ServiceName>,
     progress: &ProgressSender,
 ) -> Result<(), Refused> {
     let core = context.core;
@@ -73,7 +73,7 @@ pub async fn start(context: &StepContext<'_>, progress: &ProgressSender) -> Resu
 }
 
 /// Adds services to the list that all restores share, or removes them.
-async fn update_stopped_list(core: &Core, services: &BTreeSet<ServiceName>, is_stopped: bool) -> Result<(), Refused> {
+async fn update_stopped_list(core: &Core, services: &SortedSet<ServiceName>, is_stopped: bool) -> Result<(), Refused> {
     let _lock = core.operations.update_lock.lock().await;
     let state = latest_state(core).await;
     let current = &state.backups.stopped;

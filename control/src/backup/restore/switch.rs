@@ -1,10 +1,10 @@
 //! Makes the staged data of a restore current, and retains the data that it replaces.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::plan::backup::restore::{REPLACED_DATA_RETENTION, Restore};
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::id::NodeId;
@@ -42,7 +42,7 @@ pub(super) struct StagedData {
     pub snapshots: Vec<Snapshot>,
     /// The location of the restored copy of each volume.
     /// Empty if the cluster state has no records of the volumes: the node then keeps the data beside them.
-    pub locations: BTreeMap<VolumeName, Location>,
+    pub locations: SortedMap<VolumeName, Location>,
 }
 
 /// Makes the staged data current. `state` is the one that it was staged for. Returns notices for the user.
@@ -62,9 +62,9 @@ pub(super) async fn replace_volumes(
     }
 
     let expires = now() + REPLACED_DATA_RETENTION;
-    let mut docker_volumes = BTreeMap::<VolumeName, NewCopy>::new();
-    let mut host_directories = BTreeMap::<VolumeName, NewCopy>::new();
-    let mut new_volumes = BTreeMap::new();
+    let mut docker_volumes = SortedMap::<VolumeName, NewCopy>::new();
+    let mut host_directories = SortedMap::<VolumeName, NewCopy>::new();
+    let mut new_volumes = SortedMap::new();
     let mut creations = Vec::new();
     let mut copies_to_commit = Vec::new();
     let mut retention_notices = Vec::new();
@@ -134,7 +134,7 @@ async fn switch_copies(
     core: &Core,
     caller: &Caller,
     node: NodeId,
-    copies: BTreeMap<VolumeName, NewCopy>,
+    copies: SortedMap<VolumeName, NewCopy>,
     reason: RetainedReason,
     expires: Option<Timestamp>,
 ) -> Result<(), ReplaceError> {

@@ -1,8 +1,6 @@
 //! The start of the restore of a single volume: it selects the backup and the node. The operation then has the same
 //! steps as the restore of a service.
 
-use std::collections::BTreeSet;
-
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::backup::restore::Restore;
 use orca_cluster::plan::backup::restore::node::{
@@ -12,6 +10,7 @@ use orca_cluster::plan::backup::restore::selection::changed_secrets_warning;
 use orca_cluster::plan::backup::restore::volume::{self as planning, with_missing_volume};
 use orca_cluster::view::View;
 use orca_model::backup::Snapshot;
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::operation::OperationKind;
 use orca_model::state::State;
@@ -53,7 +52,7 @@ pub async fn prepare(core: &Core, caller: &Caller, request: VolumeRestore) -> Re
         return Err(refusal::disconnected_node(&state, nodes[0], &subject_of(&request).command()));
     }
 
-    let volumes = BTreeSet::from([request.source.volume.clone()]);
+    let volumes = SortedSet::from([request.source.volume.clone()]);
     let is_whole = !request.is_copy() && request.source.path.is_none();
     let plan = planning::plan(&state, &request.into, nodes[0], false).ok().filter(|_| is_whole);
     let lost = plan.map(|plan| plan.required).unwrap_or_default();
@@ -141,7 +140,7 @@ impl PreparedRestore {
             node: self.node,
         };
 
-        let volumes = BTreeSet::from([into.clone()]);
+        let volumes = SortedSet::from([into.clone()]);
         OperationRequest { kind, caller: caller.actor(), volume_sets: vec![volumes_to_lock(state, &volumes)] }
     }
 

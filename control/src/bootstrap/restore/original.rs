@@ -4,11 +4,12 @@
 //! A server is identified by its certificate. A restored cluster has the same CA and may have the same addresses, but its
 //! nodes have new IDs, so it is never mistaken for the original.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::state::{NodeRole, State};
+use orca_task::SpawnBoxed as _;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Token, ca};
 use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
@@ -20,14 +21,14 @@ use tokio::time::timeout;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The address of each server that responds, by its name.
-pub async fn find_running_servers(state: &State) -> BTreeMap<String, String> {
-    let Some(endpoint) = create_endpoint(state) else { return BTreeMap::new() };
+pub async fn find_running_servers(state: &State) -> SortedMap<String, String> {
+    let Some(endpoint) = create_endpoint(state) else { return SortedMap::new() };
 
     let mut probes = JoinSet::new();
     for (id, node) in state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server) {
         let probe = timeout(PROBE_TIMEOUT, is_running(endpoint.clone(), *id, node.address.clone()));
         let server = (node.name.clone(), node.address.clone());
-        probes.spawn(async move { probe.await.unwrap_or(false).then_some(server) });
+        probes.spawn_boxed(async move { probe.await.unwrap_or(false).then_some(server) });
     }
     probes.join_all().await.into_iter().flatten().collect()
 }

@@ -268,7 +268,7 @@ async fn stream_steps<T: Serialize + Send + 'static>(
 ) -> StepsResult {
     let first = steps.recv().await.transpose()?;
     let (sender, items) = mpsc::channel(1);
-    tokio::spawn(relay_steps(first, steps, sender, failure_message));
+    orca_task::spawn(relay_steps(first, steps, sender, failure_message));
     ndjson_response(core, caller.token, Ok(items))
 }
 

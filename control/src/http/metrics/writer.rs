@@ -1,8 +1,8 @@
 //! Writes the Prometheus text format, and omits the samples that the caller may not see.
 
-use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
 
@@ -16,7 +16,7 @@ pub(super) struct MetricsWriter {
     /// If false, metrics have a header but no samples.
     pub has_samples: bool,
     /// If set, only samples whose `project` label is one of these are written.
-    pub visible_projects: Option<BTreeSet<String>>,
+    pub visible_projects: Option<SortedSet<String>>,
 }
 
 impl MetricsWriter {

@@ -30,7 +30,7 @@ fn peer(id: u64) -> Peer {
 fn membership() -> Membership {
     let ids = [RaftId(2), RaftId(5), RaftId(9)];
     Membership {
-        voters: vec![BTreeSet::from([RaftId(2)]), BTreeSet::from([RaftId(2), RaftId(5)])],
+        voters: vec![SortedSet::from([RaftId(2)]), SortedSet::from([RaftId(2), RaftId(5)])],
         nodes: ids.into_iter().map(|id| (id, peer(id.0))).collect(),
     }
 }
@@ -61,9 +61,9 @@ fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
     let commands = [
         ("entry-limited", Limits { tokens: 9, ..Limits::default() }.wrap_command(set)),
         ("entry-new-data-key", Command::NewDataKey { key: data_key, rotates: true }),
-        ("entry-reseal-secrets", Command::ResealSecrets { key: key.clone(), values: BTreeMap::from([(name, value)]) }),
+        ("entry-reseal-secrets", Command::ResealSecrets { key: key.clone(), values: SortedMap::from([(name, value)]) }),
         ("entry-finish-rotation", Command::FinishRotation { key }),
-        ("entry-notified", Command::Notified(BTreeMap::from([("https://hooks.example.com/orca".to_owned(), (7, 1))]))),
+        ("entry-notified", Command::Notified(SortedMap::from([("https://hooks.example.com/orca".to_owned(), (7, 1))]))),
         ("entry-put-services", Command::PutServices(services())),
         ("entry-webhook", Command::Webhook(Box::new(webhook()))),
     ];
@@ -100,9 +100,9 @@ fn services() -> PutServices {
         allocates_addresses: false,
         record: None,
         secrets: None,
-        images: BTreeMap::new(),
-        built_images: BTreeMap::new(),
-        resolved_images: BTreeMap::new(),
+        images: SortedMap::new(),
+        built_images: SortedMap::new(),
+        resolved_images: SortedMap::new(),
     }
 }
 
@@ -241,9 +241,9 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
         allocates_addresses: false,
         record: None,
         secrets: None,
-        images: BTreeMap::new(),
-        built_images: BTreeMap::new(),
-        resolved_images: BTreeMap::new(),
+        images: SortedMap::new(),
+        built_images: SortedMap::new(),
+        resolved_images: SortedMap::new(),
     };
 
     let mut state = State::default();

@@ -7,10 +7,10 @@ pub mod propagation;
 mod rfc2136;
 mod transport;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use orca_cluster::public_dns::{RecordSet, Target};
+use orca_model::collections::SortedSet;
 use orca_model::spec::acme::{DnsProvider, DnsZone};
 use orca_model::spec::template::Template;
 use orca_outbound::Client;
@@ -70,7 +70,7 @@ impl Provider {
         &self,
         target: &Target,
         current: &RecordSet,
-        desired: &BTreeSet<IpAddr>,
+        desired: &SortedSet<IpAddr>,
     ) -> Result<(), DnsError> {
         match self {
             Provider::Cloudflare(api) => Box::pin(api.replace_addresses(target, desired)).await,

@@ -1,9 +1,9 @@
 //! Schedules the queries for each certificate's renewal time (ARI), as section 4.3 of RFC 9773 specifies.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backoff::Backoff;
+use orca_model::collections::{SortedMap, SortedSet};
 use tokio::time::Instant;
 
 /// The delay after a long-term error. A new leader spreads its queries over this time.
@@ -25,7 +25,7 @@ pub enum QueryOutcome {
 }
 
 #[derive(Debug, Default)]
-pub struct QuerySchedule(BTreeMap<String, PlannedQuery>);
+pub struct QuerySchedule(SortedMap<String, PlannedQuery>);
 
 #[derive(Debug)]
 struct PlannedQuery {
@@ -35,7 +35,7 @@ struct PlannedQuery {
 
 impl QuerySchedule {
     /// Spreads out the first queries for new hosts. The CA was already queried for a certificate that was just issued.
-    pub fn set_hosts(&mut self, hosts: &BTreeSet<&str>, now: Instant, random_fraction: impl Fn() -> f64) {
+    pub fn set_hosts(&mut self, hosts: &SortedSet<&str>, now: Instant, random_fraction: impl Fn() -> f64) {
         self.0.retain(|host, _| hosts.contains(host.as_str()));
         for host in hosts {
             let at = now + DEFAULT_INTERVAL.mul_f64(random_fraction());
@@ -81,7 +81,7 @@ mod tests {
         let mut schedule = QuerySchedule::default();
         let mut delays = Vec::new();
         for outcome in outcomes {
-            schedule.set_hosts(&BTreeSet::from(["a.test"]), now, || 0.0);
+            schedule.set_hosts(&SortedSet::from(["a.test"]), now, || 0.0);
             assert_eq!(schedule.due_host(now).as_deref(), Some("a.test"));
 
             schedule.handle_outcome("a.test", *outcome, now);

@@ -2,9 +2,9 @@
 //!
 //! A repository may be public, so a status has no text from a result: that can quote files and the output of builds.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::state::State;
 use orca_model::state::preview::Preview;
@@ -41,7 +41,7 @@ pub struct CommitStatus {
 /// The statuses that were reported, by commit.
 #[derive(Debug, Default)]
 pub struct StatusTracker {
-    reported: BTreeMap<String, CommitStatus>,
+    reported: SortedMap<String, CommitStatus>,
     /// The time of the webhook's last result when a commit last became pending.
     result_before_pending: Option<Timestamp>,
 }
@@ -93,7 +93,7 @@ impl StatusTracker {
         changes
     }
 
-    fn current_statuses(&self, state: &State, webhook: &Webhook) -> BTreeMap<String, CommitStatus> {
+    fn current_statuses(&self, state: &State, webhook: &Webhook) -> SortedMap<String, CommitStatus> {
         let requests = webhook.progress.pull_requests.records().iter();
         let statuses: Vec<CommitStatus> = match webhook.target.targets_previews() {
             true => requests.filter_map(|request| self.pull_request_status(state, webhook, request)).collect(),

@@ -4,12 +4,12 @@
 //! A push has no user who could confirm or skip a copy. A named volume therefore starts empty only if no node has
 //! Compose's Docker volume, and is filled from it only if the webhook has the rights that `orca deploy` needs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use orca_compose::SeedSource;
 use orca_compose::new_volumes::{NewVolumes, colocated_services};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::project::DeployedProject;
 use orca_model::project::inputs::{SecretInputs, SecretValue};
@@ -109,7 +109,7 @@ pub async fn prepare_builds(
 }
 
 /// A submodule or an LFS file that could not be fetched would be copied as an empty directory or as its pointer.
-fn check_seeds_complete(seeds: &BTreeMap<String, SeedSource>, tree: &Tree) -> Result<(), Refused> {
+fn check_seeds_complete(seeds: &SortedMap<String, SeedSource>, tree: &Tree) -> Result<(), Refused> {
     for source in seeds.values() {
         let SeedSource::Directory { path, excluded, .. } = source else { continue };
         let Ok(directory) = std::fs::canonicalize(path) else { continue };
@@ -126,7 +126,7 @@ fn check_seeds_complete(seeds: &BTreeMap<String, SeedSource>, tree: &Tree) -> Re
 
 /// The secrets that builds need before the deploy stores its own. A stored value is never replaced.
 fn missing_build_secrets(state: &State, project: &Project, inputs: &SecretInputs) -> Vec<SetSecret> {
-    let names: BTreeSet<&str> = project.services.values().flat_map(Service::build_secrets).collect();
+    let names: SortedSet<&str> = project.services.values().flat_map(Service::build_secrets).collect();
     let missing = names.into_iter().filter(|name| state.secret(&project.name, name).is_none());
 
     let secrets = missing.filter_map(|name| {
@@ -147,7 +147,7 @@ async fn plan_project_seeds(
     core: &Core,
     caller: &Caller,
     project: &Project,
-    sources: &BTreeMap<String, SeedSource>,
+    sources: &SortedMap<String, SeedSource>,
 ) -> Result<SeedPlan, Refused> {
     let mut new_volumes = NewVolumes::mounted_by(project, &[], sources);
     if new_volumes.sources.is_empty() {
@@ -180,7 +180,7 @@ async fn plan_project_seeds(
     Ok(SeedPlan { seeds, warnings })
 }
 
-async fn search_nodes(core: &Core, names: &BTreeSet<String>) -> Result<Vec<FoundVolumes>, Refused> {
+async fn search_nodes(core: &Core, names: &SortedSet<String>) -> Result<Vec<FoundVolumes>, Refused> {
     if names.is_empty() {
         return Ok(Vec::new());
     }

@@ -5,12 +5,12 @@
 
 pub(super) mod dry_run;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::preview::copy;
+use orca_model::collections::SortedMap;
 use orca_model::command::Refusal;
 use orca_model::id::Label;
 use orca_model::secret::TokenId;
@@ -39,7 +39,7 @@ use crate::refusal::{invalid_request, operation_failed, refusal_to_error};
 use crate::webhook::{check_encryption, webhook_caller};
 
 /// The name of each service's image.
-type ServiceImages = BTreeMap<Label, String>;
+type ServiceImages = SortedMap<Label, String>;
 
 /// The work for one pull request.
 struct PreviewUpdate<'a> {
@@ -196,7 +196,7 @@ impl PreviewUpdate<'_> {
 
     /// Builds these services from the head of the pull request.
     async fn build(&self, services: &[Service], head: &Head) -> Result<ServiceImages, Refused> {
-        let mut images = BTreeMap::new();
+        let mut images = SortedMap::new();
         if services.is_empty() {
             return Ok(images);
         }

@@ -1,10 +1,10 @@
 //! Tests of `orca ask`: answers without a model, the data that a model receives, and the behavior when it is
 //! unreachable.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::event::Event;
 use orca_model::id::Label;
 use orca_model::spec::Settings;
@@ -210,7 +210,7 @@ async fn a_busy_model_is_retried_with_the_configured_headers_until_the_timeout()
     let admin = node.admin().await;
 
     let server = ModelServer::start_with_statuses(vec![429, 529, 200], &["Nothing is wrong."]).await;
-    let headers = BTreeMap::from([("X-Workspace".to_owned(), "w-${secrets.AI_KEY}".parse().unwrap())]);
+    let headers = SortedMap::from([("X-Workspace".to_owned(), "w-${secrets.AI_KEY}".parse().unwrap())]);
     set_model_with_options(&admin, &server.url, Ai { headers, ..Ai::default() }).await;
     let response = ask(&admin, question("")).await;
     assert!(response.explanation.is_some(), "{response:?}");

@@ -1,7 +1,6 @@
 //! Requests for the metric history, its copies, and `/metrics`. Sampling is tested in `orca-cluster`, because a real
 //! node records its first sample only after 20 seconds.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::UdpSocket;
 use std::path::Path;
@@ -9,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_control::{ApiListener, Config, Control, Layout, SERVERS_FILE};
+use orca_model::collections::SortedMap;
 use orca_model::id::Revision;
 use orca_model::state::{NodeRole, Outcome, Role};
 use orca_model::status::metrics::{MetricPeriod, MetricSubject};
@@ -111,7 +111,7 @@ async fn a_restarted_server_serves_the_stored_week_and_a_new_server_copies_it() 
     let listen_quic = state.nodes[&id].address.parse().unwrap();
     let second = Config { listen_quic, unseal: config(node.root.path()).unseal, ..config(root.path()) };
     identity.save(&Layout::new(&second.data_dir).node_dir()).unwrap();
-    let servers = BTreeMap::from([(*state.nodes.keys().next().unwrap(), node.handle.quic_address().to_string())]);
+    let servers = SortedMap::from([(*state.nodes.keys().next().unwrap(), node.handle.quic_address().to_string())]);
     fs::write(second.data_dir.join(SERVERS_FILE), serde_json::to_vec(&servers).unwrap()).unwrap();
 
     let listener = ApiListener::open(&second).await.unwrap();

@@ -153,7 +153,7 @@ async fn a_server_without_a_store_renews_its_expired_certificate_and_opens_with_
     let returning = Config { listen_quic, unseal: config(node.root.path()).unseal, ..config(root.path()) };
     expired_identity(&node, id).save(&Layout::new(&returning.data_dir).node_dir()).unwrap();
     let first_node = state.nodes.keys().next().unwrap();
-    let servers = std::collections::BTreeMap::from([(*first_node, node.handle.quic_address().to_string())]);
+    let servers = orca_model::collections::SortedMap::from([(*first_node, node.handle.quic_address().to_string())]);
     std::fs::write(returning.data_dir.join(SERVERS_FILE), serde_json::to_vec(&servers).unwrap()).unwrap();
 
     let listener = ApiListener::open(&returning).await.unwrap();

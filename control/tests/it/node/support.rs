@@ -1,6 +1,5 @@
 //! A test node, an agent that reports every replica as ready, and a client.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use orca_config::toml::{SourceFile, project};
 use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::error_lines::{ErrorLines, LineCounts};
@@ -378,7 +378,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
             start_period_ms: None,
             is_probe_unconfirmed: false,
             postgres: None,
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
         };
         (*id, Arc::new(report))
     });
@@ -508,7 +508,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
 /// Accepts a copy, and never confirms its content.
 async fn handle_transfer(rpc: TransferRpc, mut stream: Stream) {
     if matches!(rpc, TransferRpc::Prepare { .. }) {
-        stream.respond(&TransferReply::Prepared { locations: BTreeMap::new(), free_bytes: 1 << 40 }).await.unwrap();
+        stream.respond(&TransferReply::Prepared { locations: SortedMap::new(), free_bytes: 1 << 40 }).await.unwrap();
     } else if matches!(rpc, TransferRpc::Measure(_)) {
         stream.respond(&TransferReply::Measured { bytes: 1 }).await.unwrap();
     } else if matches!(rpc, TransferRpc::Receive(_)) {

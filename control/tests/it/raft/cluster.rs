@@ -1,6 +1,5 @@
 //! Three nodes, each with its own store, in one process.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_control::raft::codec::{
@@ -8,6 +7,7 @@ use orca_control::raft::codec::{
 };
 use orca_control::raft::{ProposeError, Raft, RaftConfig, RaftId, ReadError, StartError, health, replace};
 use orca_control::store::FILE_NAME;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Command, Entry};
 use orca_model::id::Generation;
 use orca_model::state::State;
@@ -47,7 +47,7 @@ impl Cluster {
         for id in [2, 3] {
             nodes[0].add_learner(member(id)).await.unwrap();
         }
-        nodes[0].set_voters(BTreeSet::from([RaftId(1), RaftId(2), RaftId(3)])).await.unwrap();
+        nodes[0].set_voters(SortedSet::from([RaftId(1), RaftId(2), RaftId(3)])).await.unwrap();
         Cluster { network, dirs, nodes }
     }
 
@@ -182,13 +182,13 @@ async fn the_cluster_continues_without_a_removed_voter() {
     let cluster = Cluster::bootstrap().await;
     let leader = cluster.leader(&[]).await;
     let removed = cluster.nodes.iter().find(|node| node.id() != leader.id()).unwrap();
-    let remaining: BTreeSet<RaftId> = cluster.nodes.iter().map(Raft::id).filter(|id| *id != removed.id()).collect();
+    let remaining: SortedSet<RaftId> = cluster.nodes.iter().map(Raft::id).filter(|id| *id != removed.id()).collect();
     leader.set_voters(remaining.clone()).await.unwrap();
     assert_eq!(leader.metrics().voters, remaining);
-    assert_eq!(leader.metrics().learners, BTreeSet::from([removed.id()]), "it has the log until it is removed");
+    assert_eq!(leader.metrics().learners, SortedSet::from([removed.id()]), "it has the log until it is removed");
 
     leader.remove(removed.id()).await.unwrap();
-    assert_eq!(leader.members().iter().map(|member| member.id).collect::<BTreeSet<_>>(), remaining);
+    assert_eq!(leader.members().iter().map(|member| member.id).collect::<SortedSet<_>>(), remaining);
 
     cluster.network.isolate(removed.id());
     propose(&cluster, &[removed.id()], "without it").await;
@@ -275,7 +275,7 @@ async fn the_leader_reports_a_server_whose_state_differs() {
     assert_eq!(event_texts(&state), ["before", "altered"]);
 
     let transport = Transport { from: leader.id(), network: cluster.network.clone() };
-    let mut comparisons = BTreeMap::new();
+    let mut comparisons = SortedMap::new();
     let compare_followers = async {
         // A server is compared once the leader has its acknowledgement.
         while comparisons.len() < 2 {
@@ -322,7 +322,7 @@ async fn an_older_copy_of_a_store_is_retired_and_is_not_a_spare_voter() {
 
     propose(&cluster, &[], "after").await;
     let transport = Transport { from: leader.id(), network: cluster.network.clone() };
-    health::compare(&leader, &transport, &mut BTreeMap::new()).await;
+    health::compare(&leader, &transport, &mut SortedMap::new()).await;
     let report = health::replication_report(&leader, &transport).await.unwrap();
     let rejoining: Vec<bool> = report.servers.iter().map(|server| server.is_rejoining).collect();
     assert_eq!(rejoining, [0, 1, 2].map(|position| position == faulty));
@@ -359,7 +359,7 @@ async fn change_leader_after_a_copy(cluster: &mut Cluster) -> Vec<u8> {
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, shared).await.expect("all servers flush the entry");
-    health::compare(&leader, &transport, &mut BTreeMap::new()).await;
+    health::compare(&leader, &transport, &mut SortedMap::new()).await;
 
     for position in 0..3 {
         cluster.stop(position).await;
@@ -456,6 +456,6 @@ async fn a_recovery_keeps_uncommitted_entries_and_retires_the_dropped_servers() 
     let survivor = &cluster.nodes[0];
     survivor.propose(entry("after")).await.unwrap();
     assert_eq!(event_texts(&survivor.state()), ["committed", "acknowledged", "recovered", "after"]);
-    assert_eq!(survivor.metrics().voters, BTreeSet::from([id]));
+    assert_eq!(survivor.metrics().voters, SortedSet::from([id]));
     cluster.shutdown().await;
 }

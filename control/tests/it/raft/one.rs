@@ -84,7 +84,7 @@ async fn concurrent_proposals_all_succeed_with_distinct_indexes() {
         async move { raft.propose(entry(n.to_string())).await.unwrap().index }
     });
     let indexes = futures_util::future::join_all(proposals).await;
-    let distinct: std::collections::BTreeSet<_> = indexes.iter().collect();
+    let distinct: orca_model::collections::SortedSet<_> = indexes.iter().collect();
     assert_eq!(distinct.len(), 200);
     assert_eq!(raft.state().events.len(), 200);
     raft.shutdown().await;

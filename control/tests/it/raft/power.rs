@@ -5,7 +5,6 @@
 //! every such image, and match its contents after some operation at or after the last acknowledged one: no acknowledged
 //! write is lost, and no write is partial or reordered.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 use orca_control::raft::{Fatal, ProposeError, Raft, RaftConfig, RaftId, ReadError};
 use orca_control::store::frame::{self, Kind};
 use orca_control::store::{FILE_NAME, OpenError, OpenMode, RecordKey, Store, StoreError, StoredSnapshot};
+use orca_model::collections::SortedMap;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -151,16 +151,16 @@ fn image_after_cut(durable: &[u8], pending: &[Event], random: &mut StdRng) -> Ve
 /// Everything a store holds.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Contents {
-    log: BTreeMap<u64, Vec<u8>>,
+    log: SortedMap<u64, Vec<u8>>,
     /// Excludes the committed record, which is a hint and is not ordered with the rest.
-    records: BTreeMap<u8, Vec<u8>>,
+    records: SortedMap<u8, Vec<u8>>,
     snapshot: Option<StoredSnapshot>,
 }
 
 impl Contents {
     fn read(store: &Store) -> Result<Contents, StoreError> {
         let entries = store.entries(0..u64::MAX, usize::MAX)?;
-        let mut records = BTreeMap::new();
+        let mut records = SortedMap::new();
         for record_key in [RecordKey::Vote, RecordKey::Purged] {
             if let Some(record) = store.record(record_key)? {
                 records.insert(record_key as u8, record);

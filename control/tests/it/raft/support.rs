@@ -1,12 +1,12 @@
 //! Helpers for the Raft tests: a single node, an in-process network, and functions that wait for a condition.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use orca_control::raft::{CallError, Lane, Member, PeerTransport, Raft, RaftConfig, RaftId};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::state::State;
@@ -47,8 +47,8 @@ pub struct Network {
 
 #[derive(Default)]
 struct Shared {
-    nodes: BTreeMap<RaftId, Raft>,
-    isolated: BTreeSet<RaftId>,
+    nodes: SortedMap<RaftId, Raft>,
+    isolated: SortedSet<RaftId>,
     snapshot_count: u64,
 }
 

@@ -3,12 +3,12 @@
 //! A successful export does not prove that. Docker's containerd store omits the configuration and all layers of an
 //! image if it lacks one of them, and the node that sends the archive may be faulty.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufReader, PipeWriter, Read, Write};
 use std::thread;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use flate2::read::MultiGzDecoder;
+use orca_model::collections::SortedMap;
 use orca_transfer::image::Configuration;
 use serde::Deserialize;
 
@@ -51,10 +51,10 @@ enum ArchiveError {
 #[derive(Default)]
 struct ArchiveFiles {
     /// The digest of each file after decompression.
-    digests: BTreeMap<String, String>,
+    digests: SortedMap<String, String>,
     /// Docker 20.10 writes a repeated layer as a link to `../ID/layer.tar`.
-    link_targets: BTreeMap<String, String>,
-    json_files: BTreeMap<String, Vec<u8>>,
+    link_targets: SortedMap<String, String>,
+    json_files: SortedMap<String, Vec<u8>>,
     json_bytes: u64,
 }
 
@@ -205,8 +205,8 @@ pub mod tests {
     #[derive(Clone)]
     pub struct SavedImage {
         pub content: String,
-        files: BTreeMap<String, Vec<u8>>,
-        link_targets: BTreeMap<String, String>,
+        files: SortedMap<String, Vec<u8>>,
+        link_targets: SortedMap<String, String>,
         /// The name of each layer's file.
         pub layer_names: Vec<String>,
         config_name: String,
@@ -257,8 +257,8 @@ pub mod tests {
 
             let config = json!({"os": "linux", "architecture": "amd64", "rootfs": {"diff_ids": digests}}).to_string();
             let config_name = blob_name(config.as_bytes());
-            let files = BTreeMap::from([(config_name.clone(), config.into_bytes())]);
-            SavedImage { content, files, link_targets: BTreeMap::new(), layer_names: Vec::new(), config_name }
+            let files = SortedMap::from([(config_name.clone(), config.into_bytes())]);
+            SavedImage { content, files, link_targets: SortedMap::new(), layer_names: Vec::new(), config_name }
         }
 
         pub fn without_file(&self, name: &str) -> SavedImage {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use orca_model::collections::StableSort as _;
 use rustic_core::jiff::Timestamp;
 use rustic_core::jiff::tz::TimeZone;
 use rustic_core::repofile::{SnapshotFile, StringList};
@@ -54,7 +55,7 @@ impl<'r, 'a> TreeSalvage<'r, 'a> {
             return Ok(None);
         }
 
-        nodes.sort_by(|left, right| left["name"].as_str().cmp(&right["name"].as_str()));
+        nodes.stable_sort_by(|left, right| left["name"].as_str().cmp(&right["name"].as_str()));
         let mut json = serde_json::to_vec(&Tree { nodes }).map_err(encoding_error)?;
         json.push(b'\n');
 

@@ -216,6 +216,7 @@ fn heal_bad_pack(fixture: Fixture, fault: Fault) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_backup_after_a_failed_restore_heals_older_backups() {
     for fault in Fault::ALL {
         heal_bad_pack(Fixture::in_directory(), fault);

@@ -1,9 +1,9 @@
 //! Backups of images.
 
-use std::collections::BTreeSet;
 use std::fs;
 
 use orca_model::backup::image::ImageBackup;
+use orca_model::collections::SortedSet;
 use orca_model::time::Timestamp;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
@@ -45,14 +45,14 @@ impl ImageFixture {
 
     /// For each of these images that the repository has, whether it is complete.
     fn find(&self, host: &str, images: &[&SavedImage]) -> Vec<(u64, bool)> {
-        let contents = BTreeSet::from_iter(images.iter().map(|image| image.content.clone()));
+        let contents = SortedSet::from_iter(images.iter().map(|image| image.content.clone()));
         let found = self.open().find_images(host, &contents).unwrap();
         found.into_iter().rev().map(|image| (image.backup.at.0, image.error.is_none())).collect()
     }
 
     /// The error that a drill reports.
     fn drill(&self, image: &SavedImage) -> Option<String> {
-        self.open().verify_images(HOST, &BTreeSet::from([image.content.clone()])).unwrap().remove(0).error
+        self.open().verify_images(HOST, &SortedSet::from([image.content.clone()])).unwrap().remove(0).error
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::iter::successors;
 
 use orca_model::backup::wal::{ArchiveId, SegmentName};
+use orca_model::collections::StableSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::file::{WalFile, WalFileKind};
@@ -32,7 +33,7 @@ pub struct ArchiveTail {
 impl ArchiveIndex {
     pub fn new(files: impl IntoIterator<Item = WalFile>) -> ArchiveIndex {
         let mut files = Vec::from_iter(files);
-        files.sort_by_key(|file| file.closed_at);
+        files.stable_sort_by_key(|file| file.closed_at);
 
         let mut index = ArchiveIndex::default();
         for file in files {

@@ -1,10 +1,11 @@
 //! Deletes the archived WAL that continues none of the remaining backups.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::repository::RetentionRequest;
 use orca_model::backup::wal::{ArchiveId, WalBase};
+use orca_model::collections::StableSort as _;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::time::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 
@@ -25,7 +26,7 @@ impl OpenRepository {
             return Ok(());
         }
 
-        let mut archives = BTreeMap::<ArchiveId, Vec<WalFile>>::new();
+        let mut archives = SortedMap::<ArchiveId, Vec<WalFile>>::new();
         for file in self.list_wal_files(&host_directory(&request.host))? {
             archives.entry(file.archive).or_default().push(file);
         }
@@ -56,13 +57,13 @@ impl OpenRepository {
 /// The last backup before each move of a volume is never deleted, and its archive continues. It would keep all later WAL
 /// forever, so a base that the policy does not keep counts only if it is the newest of its archive.
 fn drop_outdated_bases(snapshots: &mut Vec<SnapshotFile>, request: &RetentionRequest) -> Result<()> {
-    snapshots.sort_by_key(|snapshot| snapshot.time.timestamp());
+    snapshots.stable_sort_by_key(|snapshot| snapshot.time.timestamp());
     let bases = snapshots.iter().filter_map(|snapshot| Some((tags::wal_base(snapshot)?.archive, snapshot.id)));
-    let mut by_archive = BTreeMap::<ArchiveId, SnapshotId>::new();
+    let mut by_archive = SortedMap::<ArchiveId, SnapshotId>::new();
     by_archive.extend(bases);
-    let newest = BTreeSet::from_iter(by_archive.values().map(|id| id.to_hex().as_str().to_owned()));
+    let newest = SortedSet::from_iter(by_archive.values().map(|id| id.to_hex().as_str().to_owned()));
 
-    let outdated = BTreeSet::from_iter(select_unkept(snapshots, request, &newest)?.iter().map(|snapshot| snapshot.id));
+    let outdated = SortedSet::from_iter(select_unkept(snapshots, request, &newest)?.iter().map(|snapshot| snapshot.id));
     snapshots.retain(|snapshot| !outdated.contains(&snapshot.id));
     Ok(())
 }
@@ -70,7 +71,7 @@ fn drop_outdated_bases(snapshots: &mut Vec<SnapshotFile>, request: &RetentionReq
 /// The files of one archive that its bases do not need.
 fn select_unneeded(files: &[WalFile], bases: &[WalBase], now: Timestamp) -> Vec<WalFile> {
     let index = ArchiveIndex::new(files.iter().copied());
-    let mut needed = BTreeSet::new();
+    let mut needed = SortedSet::new();
     for base in bases {
         for copies in index.segments_from(base.segment) {
             // The rest is shared with another base.

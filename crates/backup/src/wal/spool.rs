@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use orca_model::backup::wal::{ArchiveId, SegmentName, WalArchiving, WalSource};
+use orca_model::collections::StableSort as _;
 use orca_model::id::VolumeId;
 use orca_model::time::Timestamp;
 
@@ -92,7 +93,7 @@ pub fn script_settings(archiving: &WalArchiving) -> String {
 pub fn list_spool(spool: &Path) -> io::Result<Vec<SpooledFile>> {
     let entries = fs::read_dir(spool)?.take(SPOOL_ENTRIES_MAX).flatten();
     let mut files = Vec::from_iter(entries.filter_map(|entry| SpooledFile::from_entry(&entry)));
-    files.sort_by(|file, other| (file.closed_at, &file.path).cmp(&(other.closed_at, &other.path)));
+    files.stable_sort_by(|file, other| (file.closed_at, &file.path).cmp(&(other.closed_at, &other.path)));
     Ok(files)
 }
 

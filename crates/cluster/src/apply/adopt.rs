@@ -1,10 +1,10 @@
 //! Applies the leader's plans. Each step fully specifies its change, so this module makes no decisions.
 
-use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::time::Duration;
 
 use orca_model::autoscale::{AutoscaledCount, ReplicaLoad, ScalingChange};
+use orca_model::collections::SortedMap;
 use orca_model::command::step::Step;
 use orca_model::command::{Announcement, CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -406,7 +406,7 @@ impl StateChange<'_> {
         Some(())
     }
 
-    fn set_schedules(&mut self, service: &ServiceName, next: BTreeMap<String, Option<Timestamp>>) -> Option<()> {
+    fn set_schedules(&mut self, service: &ServiceName, next: SortedMap<String, Option<Timestamp>>) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.schedules.retain(|cron, record| next.contains_key(cron) || record.run.is_some());
         for (cron, record) in &mut deployed.schedules {

@@ -1,7 +1,6 @@
 //! Records the image that a revision runs, whether an image without a registry is on two nodes, and pushes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutServices;
 use orca_model::command::{CommandDetail, Refusal};
@@ -84,7 +83,7 @@ impl StateChange<'_> {
 
     /// Limits the earlier pushes of this image for all projects to the projects that run it.
     fn restrict_shared_pushes(&mut self, content: &str) {
-        let mut projects = BTreeSet::new();
+        let mut projects = SortedSet::new();
         for (name, deployed) in &self.state.services {
             if deployed.revisions.values().any(|record| record.image_digest() == Some(content)) {
                 projects.insert(self.state.owner(&name.project).clone());
@@ -112,9 +111,9 @@ impl StateChange<'_> {
 
     /// The revision whose image each service keeps if its name resolves to [`ResolvedImage::Current`]: its own, or else
     /// one of its project. It is found before the deploy, which may remove or change that service.
-    pub(super) fn find_kept_images(&self, put: &PutServices) -> BTreeMap<Label, RevisionRecord> {
+    pub(super) fn find_kept_images(&self, put: &PutServices) -> SortedMap<Label, RevisionRecord> {
         let owner = self.state.owner(&put.project);
-        let mut kept = BTreeMap::new();
+        let mut kept = SortedMap::new();
         for (label, spec) in &put.services {
             let Source::Image(image) = &spec.source else { continue };
             if put.resolved_images.get(image) != Some(&ResolvedImage::Current) {

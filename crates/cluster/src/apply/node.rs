@@ -1,7 +1,6 @@
 //! Commands about nodes and join tokens.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, NewNode, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
@@ -153,9 +152,9 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
         root,
         witness,
     };
-    let previous_nodes = std::mem::replace(&mut state.nodes, BTreeMap::from([(id, node)]));
+    let previous_nodes = std::mem::replace(&mut state.nodes, SortedMap::from([(id, node)]));
     state.placements = orca_model::state::Placements::default();
-    state.join_tokens = BTreeMap::new();
+    state.join_tokens = SortedMap::new();
     state.moves.clear();
     state.unpin_local_images();
 

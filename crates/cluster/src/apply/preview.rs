@@ -1,9 +1,9 @@
 //! Commands about preview environments. Users create, update and remove them; the leader removes them when they expire.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutPreview, PutServices, ServiceOutcome};
 use orca_model::command::volume::VolumeRefusal;
 use orca_model::command::{CommandDetail, Refusal};
@@ -91,7 +91,7 @@ impl StateChange<'_> {
         Ok(Some(detail))
     }
 
-    fn record_copied_volumes(&mut self, volumes: BTreeMap<VolumeName, CopiedVolume>) {
+    fn record_copied_volumes(&mut self, volumes: SortedMap<VolumeName, CopiedVolume>) {
         if volumes.is_empty() {
             return;
         }
@@ -211,8 +211,8 @@ mod tests {
             lifetime: Duration::from_secs(60),
             limit,
             put,
-            secrets: BTreeMap::new(),
-            volumes: BTreeMap::new(),
+            secrets: SortedMap::new(),
+            volumes: SortedMap::new(),
         }))
     }
 

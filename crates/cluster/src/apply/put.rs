@@ -15,8 +15,7 @@ mod store;
 pub(crate) mod tests;
 mod variables;
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Refusal};
 use orca_model::id::{Revision, ServiceName};
@@ -46,8 +45,8 @@ pub fn dry_run(state: &State, put: &PutServices, rights: &Rights) -> Result<PutO
     Ok(PutOutcome { untrusted, opened_ports: find_opened_ports(state, put), ..outcome })
 }
 
-fn find_opened_ports(state: &State, put: &PutServices) -> BTreeMap<ServiceName, Vec<ExposedPort>> {
-    let mut opened: BTreeMap<ServiceName, Vec<ExposedPort>> = BTreeMap::new();
+fn find_opened_ports(state: &State, put: &PutServices) -> SortedMap<ServiceName, Vec<ExposedPort>> {
+    let mut opened: SortedMap<ServiceName, Vec<ExposedPort>> = SortedMap::new();
     for (label, spec) in put.services.iter().filter(|(_, spec)| !spec.expose.is_empty()) {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let deployed = state.services.get(&name);

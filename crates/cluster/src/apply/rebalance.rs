@@ -1,7 +1,6 @@
 //! Stores a confirmed rebalance, and applies the leader's steps that move its replicas.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::human::count;
@@ -18,13 +17,13 @@ impl StateChange<'_> {
     pub(super) fn rebalance(
         &mut self,
         parent: Generation,
-        targets: BTreeMap<ReplicaId, NodeId>,
+        targets: SortedMap<ReplicaId, NodeId>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         if parent != self.state.generation {
             return Err(Refusal::StalePlan { planned: parent, current: self.state.generation });
         }
 
-        let mut moves: BTreeMap<ServiceName, Vec<Move>> = BTreeMap::new();
+        let mut moves: SortedMap<ServiceName, Vec<Move>> = SortedMap::new();
         for (replica, to) in targets {
             let Some(placement) = self.state.placements.get(&replica) else { continue };
             let replica_move = Move { replica, from: placement.node, to, phase: MovePhase::Pending };

@@ -1,7 +1,6 @@
 //! Commands about secrets, and about the data keys that seal them.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::ReplicaId;
@@ -31,7 +30,7 @@ impl StateChange<'_> {
 
     pub(super) fn set_secrets(
         &mut self,
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         for (name, value) in &values {
             self.check_secret(name, value.version, value)?;
@@ -99,7 +98,7 @@ impl StateChange<'_> {
     pub(super) fn reseal(
         &mut self,
         id: &DataKeyId,
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let Some(key) = self.state.data_keys.get_mut(id) else {
             return Err(Refusal::NoDataKey(id.clone()));
@@ -143,7 +142,7 @@ impl StateChange<'_> {
     pub(super) fn rotate(
         &mut self,
         key: SealedDataKey,
-        values: BTreeMap<SecretName, SealedValue>,
+        values: SortedMap<SecretName, SealedValue>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         // A second key with the same ID would make values sealed by the first unreadable.
         if self.state.data_keys.contains_key(&key.id) {
@@ -211,7 +210,7 @@ mod tests {
         assert!(matches!(second, CommandResult::Unchanged { .. }) && stored_key == Some(data_key(1)), "{second:?}");
 
         let (rotated, stored_key) =
-            apply_and_read_key(&mut state, Command::RotateDataKey { key: data_key(3), values: BTreeMap::new() });
+            apply_and_read_key(&mut state, Command::RotateDataKey { key: data_key(3), values: SortedMap::new() });
         assert_eq!(
             (rotated, stored_key),
             (CommandResult::Refused(Refusal::DataKeyTaken(data_key(3).id)), Some(data_key(1)))

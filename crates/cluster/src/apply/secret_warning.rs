@@ -1,7 +1,6 @@
 //! Warnings of a plan about secrets. They name a secret and never contain a part of its value.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::secret::SecretName;
 use orca_model::spec::template::UrlPart;
@@ -9,8 +8,8 @@ use orca_model::state::State;
 
 /// Secrets whose values change the meaning of a URL. Only the caller can decrypt them, so it supplies
 /// `is_invalid`, which tests the value of the named secret.
-pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> BTreeSet<String> {
-    let mut warnings = BTreeSet::new();
+pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> SortedSet<String> {
+    let mut warnings = SortedSet::new();
     for (label, spec) in &put.services {
         for template in spec.templates() {
             for (name, _) in template.unencoded_in_urls().into_iter().filter(|(name, part)| is_invalid(name, *part)) {
@@ -64,7 +63,7 @@ mod tests {
 
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
 
-    fn url_warnings(put: &PutServices, value: &str) -> BTreeSet<String> {
+    fn url_warnings(put: &PutServices, value: &str) -> SortedSet<String> {
         url_encoding_warnings(put, |_, part| !part.accepts(value.as_bytes()))
     }
 

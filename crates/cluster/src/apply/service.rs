@@ -3,8 +3,7 @@
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
 //! containers are created; later revisions that need no new containers share it.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Generation, Revision, ServiceName};
@@ -115,7 +114,7 @@ impl StateChange<'_> {
         let record = RevisionRecord {
             template: next_revision(deployed),
             awaited_dependencies: if deployed.target_uses_settled_template() {
-                BTreeMap::new()
+                SortedMap::new()
             } else {
                 record.awaited_dependencies.clone()
             },
@@ -229,7 +228,7 @@ impl StateChange<'_> {
             template: if has_replicas { record.template } else { next },
             awaits_release_command,
             pull: false,
-            awaited_dependencies: BTreeMap::new(),
+            awaited_dependencies: SortedMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };
@@ -347,7 +346,7 @@ impl StateChange<'_> {
             rollout.iter().flat_map(|rollout| [Some(rollout.to), rollout.from]).flatten().collect();
         let newest: Vec<_> = deployed.revisions.keys().rev().take(REVISIONS_KEPT).copied().collect();
         let roots = newest.iter().chain(&in_use).chain(&in_rollout).chain([&deployed.target]).chain(&deployed.settled);
-        let kept: std::collections::BTreeSet<_> = roots
+        let kept: orca_model::collections::SortedSet<_> = roots
             .filter_map(|revision| Some([*revision, deployed.revisions.get(revision)?.template]))
             .flatten()
             .collect();

@@ -12,9 +12,8 @@ mod reseed;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::volume::{NewCopy, VolumeRefusal, VolumeUpdate};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -135,14 +134,14 @@ impl StateChange<'_> {
     fn switch_volumes(
         &mut self,
         node: NodeId,
-        copies: BTreeMap<VolumeName, NewCopy>,
+        copies: SortedMap<VolumeName, NewCopy>,
         reason: RetainedReason,
         expires: Option<Timestamp>,
     ) -> Result<(), Refusal> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::NoNode(node));
         }
-        let mut users = BTreeSet::new();
+        let mut users = SortedSet::new();
         let mut abandoned = Vec::new();
         for (volume, copy) in &copies {
             let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;

@@ -7,9 +7,8 @@ pub mod forward_auth;
 pub mod image;
 pub mod ineffective;
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::command::put::PutServices;
 use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
@@ -66,7 +65,7 @@ fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &
         let is_mounted = spec.volumes.iter().any(|volume| volume.path == **path);
         matches!(data_path.location, Location::Docker(_)) && data_path.content == Content::Data && !is_mounted
     });
-    let image_paths: BTreeSet<&String> =
+    let image_paths: SortedSet<&String> =
         image_paths.map(|(path, _)| *path).filter(|path| !spec.declares_path(path)).collect();
     let image_warnings = image_paths.into_iter().map(|path| {
         format!(
@@ -130,7 +129,7 @@ pub fn settings_warnings(old: &Settings, new: &Settings) -> Vec<String> {
     warnings
 }
 
-fn subscribed_events(settings: &Settings) -> BTreeSet<EventKind> {
+fn subscribed_events(settings: &Settings) -> SortedSet<EventKind> {
     settings.notify.iter().flat_map(|notify| notify.events.clone()).collect()
 }
 
@@ -185,7 +184,7 @@ fn renamed_project_warning(state: &State, put: &PutServices) -> Option<String> {
         return None;
     }
 
-    let new_labels: BTreeSet<&Label> =
+    let new_labels: SortedSet<&Label> =
         put.services.values().flat_map(|spec| new_volumes(state, project, spec)).collect();
     let image_backed = state.volumes.iter().filter(
         |(_, record)| matches!(&record.kind, VolumeKind::Image { service, .. } if put.services.contains_key(service)),
@@ -222,7 +221,7 @@ fn new_volumes<'a>(state: &'a State, project: &'a Label, spec: &'a Service) -> i
 }
 
 /// All named volumes that exist, including those without a record in a cluster of version 1.
-fn named_volumes(state: &State) -> BTreeSet<VolumeName> {
+fn named_volumes(state: &State) -> SortedSet<VolumeName> {
     let recorded = state.volumes.iter().filter(|(_, record)| record.kind == VolumeKind::Named);
     let placed = state.services.iter().filter(|(_, deployed)| deployed.data_node.is_some());
     let declared = placed.flat_map(|(name, deployed)| {

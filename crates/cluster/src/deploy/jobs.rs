@@ -1,8 +1,8 @@
 //! The job runs that a deploy waits for. A failed run fails the deploy.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::id::{Revision, ServiceName};
 use orca_model::operation::deploy::AwaitedJob;
@@ -24,8 +24,8 @@ pub enum RunState<'a> {
 /// The jobs that a deploy waits for. They include unchanged jobs with `run_on_deploy`, because repeating a failed
 /// deploy must not count as a success. `specs` has all services of the deployed projects.
 pub fn awaited_jobs(
-    specs: &BTreeMap<ServiceName, &Service>,
-    outcomes: &BTreeMap<ServiceName, ServiceOutcome>,
+    specs: &SortedMap<ServiceName, &Service>,
+    outcomes: &SortedMap<ServiceName, ServiceOutcome>,
 ) -> Vec<AwaitedJob> {
     let mut jobs = Vec::new();
     for (name, service) in specs {
@@ -127,7 +127,7 @@ mod tests {
 
         let outcomes =
             [("shop/migrate", job), ("shop/web", web)].map(|(name, outcome)| (name.parse().unwrap(), outcome.clone()));
-        awaited_jobs(&specs, &BTreeMap::from(outcomes)).iter().map(|job| job.is_blocking).collect()
+        awaited_jobs(&specs, &SortedMap::from(outcomes)).iter().map(|job| job.is_blocking).collect()
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! Plans `orca rollback PROJECT/`, which returns the services that the project's last deploy changed to the revisions
 //! that they ran before it. A rollback is not a deploy, so repeating it changes only what has not returned yet.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::operation::deploy::ServiceChange;
 use orca_model::state::{DeployedService, Direction, State};
@@ -10,7 +9,7 @@ use orca_model::state::{DeployedService, Direction, State};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RollbackPlan {
     /// The revision to which each service returns.
-    pub targets: BTreeMap<ServiceName, Revision>,
+    pub targets: SortedMap<ServiceName, Revision>,
     /// The services that have already returned, or are returning.
     pub restored: Vec<ServiceName>,
     /// The parts of the deploy that are not undone.

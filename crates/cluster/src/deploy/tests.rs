@@ -52,7 +52,7 @@ fn deploy(state: &mut State, project: &str, text: &str) -> Option<OperationId> {
     }
 }
 
-fn roll_back(state: &mut State, targets: BTreeMap<ServiceName, Revision>) -> CommandResult {
+fn roll_back(state: &mut State, targets: SortedMap<ServiceName, Revision>) -> CommandResult {
     let commands =
         targets.into_iter().map(|(service, to)| Command::Rollback { service, to: Some(to), if_generation: None });
     apply(state, Command::StartDeploy { start: start("shop", true), commands: commands.collect() })
@@ -109,7 +109,7 @@ fn the_last_deploy_of_a_project_outlasts_those_of_others_and_its_first_result_is
 fn a_rollback_undoes_the_last_deploy_once_and_keeps_new_services() {
     let mut state = changed_project();
     let plan = rollback::plan(&state, &shop()).unwrap();
-    assert_eq!(plan.targets, BTreeMap::from([(name("api"), Revision(1)), (name("web"), Revision(1))]));
+    assert_eq!(plan.targets, SortedMap::from([(name("api"), Revision(1)), (name("web"), Revision(1))]));
     assert!(plan.warnings.len() == 1 && plan.warnings[0].contains("orca rm shop/mail"), "{plan:?}");
 
     roll_back(&mut state, plan.targets);
@@ -124,7 +124,7 @@ fn a_rollback_undoes_the_last_deploy_once_and_keeps_new_services() {
 fn a_rollback_that_one_service_refuses_changes_none() {
     let mut state = changed_project();
     let before = state.clone();
-    let result = roll_back(&mut state, BTreeMap::from([(name("api"), Revision(1)), (name("web"), Revision(9))]));
+    let result = roll_back(&mut state, SortedMap::from([(name("api"), Revision(1)), (name("web"), Revision(9))]));
     assert!(matches!(result, CommandResult::Refused(_)), "{result:?}");
     assert_eq!(state, before);
 }
@@ -136,7 +136,7 @@ fn a_rollback_skips_a_service_that_has_returned_and_a_migration_that_has_run() {
     settle(&mut state);
     deploy(&mut state, "shop", &(service_file(&[("web", 2)]) + &job_file(2)));
     apply(&mut state, Command::Rollback { service: name("web"), to: None, if_generation: None });
-    assert_eq!(rollback::plan(&state, &shop()).unwrap().targets, BTreeMap::from([(name("migrate"), Revision(1))]));
+    assert_eq!(rollback::plan(&state, &shop()).unwrap().targets, SortedMap::from([(name("migrate"), Revision(1))]));
 
     state.services.get_mut(&name("migrate")).unwrap().attempts.completed = Some(Revision(2));
     let plan = rollback::plan(&state, &shop()).unwrap();
@@ -198,7 +198,7 @@ fn a_redeploy_that_pulled_another_image_changes_the_digest() {
 /// The result of a deploy of revision 2 of `web`.
 fn result_status(web: Option<ServiceStatus>, elapsed: Duration) -> Option<DeployStatus> {
     let change = ServiceChange::Revised { revision: Revision(2), previous: Some(Revision(1)) };
-    let work = DeployWork { services: BTreeMap::from([(name("web"), change)]), jobs: Vec::new() };
+    let work = DeployWork { services: SortedMap::from([(name("web"), change)]), jobs: Vec::new() };
     let state = new_state();
     let observation =
         Observation { state: &state, services: Vec::from_iter(web), jobs: Vec::new(), now: Timestamp(1), elapsed };

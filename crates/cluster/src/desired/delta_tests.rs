@@ -1,11 +1,11 @@
 //! Deltas between desired states.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::delta::DesiredStateDelta;
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations};
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
@@ -26,7 +26,7 @@ fn replica(revision: u64) -> Arc<DesiredReplica> {
     let service = "app/web".parse().unwrap();
     let record = record("");
     let replica =
-        desired_replica(&service, Revision(revision), DesiredPhase::Run, &record, &record, |_| None, BTreeMap::new());
+        desired_replica(&service, Revision(revision), DesiredPhase::Run, &record, &record, |_| None, SortedMap::new());
     Arc::new(replica)
 }
 
@@ -47,7 +47,7 @@ fn upstream(seconds: u64) -> Upstream {
         secrets: Default::default(),
         module: true,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
         endpoint: Default::default(),
     }
 }
@@ -74,8 +74,8 @@ fn service_name(service: u8) -> ServiceName {
 }
 
 /// Keys and values come from small ranges, so that two generated maps overlap.
-fn small_map() -> impl Strategy<Value = BTreeMap<u8, u8>> {
-    btree_map(0..5u8, 0..3u8, 0..5)
+fn small_map() -> impl Strategy<Value = SortedMap<u8, u8>> {
+    btree_map(0..5u8, 0..3u8, 0..5).prop_map(SortedMap::from_iter)
 }
 
 fn arbitrary_state() -> impl Strategy<Value = DesiredState> {

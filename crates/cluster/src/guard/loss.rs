@@ -1,9 +1,9 @@
 //! Finds the paths at which a service has data that its next container would not see.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Service, Source, Volume, VolumeSource};
 use orca_model::state::backups::declared_name;
@@ -105,7 +105,7 @@ impl Comparison<'_> {
     /// The paths at which the `old` mounts of `owner` have data, and which now resolve to other storage.
     fn changed_paths<'a>(&'a self, owner: &ServiceName, old: &'a [Volume]) -> Vec<(&'a str, &'a Volume)> {
         let writable = old.iter().chain(&self.spec.volumes).filter(|mount| !mount.read_only);
-        let paths: BTreeSet<&str> = writable.map(|mount| mount.path.as_str()).collect();
+        let paths: SortedSet<&str> = writable.map(|mount| mount.path.as_str()).collect();
 
         paths
             .into_iter()

@@ -1,8 +1,8 @@
 //! Reduces a deploy, a `scale` or a rollback to the specifications that it would make current.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
 use orca_model::id::{Label, ReplicaId, ServiceName};
@@ -17,7 +17,7 @@ pub struct Proposal<'a> {
     pub state: &'a State,
     pub intent: &'a Intent,
     pub project: &'a Label,
-    pub services: Cow<'a, BTreeMap<Label, Service>>,
+    pub services: Cow<'a, SortedMap<Label, Service>>,
     pub operation: Operation,
 }
 
@@ -59,7 +59,7 @@ impl<'a> Proposal<'a> {
         let mut result = state.clone();
         result.apply(0, Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command: command.clone() });
         let deployed = result.services.get(name).filter(|deployed| deployed.removal.is_none())?;
-        let services = BTreeMap::from([(name.service.clone(), deployed.spec().clone())]);
+        let services = SortedMap::from([(name.service.clone(), deployed.spec().clone())]);
 
         Some(Proposal { state, intent, project: &name.project, services: Cow::Owned(services), operation })
     }

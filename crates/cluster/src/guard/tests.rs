@@ -124,8 +124,8 @@ fn an_unreachable_node_must_have_reported_a_scan() {
         let view = View {
             state: &state,
             inventory: &inventory,
-            sent_versions: &BTreeMap::new(),
-            recent_traffic: &BTreeMap::new(),
+            sent_versions: &SortedMap::new(),
+            recent_traffic: &SortedMap::new(),
             now: start + FIRST_REPORT_TIMEOUT,
         };
 

@@ -3,9 +3,8 @@
 //! The name of a built image identifies its source, which includes files that the Dockerfile never reads. The node that
 //! built the image keeps the new name, so later deploys find the same content under it and build nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::build::is_built_for;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
@@ -14,7 +13,7 @@ use orca_model::spec::{Service, Source};
 use orca_model::state::State;
 
 /// The images that each node has, by name.
-pub type NodeImages = BTreeMap<NodeId, BTreeMap<String, LocalImage>>;
+pub type NodeImages = SortedMap<NodeId, SortedMap<String, LocalImage>>;
 
 /// A change from one built image to another.
 struct Replacement<'a> {
@@ -24,14 +23,14 @@ struct Replacement<'a> {
 }
 
 /// The names of the built images that the command would replace. `original` is the project, or that of a preview.
-pub fn list_replaced_images(state: &State, put: &PutServices, original: &Label) -> BTreeSet<String> {
+pub fn list_replaced_images(state: &State, put: &PutServices, original: &Label) -> SortedSet<String> {
     let replacements = put.services.values().filter_map(|service| find_replacement(state, put, original, service));
     replacements.map(|replacement| replacement.deployed_name.to_owned()).collect()
 }
 
 /// Restores the deployed name of each service whose new image has the content that the service runs.
 pub fn keep_identical_images(state: &State, put: &mut PutServices, original: &Label, images: &NodeImages) {
-    let mut kept = BTreeMap::new();
+    let mut kept = SortedMap::new();
     for (label, service) in &put.services {
         let Some(replacement) = find_replacement(state, put, original, service) else { continue };
         let content = replacement.deployed_content;
@@ -118,7 +117,7 @@ mod tests {
             let images = [(OLD.to_owned(), image(old_content)), (NEW.to_owned(), image(new_content))].into();
             let mut command = put_image(NEW);
             let project = command.project.clone();
-            assert_eq!(list_replaced_images(&state, &command, &project), BTreeSet::from([OLD.to_owned()]));
+            assert_eq!(list_replaced_images(&state, &command, &project), SortedSet::from([OLD.to_owned()]));
 
             keep_identical_images(&state, &mut command, &project, &[(NodeId(1), images)].into());
             assert_eq!(command, put_image(expected), "{old_content:?} {new_content:?}");

@@ -1,8 +1,8 @@
 //! Turns the exits and recoveries that nodes report into events. Each is announced once, even across a change of leader.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::Announcement;
 use orca_model::event;
 use orca_model::event::EventKind;
@@ -67,7 +67,8 @@ impl Leader {
     pub(super) fn announcements(&mut self, services: &ServiceList<'_>, now: Timestamp) -> Vec<Announcement> {
         let mut announcements = Vec::new();
         let mut announced = std::mem::take(&mut self.announced);
-        let placements: BTreeMap<_, _> = services.iter().flat_map(|(name, _)| self.state.placements_of(name)).collect();
+        let placements: SortedMap<_, _> =
+            services.iter().flat_map(|(name, _)| self.state.placements_of(name)).collect();
         for (id, placement) in &placements {
             // A replica can produce two announcements.
             if announcements.len() + 2 > ANNOUNCEMENTS_MAX {

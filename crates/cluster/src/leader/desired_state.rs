@@ -4,11 +4,11 @@
 //! A *template* is the revision from which containers are created; later revisions that need no new containers share
 //! it.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{
     Container, DesiredPhase, DesiredReplica, DesiredState, LogDestinations, ProbeTimeoutPolicy, ShutdownStep, Workload,
     copies_on, labels_on,
@@ -35,8 +35,8 @@ use crate::plan::{ServiceList, probe_timeouts, route, volume};
 /// The settings of replicas that depend on traffic and acknowledgements, so that every decision computes them.
 #[derive(Debug)]
 pub(super) struct Instructions {
-    timeout_policies: BTreeMap<ReplicaId, ProbeTimeoutPolicy>,
-    shutdown_steps: BTreeMap<ReplicaId, ShutdownStep>,
+    timeout_policies: SortedMap<ReplicaId, ProbeTimeoutPolicy>,
+    shutdown_steps: SortedMap<ReplicaId, ShutdownStep>,
 }
 
 impl Leader {
@@ -97,7 +97,7 @@ impl Leader {
         changes: &Changes,
         active: &ServiceList<'_>,
         instructions: &Instructions,
-    ) -> BTreeMap<ReplicaId, Option<NodeId>> {
+    ) -> SortedMap<ReplicaId, Option<NodeId>> {
         let state = &*self.state;
         let changed = changes.services.iter().flat_map(|name| state.placements_of(name));
         // The volumes that a replica erases depend on the other services that mount them.
@@ -183,7 +183,7 @@ impl Leader {
         &self,
         desired: &mut DesiredState,
         node: NodeId,
-        stale_replicas: &BTreeMap<ReplicaId, Option<NodeId>>,
+        stale_replicas: &SortedMap<ReplicaId, Option<NodeId>>,
         instructions: &Instructions,
     ) -> bool {
         let runs_replicas = !self.state.is_witness(node);
@@ -197,7 +197,7 @@ impl Leader {
     }
 
     /// The versions of the secrets that a desired state refers to. Resealing does not change a version.
-    pub(super) fn secret_versions(&self, desired: &DesiredState) -> BTreeMap<SecretName, u32> {
+    pub(super) fn secret_versions(&self, desired: &DesiredState) -> SortedMap<SecretName, u32> {
         desired
             .secret_names()
             .into_iter()
@@ -326,7 +326,7 @@ pub(super) fn copy_versions(from: &DesiredState, to: &mut DesiredState) {
 }
 
 /// Sets or removes an entry, and returns whether it has changed. An equal value keeps its pointer.
-fn set_entry<K: Ord + Clone, V: Eq>(map: &mut BTreeMap<K, Arc<V>>, key: &K, value: Option<Arc<V>>) -> bool {
+fn set_entry<K: Ord + Clone, V: Eq>(map: &mut SortedMap<K, Arc<V>>, key: &K, value: Option<Arc<V>>) -> bool {
     if map.get(key) == value.as_ref() {
         return false;
     }

@@ -1,8 +1,7 @@
 //! Compares an incremental decision with the one for all services. The simulator enables this, so that it finds an input
 //! that [`changes`](crate::plan::changes) does not compare, or a service that is wrongly [steady](crate::plan::steady).
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::desired::DesiredState;
 use orca_model::id::NodeId;
 use orca_model::time::Timestamp;
@@ -21,7 +20,7 @@ impl Leader {
 
     /// The desired states that the current decision must produce. Call it before they are sent, because the steps of a
     /// shutdown depend on the previous ones.
-    pub(super) fn full_desired_states(&self, now: Timestamp) -> BTreeMap<NodeId, DesiredState> {
+    pub(super) fn full_desired_states(&self, now: Timestamp) -> SortedMap<NodeId, DesiredState> {
         let tables = self.table_cache.tables();
         let services: Vec<_> = self.state.services.iter().collect();
         let instructions = self.instructions(&services, tables, now);
@@ -31,7 +30,7 @@ impl Leader {
 
     /// The active services are planned as in a full plan. The two plans are therefore equal if the other services add
     /// nothing, in which case they also reserve no capacity.
-    pub(super) fn assert_matches_full_plan(&self, expected: BTreeMap<NodeId, DesiredState>, now: Timestamp) {
+    pub(super) fn assert_matches_full_plan(&self, expected: SortedMap<NodeId, DesiredState>, now: Timestamp) {
         for (node, mut expected) in expected {
             let sent = &self.desired_states[&node];
             copy_versions(sent, &mut expected);

@@ -3,12 +3,12 @@
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
 //! containers are created; later revisions that need no new containers share it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, Workload};
 use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -29,7 +29,7 @@ use crate::plan::certificate;
 /// The size of each service as last measured. A measurement serializes the service several times, so a caller that checks
 /// many commands keeps this cache.
 #[derive(Debug, Default)]
-pub struct ServiceSizes(BTreeMap<ServiceName, Measurement>);
+pub struct ServiceSizes(SortedMap<ServiceName, Measurement>);
 
 /// A service's size and the inputs that determine it.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ struct Measurement {
 
 /// The maximum size of all services' replicas and the tables in one desired state.
 pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u64 {
-    let mut replicas: BTreeMap<&ServiceName, Replicas> = BTreeMap::new();
+    let mut replicas: SortedMap<&ServiceName, Replicas> = SortedMap::new();
     for placement in state.placements.values() {
         let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
         let counts = match placement.state {
@@ -52,7 +52,7 @@ pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u6
         *counts.entry(placement.revision).or_default() += 1;
     }
 
-    let mut held_routes: BTreeMap<&ServiceName, BTreeSet<&Route>> = BTreeMap::new();
+    let mut held_routes: SortedMap<&ServiceName, SortedSet<&Route>> = SortedMap::new();
     for (route, holder) in &state.routes {
         held_routes.entry(holder).or_default().insert(&route.0);
     }
@@ -125,8 +125,8 @@ const UNREADY_LIST_BYTES: u64 = r#""unready":[],"#.len() as u64;
 /// How many replicas a service has of each template.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Replicas {
-    serving: BTreeMap<Revision, u64>,
-    leaving: BTreeMap<Revision, u64>,
+    serving: SortedMap<Revision, u64>,
+    leaving: SortedMap<Revision, u64>,
 }
 
 /// The maximum size of one service in a desired state: its table rows and all its current and future replicas. Replicas
@@ -136,7 +136,7 @@ fn service_bytes(
     name: &ServiceName,
     deployed: &DeployedService,
     replicas: Replicas,
-    held_routes: BTreeSet<&Route>,
+    held_routes: SortedSet<&Route>,
 ) -> u64 {
     let target = deployed.target_record();
     let retained_records: Vec<&RevisionRecord> =
@@ -155,7 +155,7 @@ fn service_bytes(
     }
 
     // Includes routes that the service serves only until another service is ready.
-    let routes: BTreeSet<_> =
+    let routes: SortedSet<_> =
         retained_records.iter().flat_map(|record| &record.spec.routes).chain(held_routes).collect();
     let routes = routes.into_iter().map(|route| json_bytes(&(RouteKey(route.clone()), name)));
     // The target's keys are listed too when a failed rollout returns to the settled revision.
@@ -174,7 +174,7 @@ fn service_bytes(
         module: false,
         hold: Some(Duration::MAX),
         // A leaving replica is counted as if it were in the tables, which takes more space.
-        leaving: BTreeMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
+        leaving: SortedMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
         is_canary_measured: target.spec.deploy.auto_promote.is_some(),

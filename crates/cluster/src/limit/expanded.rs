@@ -5,8 +5,7 @@
 //! Earlier releases did not check files. A service that already exceeds a limit, and its previews, can still be deployed
 //! and have their secrets rotated, up to the size that a node accepts.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::limit::{Limit, LimitExcess};
 use orca_model::spec::size::{ExpandedExcess, REPLICA_SECRET_BYTES_MAX, find_expanded_excesses};
@@ -38,14 +37,14 @@ pub fn check_expanded_sizes(before: &State, after: &State) -> Result<(), LimitEx
 }
 
 /// The names, without their scopes, of the secrets that are new or have another size.
-fn find_resized_secrets<'a>(before: &State, after: &'a State) -> BTreeSet<&'a str> {
+fn find_resized_secrets<'a>(before: &State, after: &'a State) -> SortedSet<&'a str> {
     let resized = after.secrets.iter().filter(|(name, record)| {
         before.secrets.get(*name).is_none_or(|old| old.value.length() != record.value.length())
     });
     resized.map(|(name, _)| name.name()).collect()
 }
 
-fn uses_any_secret(deployed: &DeployedService, names: &BTreeSet<&str>) -> bool {
+fn uses_any_secret(deployed: &DeployedService, names: &SortedSet<&str>) -> bool {
     !names.is_empty() && deployed.target_and_fallback_records().any(|record| !record.spec.secrets().is_disjoint(names))
 }
 

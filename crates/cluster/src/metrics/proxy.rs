@@ -1,8 +1,7 @@
 //! Derives the requests of an interval from the cumulative counters of one proxy. Each proxy is followed separately,
 //! because a restart resets only its own counters.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::report::traffic::{HISTOGRAM_BUCKETS, Histogram, ServiceTraffic, Traffic};
 use orca_model::time::Timestamp;
@@ -11,7 +10,7 @@ use orca_model::time::Timestamp;
 #[derive(Debug)]
 pub(super) struct ProxyCounters {
     started: Timestamp,
-    services: BTreeMap<ServiceName, ServiceCounters>,
+    services: SortedMap<ServiceName, ServiceCounters>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +47,7 @@ impl ProxyCounters {
             if let Some(last) = exited_proxies.find(|traffic| traffic.started == self.started) {
                 increases = self.increases(last);
             }
-            *self = ProxyCounters { started: current.started, services: BTreeMap::new() };
+            *self = ProxyCounters { started: current.started, services: SortedMap::new() };
         }
         increases.extend(self.increases(current));
         increases

@@ -3,9 +3,9 @@
 //! A reader of the export keeps a [`MetricCursor`]. While the store only receives newer measurements, the reader needs
 //! only those. Any other change starts a new epoch, after which the reader copies everything again.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
 use orca_model::status::metrics::{MetricCursor, MetricPeriod, SAMPLES_MAX, STEP};
@@ -41,7 +41,7 @@ pub struct SeriesRecord {
 
 #[derive(Debug, Default)]
 pub struct MetricStore {
-    series: BTreeMap<SeriesKey, Series>,
+    series: SortedMap<SeriesKey, Series>,
     cursor: MetricCursor,
 }
 
@@ -58,7 +58,7 @@ pub struct Export {
 impl MetricStore {
     /// `epoch` must be random, so that the cursor of an earlier process is not valid for this store.
     pub fn new(epoch: u64) -> MetricStore {
-        MetricStore { series: BTreeMap::new(), cursor: MetricCursor { epoch, interval: 0 } }
+        MetricStore { series: SortedMap::new(), cursor: MetricCursor { epoch, interval: 0 } }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -91,7 +91,7 @@ impl MetricStore {
         let removed = self.series.iter().filter(|(key, _)| !key.exists_in(state));
         let mut removed: Vec<_> = removed.map(|(key, series)| (series.distance_from(now), key.clone())).collect();
         removed.retain(|(age, _)| *age > IN_USE_INTERVALS_MAX);
-        removed.sort();
+        removed.stable_sort();
 
         for (rank, (age, key)) in removed.into_iter().enumerate() {
             if rank >= REMOVED_SERIES_MAX || age > REMOVED_INTERVALS_MAX {

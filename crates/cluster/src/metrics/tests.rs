@@ -27,7 +27,7 @@ const N2: NodeId = NodeId(2);
 struct Fixture {
     state: State,
     inventory: Inventory,
-    reports: BTreeMap<NodeId, NodeReport>,
+    reports: SortedMap<NodeId, NodeReport>,
     recorder: MetricRecorder,
     now: Timestamp,
 }
@@ -82,8 +82,8 @@ impl Fixture {
     fn step(&mut self, nodes: &[NodeId]) {
         self.now = MetricRecorder::next_sample(self.now);
         nodes.iter().for_each(|node| self.report(*node));
-        let sent = BTreeMap::new();
-        let recent = BTreeMap::new();
+        let sent = SortedMap::new();
+        let recent = SortedMap::new();
         let view = View {
             state: &self.state,
             inventory: &self.inventory,
@@ -95,8 +95,8 @@ impl Fixture {
     }
 
     fn query<T>(&self, query: impl FnOnce(&MetricRecorder, View<'_>) -> T) -> T {
-        let sent = BTreeMap::new();
-        let recent = BTreeMap::new();
+        let sent = SortedMap::new();
+        let recent = SortedMap::new();
         let view = View {
             state: &self.state,
             inventory: &self.inventory,

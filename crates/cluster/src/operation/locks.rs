@@ -4,8 +4,7 @@
 //! waits for a drill therefore does not delay a restore. An operation takes its volumes in its first step, or releases
 //! them before it takes others, so operations cannot wait for each other.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::operation::{Lock, Operation, OperationKind, OperationStep, Operations};
 use orca_model::state::{NodeRole, State};
@@ -14,8 +13,8 @@ use orca_model::version::ClusterVersion;
 use super::steps;
 
 /// The locks that the operation's current step needs.
-pub fn required(state: &State, operation: &Operation) -> BTreeSet<Lock> {
-    let mut locks = BTreeSet::new();
+pub fn required(state: &State, operation: &Operation) -> SortedSet<Lock> {
+    let mut locks = SortedSet::new();
     if uses_live_volumes(operation.step) {
         locks.extend(operation.volumes().into_iter().map(Lock::Volume));
     }
@@ -63,11 +62,11 @@ pub fn uses_repository(kind: &OperationKind) -> bool {
     steps::of_kind(kind).into_iter().any(|step| repository_lock(step).is_some())
 }
 
-fn holder<'a>(operations: &'a Operations, requester: &Operation, locks: &BTreeSet<Lock>) -> Option<&'a Operation> {
+fn holder<'a>(operations: &'a Operations, requester: &Operation, locks: &SortedSet<Lock>) -> Option<&'a Operation> {
     operations.active().find(|other| other.id != requester.id && conflict(locks, &other.locks))
 }
 
-fn conflict(first: &BTreeSet<Lock>, second: &BTreeSet<Lock>) -> bool {
+fn conflict(first: &SortedSet<Lock>, second: &SortedSet<Lock>) -> bool {
     first.iter().any(|lock| second.iter().any(|other| lock.conflicts_with(other)))
 }
 

@@ -27,7 +27,7 @@ impl Fixture {
     }
 
     fn submit(&mut self, kind: OperationKind, caller: Actor, volumes: &[&str]) -> Operation {
-        let volume_sets = volumes.iter().map(|volume| BTreeSet::from([volume.parse().unwrap()])).collect();
+        let volume_sets = volumes.iter().map(|volume| SortedSet::from([volume.parse().unwrap()])).collect();
         let id = OperationId(self.operations.last_id.0 + 1);
         self.store(self.planner().submit(id, OperationRequest { kind, caller, volume_sets }))
     }
@@ -119,7 +119,7 @@ fn a_prune_that_waits_for_a_drill_delays_no_restore() {
     fixture.finish(drill);
     assert_eq!(fixture.blocker(&prune), Some(restore.id));
     fixture.complete(&restore);
-    assert_eq!(fixture.planner().admit(&prune).unwrap().locks, BTreeSet::from([Lock::RepositoryExclusive]));
+    assert_eq!(fixture.planner().admit(&prune).unwrap().locks, SortedSet::from([Lock::RepositoryExclusive]));
 }
 
 #[test]

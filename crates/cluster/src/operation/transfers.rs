@@ -22,8 +22,8 @@ pub fn unlocked_volume<'a>(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
 
+    use orca_model::collections::{SortedMap, SortedSet};
     use orca_model::event::Actor;
     use orca_model::id::{NodeId, OperationId};
     use orca_model::operation::{OperationStatus, OperationStep, OperationUpdate, PendingCopy};
@@ -54,7 +54,7 @@ mod tests {
         }
 
         fn submit(&mut self, kind: OperationKind, locked: &str) -> Operation {
-            let volume_sets = vec![BTreeSet::from([volume(locked)])];
+            let volume_sets = vec![SortedSet::from([volume(locked)])];
             let id = OperationId(self.operations.last_id.0 + 1);
             let operation = self.planner().submit(id, OperationRequest { kind, caller: Actor::Orca, volume_sets });
             self.operations.apply(OperationUpdate { parent: self.operations.revision, operation: operation.clone() });
@@ -187,9 +187,9 @@ mod tests {
         fixture.state.volume_move = Some(VolumeMove {
             id: MOVE_ID,
             to: TARGET,
-            destinations: BTreeMap::new(),
+            destinations: SortedMap::new(),
             phase: VolumeMovePhase::FinalCopy,
-            stopped: BTreeSet::new(),
+            stopped: SortedSet::new(),
             interrupted_by: None,
         });
         let other_move = OperationKind::Move { volume: volume("shop/data"), to: TARGET, move_id: MOVE_ID + 1 };

@@ -6,10 +6,11 @@
 
 mod load;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use orca_model::autoscale::{Autoscale, Evaluation, ScalingConstraint};
+use orca_model::collections::SortedMap;
 use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
 use orca_model::state::{DeployedService, PlacementState};
@@ -27,14 +28,14 @@ const RATE_INTERVALS: usize = 2;
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     due: Timestamp,
-    services: BTreeMap<ServiceName, History>,
+    services: SortedMap<ServiceName, History>,
 }
 
 /// The result of one evaluation of all autoscaled services.
 #[derive(Debug, Default)]
 pub struct Decision {
     pub steps: Vec<Step>,
-    pub evaluations: BTreeMap<ServiceName, Evaluation>,
+    pub evaluations: SortedMap<ServiceName, Evaluation>,
 }
 
 /// The recent measurements of one service, oldest first.

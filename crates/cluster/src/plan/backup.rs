@@ -6,10 +6,10 @@ pub mod readers;
 pub mod restore;
 pub mod wal;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_model::backup::{CopyConsistency, VolumeName};
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::spec::BackupSettings;
@@ -23,7 +23,7 @@ use crate::view::View;
 pub struct Batch {
     pub service: ServiceName,
     pub node: NodeId,
-    pub volumes: BTreeSet<VolumeName>,
+    pub volumes: SortedSet<VolumeName>,
     pub consistency: CopyConsistency,
     pub pre_backup_commands: Vec<PreBackupCommand>,
     /// The longest time for which containers may be paused for the copy.
@@ -59,7 +59,7 @@ pub enum BackupBlocker {
 }
 
 /// The volumes to back up that exist or have existed, and their node.
-fn placed_volumes(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
+fn placed_volumes(state: &State, name: &ServiceName) -> Option<(NodeId, SortedSet<VolumeName>)> {
     let has_run = state.placements_of(name).next().is_some();
     let mut volumes = state.backed_up_volumes(name);
     volumes.retain(|volume| volume_node(state, volume).is_some() && (has_run || !is_new(state, volume)));
@@ -94,8 +94,8 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
     let is_selected = |name: &ServiceName| only.is_none_or(|only| only == name);
     let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges_groups || is_selected(name)).collect();
     services.retain(|(name, deployed)| deployed.removal.is_none() || only == Some(*name));
-    services.sort_by_key(|(_, deployed)| deployed.spec().pre_backup_command().is_none());
-    let mut groups: Vec<(Vec<&ServiceName>, NodeId, BTreeSet<VolumeName>)> = Vec::new();
+    services.stable_sort_by_key(|(_, deployed)| deployed.spec().pre_backup_command().is_none());
+    let mut groups: Vec<(Vec<&ServiceName>, NodeId, SortedSet<VolumeName>)> = Vec::new();
 
     for (name, deployed) in services {
         let Some((node, mut volumes)) = placed_volumes(state, name) else { continue };
@@ -111,14 +111,14 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
         } else if deployed.spec().pre_backup_command().is_none() {
             volumes.retain(|volume| groups.iter().all(|(_, _, grouped)| !grouped.contains(volume)));
         }
-        names.sort();
+        names.stable_sort();
         groups.push((names, node, volumes));
     }
 
     groups.retain(|(names, _, volumes)| !volumes.is_empty() && names.iter().any(|name| is_selected(name)));
     let mut batches: Vec<_> =
         groups.into_iter().map(|(names, node, volumes)| batch(view, &names, node, volumes)).collect();
-    batches.sort_by(|batch, other| (batch.node, &batch.service).cmp(&(other.node, &other.service)));
+    batches.stable_sort_by(|batch, other| (batch.node, &batch.service).cmp(&(other.node, &other.service)));
     Ok(batches)
 }
 
@@ -135,7 +135,7 @@ pub fn services_without_data(state: &State) -> Vec<ServiceName> {
 }
 
 /// The volumes of a service that a restore can bring back without replacing any data. Diverged copies are data.
-pub fn volumes_without_data(state: &State, service: &ServiceName) -> BTreeSet<VolumeName> {
+pub fn volumes_without_data(state: &State, service: &ServiceName) -> SortedSet<VolumeName> {
     let mut volumes = state.backed_up_volumes(service);
     volumes.retain(|volume| {
         state.volumes.get(volume).is_some_and(|record| {
@@ -152,7 +152,7 @@ pub fn exclude_volumes(
 ) -> Vec<(ServiceName, VolumeName)> {
     let mut excluded = Vec::new();
     for batch in batches.iter_mut() {
-        let (removed, remaining): (BTreeSet<_>, _) =
+        let (removed, remaining): (SortedSet<_>, _) =
             std::mem::take(&mut batch.volumes).into_iter().partition(&is_excluded);
         batch.volumes = remaining;
         excluded.extend(removed.into_iter().map(|volume| (batch.service.clone(), volume)));
@@ -162,7 +162,7 @@ pub fn exclude_volumes(
     excluded
 }
 
-fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
+fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: SortedSet<VolumeName>) -> Batch {
     let state = view.state;
     let members: Vec<_> = names.iter().filter_map(|name| Some((*name, state.services.get(name)?))).collect();
     let pause = members.iter().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
@@ -203,11 +203,11 @@ fn running_replica(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<R
 }
 
 /// Whether no current or pending container uses any of these volumes.
-pub fn are_volumes_unused(state: &State, volumes: &BTreeSet<VolumeName>) -> bool {
+pub fn are_volumes_unused(state: &State, volumes: &SortedSet<VolumeName>) -> bool {
     services_using_any(state, volumes).iter().all(|name| state.placements_of(name).next().is_none())
 }
 
 /// The services that mount any of these volumes.
-fn services_using_any(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<ServiceName> {
+fn services_using_any(state: &State, volumes: &SortedSet<VolumeName>) -> SortedSet<ServiceName> {
     volumes.iter().flat_map(|volume| state.services_using(volume)).collect()
 }

@@ -1,9 +1,8 @@
 //! The reasons for which the planner aborts a rollout, a move or a run. It emits them as values, and the leader's
 //! [`Explain`] function turns each into the text that the state stores. The wording is therefore outside this crate.
 
-use std::collections::BTreeMap;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, ReplicaReport};
 use orca_model::report::traffic::Counters;
@@ -36,7 +35,7 @@ pub enum FailureCause<'a> {
     NoReadyReplica,
     /// No node had capacity. `refused` has each node's reason, and is `None` if capacity has since become available.
     NoCapacity {
-        refused: Option<&'a BTreeMap<NodeId, NodeRejection>>,
+        refused: Option<&'a SortedMap<NodeId, NodeRejection>>,
     },
     VolumeUnavailable {
         volume: &'a VolumeName,

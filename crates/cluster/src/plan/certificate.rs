@@ -5,12 +5,12 @@ pub mod reachability;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_model::certificate::{
     Account, HostCertificate, InternalCredentials, IssuedCertificate, UntrustedReason, wildcard_of,
 };
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec;
 use orca_model::spec::acme::is_staging;
@@ -29,16 +29,16 @@ pub const ORDERS_MAX: usize = 4;
 
 /// The names that need a trusted certificate: those of services, and the cluster's own. A wildcard is written
 /// `*.example.com`.
-pub fn desired_hosts(state: &State) -> BTreeSet<String> {
+pub fn desired_hosts(state: &State) -> SortedSet<String> {
     let settings = &state.settings;
     if settings.acme_email.is_none() {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
 
     let supplied = hosts_with_supplied_certificate(active_services(state).map(|(_, deployed)| deployed.spec()));
     let cluster_domain =
         settings.domain.iter().filter(|host| is_public(host, settings) && protected_wildcard(state, host).is_none());
-    let mut names: BTreeSet<String> = cluster_domain.cloned().collect();
+    let mut names: SortedSet<String> = cluster_domain.cloned().collect();
 
     for (name, deployed) in active_services(state).filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
         let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !supplied.contains(host));
@@ -136,7 +136,7 @@ pub fn untrusted_reason(settings: &Settings, host: &spec::Host) -> Option<Untrus
 /// The hosts for which a service supplies a certificate, regardless of the settings of other services on the same host.
 pub fn hosts_with_supplied_certificate<'a>(
     services: impl IntoIterator<Item = &'a Service>,
-) -> BTreeSet<&'a spec::Host> {
+) -> SortedSet<&'a spec::Host> {
     let with_own_certificate = services.into_iter().filter(|spec| matches!(spec.edge.tls, Tls::Custom { .. }));
     with_own_certificate.flat_map(|spec| &spec.routes).map(|route| &route.host).collect()
 }
@@ -163,10 +163,10 @@ pub fn hosts_due_for_order(state: &State, wall_time: Timestamp) -> Vec<String> {
     let mut due: Vec<_> =
         desired_hosts(state).into_iter().filter_map(|host| Some((order_at(state, &host, wall_time)?, host))).collect();
     due.retain(|(at, _)| *at <= wall_time);
-    due.sort();
+    due.stable_sort();
 
     // A domain and its wildcard use the same TXT record name, which some providers overwrite.
-    let mut busy_domains: BTreeSet<String> = orders_in_progress(state).map(base_domain).collect();
+    let mut busy_domains: SortedSet<String> = orders_in_progress(state).map(base_domain).collect();
     due.into_iter()
         .map(|(_, host)| host)
         .filter(|host| busy_domains.insert(base_domain(host)))
@@ -258,7 +258,7 @@ pub fn obsolete_hosts(state: &State, wall_time: Timestamp) -> Vec<&str> {
 /// Whether a host's record has no order in progress, no recent failure and no usable certificate.
 fn is_obsolete(
     state: &State,
-    needed: &BTreeSet<String>,
+    needed: &SortedSet<String>,
     host: &str,
     record: &HostCertificate,
     wall_time: Timestamp,
@@ -275,7 +275,7 @@ fn is_obsolete(
 /// Whether a needed wildcard covers the host with a valid certificate that is at least as trusted as `issued`.
 fn is_superseded(
     state: &State,
-    needed: &BTreeSet<String>,
+    needed: &SortedSet<String>,
     host: &str,
     issued: &IssuedCertificate,
     wall_time: Timestamp,
@@ -320,7 +320,7 @@ pub fn has_trusted_certificate(state: &State, host: &str, wall_time: Timestamp) 
 /// Warnings for a deploy plan about an `[acme]` table that cannot work yet.
 pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
     let Some(acme) = &settings.acme else { return Vec::new() };
-    let missing: BTreeSet<&str> = acme.secrets().filter(|name| state.settings_secret(name).is_none()).collect();
+    let missing: SortedSet<&str> = acme.secrets().filter(|name| state.settings_secret(name).is_none()).collect();
     let missing = missing.into_iter().map(|name| {
         format!("cluster.toml: [acme] needs the secret {name}, which is not set: `orca secrets set {name} --settings`")
     });

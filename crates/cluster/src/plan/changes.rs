@@ -5,10 +5,10 @@
 //! below name every field, and a new one does not compile until it is classified. A change that cannot be attributed
 //! to single services affects all of them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::NodeReport;
 use orca_model::shared::changed_keys;
@@ -23,9 +23,9 @@ pub struct Changes {
     /// An input of every service has changed, or there was no previous decision. `services` then lists all of them.
     pub affects_all: bool,
     /// Includes the services that no longer exist.
-    pub services: BTreeSet<ServiceName>,
+    pub services: SortedSet<ServiceName>,
     /// The replicas whose placements have changed or no longer exist.
-    pub placements: BTreeSet<ReplicaId>,
+    pub placements: SortedSet<ReplicaId>,
     /// A route has another holder.
     pub has_route_changes: bool,
 }
@@ -34,7 +34,7 @@ pub struct Changes {
 #[derive(Debug, Default)]
 pub struct ChangeTracker {
     state: Option<Arc<State>>,
-    nodes: BTreeMap<NodeId, NodeInputs>,
+    nodes: SortedMap<NodeId, NodeInputs>,
 }
 
 /// The inputs that come from one node, and those that change with the time since its last contact.
@@ -43,7 +43,7 @@ struct NodeInputs {
     report: Option<Arc<NodeReport>>,
     is_unreachable: bool,
     is_suspect: bool,
-    inherited_addresses: Option<BTreeMap<ReplicaId, SocketAddr>>,
+    inherited_addresses: Option<SortedMap<ReplicaId, SocketAddr>>,
 }
 
 impl ChangeTracker {
@@ -57,7 +57,7 @@ impl ChangeTracker {
         }
 
         // A removed node keeps its report, and may still have placements.
-        let nodes: BTreeSet<NodeId> =
+        let nodes: SortedSet<NodeId> =
             view.inventory.all().map(|(node, _)| node).chain(state.nodes.keys().copied()).collect();
         let nodes = nodes.into_iter().map(|node| (node, NodeInputs::of(view, node))).collect();
         let previous_nodes = std::mem::replace(&mut self.nodes, nodes);

@@ -13,9 +13,9 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::command::step::Step;
 use orca_model::desired::RUN_START_DELAY_MAX;
 use orca_model::id::{ReplicaId, ServiceName};
@@ -34,11 +34,11 @@ pub fn next(
     view: View<'_>,
     name: &ServiceName,
     deployed: &DeployedService,
-    leaving: &BTreeSet<ReplicaId>,
+    leaving: &SortedSet<ReplicaId>,
     explain: Explain,
 ) -> Vec<Step> {
-    let desired: BTreeSet<&str> = match deployed.is_scheduled() && !view.state.recovery.is_rehearsal {
-        false => BTreeSet::new(),
+    let desired: SortedSet<&str> = match deployed.is_scheduled() && !view.state.recovery.is_rehearsal {
+        false => SortedSet::new(),
         true => deployed.spec().schedules.iter().map(|schedule| schedule.cron.as_str()).collect(),
     };
 
@@ -61,7 +61,7 @@ struct CronPass<'a> {
     view: View<'a>,
     name: &'a ServiceName,
     deployed: &'a DeployedService,
-    leaving: &'a BTreeSet<ReplicaId>,
+    leaving: &'a SortedSet<ReplicaId>,
     explain: Explain,
 }
 

@@ -2,9 +2,9 @@
 //! repeats a notification. The time since a status changed is local to the leader, and a new leader restarts that
 //! timer.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
@@ -17,7 +17,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(60);
 
 /// The time since which each service's status has differed from its last reported status.
 #[derive(Debug, Default)]
-pub struct Outages(BTreeMap<ServiceName, Timestamp>);
+pub struct Outages(SortedMap<ServiceName, Timestamp>);
 
 impl Outages {
     /// `services` must include all that are not steady.

@@ -3,8 +3,7 @@
 //! A probe waits in the same queue as requests, so it times out on an overloaded replica. Removing that replica helps
 //! while another one has capacity. Removing the last ones would turn slow responses into errors.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::desired::ProbeTimeoutPolicy;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::traffic::Counters;
@@ -20,8 +19,8 @@ pub fn policies(
     services: &ServiceList<'_>,
     tables: &Tables,
     latest_traffic: impl Fn(&ServiceName) -> Counters,
-) -> BTreeMap<ReplicaId, ProbeTimeoutPolicy> {
-    let mut policies = BTreeMap::new();
+) -> SortedMap<ReplicaId, ProbeTimeoutPolicy> {
+    let mut policies = SortedMap::new();
     for &(name, _) in services {
         let Some(upstream) = tables.services.get(name) else { continue };
         let backends = &upstream.backends;

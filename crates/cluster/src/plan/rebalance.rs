@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 
+use orca_model::collections::StableSort as _;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::spec::{PlacementStrategy, Service, VolumeSource};
@@ -130,13 +131,13 @@ fn relocate_until_balanced<'a>(capacity: &mut Capacity<'a>, movable: &mut [Movab
 
     for _ in 0..movable.len() * node_count {
         // The newest replica moves first, because it has the fewest sessions and the coldest caches.
-        movable.sort_by_cached_key(|candidate| Reverse((capacity.load(candidate.node), candidate.replica)));
+        movable.stable_sort_by_cached_key(|candidate| Reverse((capacity.load(candidate.node), candidate.replica)));
         if !movable.iter_mut().any(|candidate| relocate(capacity, candidate, RelocationReason::SpreadOrLoad)) {
             break;
         }
     }
 
-    movable.sort_by(|a, b| (&a.placement.service, a.replica).cmp(&(&b.placement.service, b.replica)));
+    movable.stable_sort_by(|a, b| (&a.placement.service, a.replica).cmp(&(&b.placement.service, b.replica)));
 }
 
 /// Moves a replica to a better node in the plan. Returns whether there was one.

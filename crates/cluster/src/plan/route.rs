@@ -31,9 +31,9 @@ mod claims;
 mod tests;
 mod unready;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, Tables, Upstream};
 use orca_model::shared::CowMap;
@@ -99,15 +99,15 @@ fn ingress(view: View<'_>, services: &ServiceList<'_>) -> Option<Arc<Ingress>> {
     (ingress != Ingress::default()).then(|| Arc::new(ingress))
 }
 
-fn dead_nodes(state: &State) -> BTreeSet<NodeId> {
+fn dead_nodes(state: &State) -> SortedSet<NodeId> {
     let dead_nodes = state.nodes.iter().filter(|(_, node)| node.dead && state.version >= ClusterVersion::V3);
     dead_nodes.map(|(id, _)| *id).collect()
 }
 
 /// The service that each alias names. A rollback can restore an alias that was taken in the meantime: the name of a
 /// service then has precedence, followed by the alias of the first service.
-fn aliases(state: &State, services: &ServiceList<'_>) -> BTreeMap<ServiceName, ServiceName> {
-    let mut aliases = BTreeMap::new();
+fn aliases(state: &State, services: &ServiceList<'_>) -> SortedMap<ServiceName, ServiceName> {
+    let mut aliases = SortedMap::new();
     for (name, deployed) in services.iter().copied().filter(|(_, deployed)| deployed.removal.is_none()) {
         for alias in &deployed.spec().aliases {
             let alias = ServiceName::new(name.project.clone(), alias.clone());
@@ -121,8 +121,8 @@ fn aliases(state: &State, services: &ServiceList<'_>) -> BTreeMap<ServiceName, S
 }
 
 /// The target of each exposed port. A service being removed keeps its ports until another service claims them.
-fn exposed(view: View<'_>, services: &ServiceList<'_>) -> BTreeMap<ExposedPort, Exposed> {
-    let mut exposed = BTreeMap::new();
+fn exposed(view: View<'_>, services: &ServiceList<'_>) -> SortedMap<ExposedPort, Exposed> {
+    let mut exposed = SortedMap::new();
     let (active, terminating): (Vec<_>, Vec<_>) =
         services.iter().copied().partition(|(_, deployed)| deployed.removal.is_none());
 
@@ -187,11 +187,11 @@ fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
 /// The tables for this node, without the service entries.
 pub fn node_fields(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let mut node_tables = Tables {
-        services: BTreeMap::new(),
+        services: SortedMap::new(),
         routes: tables.routes.clone(),
         certificates: tables.certificates.clone(),
-        mesh_peers: BTreeMap::new(),
-        nat_peers: BTreeMap::new(),
+        mesh_peers: SortedMap::new(),
+        nat_peers: SortedMap::new(),
         exposed: tables.exposed.clone(),
         overlay: None,
         aliases: tables.aliases.clone(),

@@ -12,10 +12,10 @@
 //! dead or drained, by `orca rebalance`, or to [spread](super::spread) its service again.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::step::Step;
 use orca_model::gpu::{GpuId, GpuShortage};
 use orca_model::id::{Label, NodeId, ServiceName};
@@ -43,7 +43,7 @@ pub struct Capacity<'a> {
     view: View<'a>,
     nodes: NodeUsages<'a>,
     /// The nodes to which this plan has assigned new volumes, by project and name.
-    volumes: BTreeMap<(Label, Label), NodeId>,
+    volumes: SortedMap<(Label, Label), NodeId>,
     /// The GPUs of the last reservation.
     assigned: Vec<&'a GpuId>,
 }
@@ -52,7 +52,7 @@ pub struct Capacity<'a> {
 #[derive(Debug, Clone)]
 struct NodeUsages<'a> {
     view: View<'a>,
-    computed: OnceCell<BTreeMap<NodeId, NodeUsage<'a>>>,
+    computed: OnceCell<SortedMap<NodeId, NodeUsage<'a>>>,
 }
 
 /// The reservations and the load of one node.
@@ -68,7 +68,7 @@ struct NodeUsage<'a> {
     load: u64,
     /// The load of jobs and other one-off containers.
     transient_load: u64,
-    replicas: BTreeMap<&'a ServiceName, ReplicaCount>,
+    replicas: SortedMap<&'a ServiceName, ReplicaCount>,
 }
 
 /// Replicas of one service on one node.
@@ -118,7 +118,7 @@ impl Rank {
 impl<'a> Capacity<'a> {
     pub fn new(view: View<'a>) -> Capacity<'a> {
         let nodes = NodeUsages { view, computed: OnceCell::new() };
-        Capacity { view, nodes, volumes: BTreeMap::new(), assigned: Vec::new() }
+        Capacity { view, nodes, volumes: SortedMap::new(), assigned: Vec::new() }
     }
 
     /// Releases the capacity of this replica.
@@ -143,7 +143,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// Chooses a node for one more replica of this service and reserves its resources there.
-    pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
+    pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
         let (_, node) = self.best_node(name, spec, None)?;
         self.reserve_with_gpus(node, name, spec);
         Ok(node)
@@ -154,7 +154,7 @@ impl<'a> Capacity<'a> {
         &mut self,
         name: &'a ServiceName,
         spec: &Service,
-    ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
+    ) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
         let mut all_revisions = self.clone();
         for count in all_revisions.nodes.values_mut().filter_map(|usage| usage.replicas.get_mut(name)) {
             count.staying = count.all;
@@ -178,8 +178,8 @@ impl<'a> Capacity<'a> {
         name: &ServiceName,
         spec: &Service,
         primary: NodeId,
-    ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
-        let (_, node) = self.best_node_with_volumes(name, spec, Some(primary), &BTreeSet::new())?;
+    ) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
+        let (_, node) = self.best_node_with_volumes(name, spec, Some(primary), &SortedSet::new())?;
         Ok(node)
     }
 
@@ -191,7 +191,7 @@ impl<'a> Capacity<'a> {
         spec: &Service,
     ) -> Result<(), NodeRejection> {
         let usage = self.nodes.get(&node).ok_or(NodeRejection::Unreachable)?;
-        self.check_node(node, usage, (name, spec), &BTreeSet::from([node]))?;
+        self.check_node(node, usage, (name, spec), &SortedSet::from([node]))?;
         self.reserve_with_gpus(node, name, spec);
         Ok(())
     }
@@ -231,7 +231,7 @@ impl<'a> Capacity<'a> {
         name: &ServiceName,
         spec: &Service,
         node: NodeId,
-    ) -> Option<BTreeMap<NodeId, NodeRejection>> {
+    ) -> Option<SortedMap<NodeId, NodeRejection>> {
         self.best_node(name, spec, Some(node)).err().filter(|refused| !refused.is_empty())
     }
 
@@ -244,7 +244,7 @@ impl<'a> Capacity<'a> {
         name: &ServiceName,
         spec: &Service,
         except: Option<NodeId>,
-    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NodeRejection>> {
+    ) -> Result<(Rank, NodeId), SortedMap<NodeId, NodeRejection>> {
         self.best_node_with_volumes(name, spec, except, &self.volume_nodes(name, spec))
     }
 
@@ -253,9 +253,9 @@ impl<'a> Capacity<'a> {
         name: &ServiceName,
         spec: &Service,
         except: Option<NodeId>,
-        volume_nodes: &BTreeSet<NodeId>,
-    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NodeRejection>> {
-        let mut refused = BTreeMap::new();
+        volume_nodes: &SortedSet<NodeId>,
+    ) -> Result<(Rank, NodeId), SortedMap<NodeId, NodeRejection>> {
+        let mut refused = SortedMap::new();
         let mut best: Option<(bool, Rank, NodeId)> = None;
         let preferred = self.nodes_of_host_paths(name, spec);
         let label_counts = self.spread(name, spec);
@@ -275,7 +275,7 @@ impl<'a> Capacity<'a> {
 
     /// The nodes on which services of the project, present or removed, have written to a host directory that this one
     /// mounts. They are only preferred: the same path may be a separate directory on each node.
-    fn nodes_of_host_paths(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
+    fn nodes_of_host_paths(&self, name: &ServiceName, spec: &Service) -> SortedSet<NodeId> {
         let records = self.view.state.volumes.iter().filter(|(volume, record)| {
             spec.replicas_max() <= 1 && mounts_host_path(spec, &record.location) && volume.project == name.project
         });
@@ -363,7 +363,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// The nodes that have the service's own and shared volumes. Each volume's data exists on one node only.
-    fn volume_nodes(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
+    fn volume_nodes(&self, name: &ServiceName, spec: &Service) -> SortedSet<NodeId> {
         let state = self.view.state;
         if state.has_volume_records() {
             let unrecorded =
@@ -386,8 +386,8 @@ impl<'a> Capacity<'a> {
     }
 
     /// How many replicas stay for each value of the label that they are spread over, if there is one.
-    fn spread(&self, name: &ServiceName, spec: &Service) -> BTreeMap<Option<&'a str>, u32> {
-        let mut label_counts = BTreeMap::new();
+    fn spread(&self, name: &ServiceName, spec: &Service) -> SortedMap<Option<&'a str>, u32> {
+        let mut label_counts = SortedMap::new();
         let Some(key) = &spec.placement.spread else { return label_counts };
         for (node, usage) in self.nodes.iter() {
             let value = self.view.inventory.node_report(*node).and_then(|node_report| label(node_report, key));
@@ -407,7 +407,7 @@ impl<'a> Capacity<'a> {
         id: NodeId,
         usage: &NodeUsage<'_>,
         (name, spec): (&ServiceName, &Service),
-        volume_nodes: &BTreeSet<NodeId>,
+        volume_nodes: &SortedSet<NodeId>,
     ) -> Result<&'a NodeReport, NodeRejection> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_unreachable(id, now));
@@ -522,9 +522,9 @@ fn label<'a>(node_report: &'a NodeReport, key: &str) -> Option<&'a str> {
 }
 
 impl<'a> NodeUsages<'a> {
-    fn compute(view: View<'a>) -> BTreeMap<NodeId, NodeUsage<'a>> {
+    fn compute(view: View<'a>) -> SortedMap<NodeId, NodeUsage<'a>> {
         let workers = view.state.nodes.keys().filter(|node| !view.state.is_witness(**node));
-        let mut nodes: BTreeMap<NodeId, NodeUsage<'_>> =
+        let mut nodes: SortedMap<NodeId, NodeUsage<'_>> =
             workers.map(|node| (*node, NodeUsage::empty(view, *node))).collect();
 
         for (name, deployed) in &view.state.services {
@@ -560,7 +560,7 @@ impl<'a> NodeUsages<'a> {
 }
 
 impl<'a> Deref for NodeUsages<'a> {
-    type Target = BTreeMap<NodeId, NodeUsage<'a>>;
+    type Target = SortedMap<NodeId, NodeUsage<'a>>;
 
     fn deref(&self) -> &Self::Target {
         self.computed.get_or_init(|| NodeUsages::compute(self.view))
@@ -608,7 +608,7 @@ impl<'a> NodeUsage<'a> {
         &self,
         node_report: &'s NodeReport,
         (name, spec): (&ServiceName, &Service),
-        label_counts: &BTreeMap<Option<&'s str>, u32>,
+        label_counts: &SortedMap<Option<&'s str>, u32>,
     ) -> Rank {
         let value = spec.placement.spread.as_ref().map(|key| label(node_report, key));
         let count = self.replicas.get(name).copied().unwrap_or_default();

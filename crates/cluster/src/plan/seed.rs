@@ -1,8 +1,7 @@
 //! Chooses the node for a volume that is seeded with data before its services are deployed.
 
-use std::collections::BTreeMap;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::spec::Service;
@@ -19,7 +18,7 @@ pub fn node(
     project: &Label,
     services: &[Service],
     preferred: Option<NodeId>,
-) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
+) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
     let state = &without_lost_volumes(view.state);
     let view = View { state, ..view };
     let names: Vec<ServiceName> =
@@ -41,8 +40,8 @@ pub fn node(
     }
 
     let mut nodes: Vec<NodeId> = state.nodes.keys().copied().filter(|node| !state.is_witness(*node)).collect();
-    nodes.sort_by_key(|node| (Some(*node) != preferred, capacity.load(*node)));
-    let mut rejections = BTreeMap::new();
+    nodes.stable_sort_by_key(|node| (Some(*node) != preferred, capacity.load(*node)));
+    let mut rejections = SortedMap::new();
 
     for node in nodes {
         let mut simulated = capacity.clone();

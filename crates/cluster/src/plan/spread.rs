@@ -6,10 +6,10 @@
 //! for its node, so an unstable node soon gets no replicas back. The attempts are replicated. The timers are local to
 //! the leader, and a new leader restarts them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backoff::Backoff;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Engine;
@@ -35,7 +35,7 @@ const ATTEMPTS_MAX: u32 = 3;
 /// The timers of one leader.
 #[derive(Debug, Default)]
 pub struct Spreader {
-    timers: BTreeMap<ServiceName, Timer>,
+    timers: SortedMap<ServiceName, Timer>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,7 @@ impl Spreader {
             return Vec::new();
         }
 
-        let placed: BTreeSet<&ServiceName> = planned_steps.iter().filter_map(placed_service).collect();
+        let placed: SortedSet<&ServiceName> = planned_steps.iter().filter_map(placed_service).collect();
         let mut steps: Vec<Step> = placed.iter().filter_map(|name| record_placement(view, name)).collect();
 
         let mut capacity = None;
@@ -206,7 +206,7 @@ fn shared_node(state: &State, name: &ServiceName) -> Option<NodeId> {
     (is_shared && accepts_replicas(state, node)).then_some(node)
 }
 
-fn serving_replicas(state: &State, name: &ServiceName) -> BTreeMap<ReplicaId, NodeId> {
+fn serving_replicas(state: &State, name: &ServiceName) -> SortedMap<ReplicaId, NodeId> {
     let serving = state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     serving.map(|(id, placement)| (id, placement.node)).collect()
 }

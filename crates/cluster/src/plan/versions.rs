@@ -3,10 +3,10 @@
 //! A version is deleted only while a service mounts another version of the same path. The next deploy of a removed
 //! service would otherwise find its volume in the middle of a deletion.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::id::Label;
 use orca_model::spec::merge::version_stem;
 use orca_model::state::State;
@@ -29,7 +29,7 @@ pub(super) fn is_obsolete(state: &State, name: &VolumeName, record: &VolumeRecor
         return false;
     }
 
-    let mut successor_nodes = BTreeSet::new();
+    let mut successor_nodes = SortedSet::new();
     let mut is_kept = false;
     for (service, deployed) in state.services.iter().filter(|(service, _)| service.project == name.project) {
         is_kept |= deployed.revisions.values().any(|kept| kept.spec.named_volumes().any(|used| *used == name.volume));

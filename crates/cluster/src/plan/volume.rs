@@ -4,9 +4,8 @@
 //!
 //! An *image volume* is an anonymous volume that the image declares with `VOLUME`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::spec::Service;
@@ -26,14 +25,14 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 
     // The labels come first, because they may show that the records are outdated.
     let copy_steps = super::volume_copies::next(view).into_iter();
-    let mut steps: BTreeMap<_, _> = copy_steps.map(|(name, step)| (name, VolumeStep::Copy(Box::new(step)))).collect();
+    let mut steps: SortedMap<_, _> = copy_steps.map(|(name, step)| (name, VolumeStep::Copy(Box::new(step)))).collect();
     let record_steps = view.state.volumes.iter().filter_map(|(name, record)| {
         Some((name.clone(), status_step(view, name, record).or_else(|| retained_copy_step(view, record))?))
     });
     let reports = view.state.nodes.keys().filter_map(|node| Some((*node, current_report(view, *node)?)));
     // Only a service with a reported path can have data to adopt.
     let scanned = reports.clone().flat_map(|(_, report)| report.paths.keys());
-    let scanned: BTreeSet<&ServiceName> =
+    let scanned: SortedSet<&ServiceName> =
         scanned.filter_map(|replica| Some(&view.state.placements.get(replica)?.service)).collect();
     let adoption_steps =
         scanned.into_iter().filter_map(|name| Some(adoptions(view, name, view.state.services.get(name)?))).flatten();
@@ -50,7 +49,7 @@ pub fn next(view: View<'_>) -> Vec<Step> {
     });
 
     // A service's volumes must be on one node, so one plan adopts them only from the first node that reports any.
-    let mut adopted_on: BTreeMap<_, NodeId> = BTreeMap::new();
+    let mut adopted_on: SortedMap<_, NodeId> = SortedMap::new();
     for (volume, step) in record_steps.chain(adoption_steps).chain(leftover_steps).chain(unrecorded_steps) {
         if let VolumeStep::Adopt { kind, node, .. } = &step
             && let Some(service) = kind.service()
@@ -285,7 +284,7 @@ fn returned_copy_step(
     node: NodeId,
     location: Location,
 ) -> VolumeStep {
-    match super::volume_copies::is_group_elsewhere(state, name, node, &BTreeMap::new()) {
+    match super::volume_copies::is_group_elsewhere(state, name, node, &SortedMap::new()) {
         true => VolumeStep::Retain { kind, node, location, reason: RetainedReason::Superseded },
         false => VolumeStep::Adopt { kind, node, location },
     }
@@ -314,8 +313,8 @@ fn mounts_named_volume(state: &State, placement: &Placement, volume: &VolumeName
 
 /// The replicas on a node that it must scan again before they are replaced; see
 /// [`DesiredVolumes::rescan`](orca_model::volume::scan::DesiredVolumes::rescan).
-pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revision> {
-    let Some(report) = report(view, node) else { return BTreeMap::new() };
+pub(crate) fn rescans(view: View<'_>, node: NodeId) -> SortedMap<ReplicaId, Revision> {
+    let Some(report) = report(view, node) else { return SortedMap::new() };
     let rescan = report.paths.keys().filter_map(|id| {
         let placement = view.state.placements.get(id)?;
         let deployed = view.state.services.get(&placement.service)?;

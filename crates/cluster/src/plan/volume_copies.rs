@@ -11,10 +11,10 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
@@ -29,8 +29,8 @@ use crate::view::View;
 const RESTART_PERIOD: Duration = Duration::from_secs(30);
 
 /// The next steps, at most one for each volume.
-pub(super) fn next(view: View<'_>) -> BTreeMap<VolumeName, CopyStep> {
-    let mut steps = BTreeMap::new();
+pub(super) fn next(view: View<'_>) -> SortedMap<VolumeName, CopyStep> {
+    let mut steps = SortedMap::new();
     if view.state.version < ClusterVersion::V3 {
         return steps;
     }
@@ -81,8 +81,8 @@ pub fn reported_copies(view: View<'_>) -> Vec<(NodeId, &FoundCopy)> {
 }
 
 /// The labelled copies that their records do not account for, and all those of lost volumes.
-fn unreconciled_copies(view: View<'_>) -> BTreeMap<VolumeName, Vec<LabelledCopy>> {
-    let mut copies = BTreeMap::<VolumeName, Vec<LabelledCopy>>::new();
+fn unreconciled_copies(view: View<'_>) -> SortedMap<VolumeName, Vec<LabelledCopy>> {
+    let mut copies = SortedMap::<VolumeName, Vec<LabelledCopy>>::new();
     for (node, found) in reported_copies(view) {
         let Some(label) = &found.label else { continue };
         let name = volume_of(view.state, node, &found.location, label);
@@ -204,7 +204,7 @@ pub(crate) fn is_kept_by_service(state: &State, name: &VolumeName, kind: &Volume
 
 /// The volumes whose planned adoption would leave the volumes of a service on two nodes. A volume without a current copy
 /// is adopted regardless, because its service would otherwise start with an empty one.
-fn scattering_adoptions(state: &State, planned: &BTreeMap<VolumeName, CopyStep>) -> Vec<VolumeName> {
+fn scattering_adoptions(state: &State, planned: &SortedMap<VolumeName, CopyStep>) -> Vec<VolumeName> {
     let scattering = planned.iter().filter(|(name, step)| {
         let CopyStep::Adopt(copy) = step else { return false };
         state.current_volume(name).is_some_and(|record| record.node != copy.node)
@@ -219,7 +219,7 @@ pub(super) fn is_group_elsewhere(
     state: &State,
     name: &VolumeName,
     node: NodeId,
-    planned: &BTreeMap<VolumeName, CopyStep>,
+    planned: &SortedMap<VolumeName, CopyStep>,
 ) -> bool {
     state.volume_group([name]).volumes.iter().filter(|other| *other != name).any(|other| {
         let record = &state.volumes[other];

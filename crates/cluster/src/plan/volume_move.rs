@@ -1,8 +1,7 @@
 //! Decides which volumes move to another node together, and whether a node can run their services.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
@@ -112,7 +111,7 @@ pub(super) fn is_reachable(view: View<'_>, node: NodeId) -> bool {
 fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<UnsuitableTarget>> {
     let capacity = Capacity::without_transient_load(view);
     let mut nodes: Vec<NodeId> = view.state.nodes.keys().copied().filter(|node| *node != from).collect();
-    nodes.sort_by_key(|node| capacity.load(*node));
+    nodes.stable_sort_by_key(|node| capacity.load(*node));
     let mut reasons = Vec::new();
 
     for node in nodes {
@@ -175,7 +174,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
 }
 
 /// A service that must not be stopped now, because a rollout, a job or a one-off command is in progress.
-pub fn busy_service<'a>(state: &State, services: &'a BTreeSet<ServiceName>) -> Option<&'a ServiceName> {
+pub fn busy_service<'a>(state: &State, services: &'a SortedSet<ServiceName>) -> Option<&'a ServiceName> {
     services.iter().find(|service| {
         let deployed = state.services.get(service);
         deployed.is_some_and(|deployed| deployed.rollout.is_some() || deployed.attempts.active().next().is_some())
@@ -188,7 +187,7 @@ pub fn replica_to_prefetch(state: &State, service: &ServiceName) -> Option<Desir
     let deployed = state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
     let template = deployed.revisions.get(&deployed.template())?;
     let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
-    let credentials: BTreeSet<&str> = registry.flat_map(|text| text.secrets()).collect();
+    let credentials: SortedSet<&str> = registry.flat_map(|text| text.secrets()).collect();
     let resolve_secret =
         |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
     let newest = deployed.target_record();
@@ -200,7 +199,7 @@ pub fn replica_to_prefetch(state: &State, service: &ServiceName) -> Option<Desir
         template,
         newest,
         resolve_secret,
-        BTreeMap::new(),
+        SortedMap::new(),
     );
     add_cluster_login(&mut desired, state);
     if let Workload::Container(container) = &mut desired.workload {

@@ -11,9 +11,9 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::NodeId;
 use orca_model::replication::LAG_MAX;
 use orca_model::state::{Availability, Node, NodeRole, State};
@@ -41,7 +41,7 @@ pub enum MembershipStep {
     /// Changes only the member's address.
     Move { node: NodeId, address: String },
     /// Replaces the set of voters. Former voters stay as learners.
-    SetVoters(BTreeSet<NodeId>),
+    SetVoters(SortedSet<NodeId>),
     /// Transfers leadership because the leader is about to lose its vote. The new leader continues the change.
     TransferLeadership { to: NodeId },
     /// Removes a learner that is no longer a server of the cluster.
@@ -49,7 +49,7 @@ pub enum MembershipStep {
 }
 
 /// The next membership change, or `None` if none is needed or currently possible. `leader` is the calling node.
-pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<MembershipStep> {
+pub fn next(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) -> Option<MembershipStep> {
     let servers = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
     // Update addresses first, because a voter with a stale address appears to be lost.
     let moved = servers.clone().find(|(id, node)| members.get(id).is_some_and(|member| member.address != node.address));
@@ -57,7 +57,7 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
         return Some(MembershipStep::Move { node: *id, address: node.address.clone() });
     }
 
-    let remaining: BTreeSet<NodeId> =
+    let remaining: SortedSet<NodeId> =
         servers.clone().filter(|(_, node)| remains_in_cluster(node)).map(|(id, _)| *id).collect();
     if let Some(step) = change_voters(&remaining, members, leader) {
         return Some(step);
@@ -83,7 +83,7 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
 
 /// If the leader is a witness (a server that runs no replicas), returns a full server that can lead instead. A witness
 /// usually has the smallest machine and the slowest link.
-fn successor_of_witness(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
+fn successor_of_witness(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
     // This is two heartbeat intervals. It excludes a server that has just transferred leadership because it is
     // stopping.
     const RESPONSE_AGE_MAX: Duration = Duration::from_millis(500);
@@ -119,23 +119,23 @@ pub fn desired_voter_count(servers: usize) -> usize {
 }
 
 fn change_voters(
-    remaining: &BTreeSet<NodeId>,
-    members: &BTreeMap<NodeId, Member>,
+    remaining: &SortedSet<NodeId>,
+    members: &SortedMap<NodeId, Member>,
     leader: NodeId,
 ) -> Option<MembershipStep> {
     let is_reachable =
         |id: NodeId| id == leader || members.get(&id).is_some_and(|member| member.since_last_response < LOST_AFTER);
-    let voters: BTreeSet<NodeId> = members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect();
+    let voters: SortedSet<NodeId> = members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect();
 
     let mut candidates: Vec<(u8, NodeId)> =
         remaining.iter().filter_map(|id| voter_rank(members, leader, *id, is_reachable(*id))).collect();
-    candidates.sort_unstable();
+    candidates.stable_sort();
     let count = match desired_voter_count(remaining.len()).min(candidates.len()) {
         4 => 3,
         count => count,
     };
 
-    let desired: BTreeSet<NodeId> = candidates.into_iter().take(count).map(|(_, id)| id).collect();
+    let desired: SortedSet<NodeId> = candidates.into_iter().take(count).map(|(_, id)| id).collect();
     let reachable_count = desired.iter().filter(|id| is_reachable(**id)).count();
     // Without a reachable majority, the new voters could not even commit another membership change.
     if desired == voters || reachable_count * 2 <= desired.len() {
@@ -160,7 +160,7 @@ fn change_voters(
 /// Ranks a server as a voter, lowest first, or returns `None` if it cannot vote yet. Current voters are preferred, and
 /// a lost voter is kept only if it has no replacement.
 fn voter_rank(
-    members: &BTreeMap<NodeId, Member>,
+    members: &SortedMap<NodeId, Member>,
     leader: NodeId,
     id: NodeId,
     is_reachable: bool,

@@ -3,8 +3,7 @@
 //! A service's plain name (`db`) resolves within the caller's project, so it needs no change. Every other address would
 //! connect the preview to the original: `db.shop`, a virtual address, a domain, or an exposed port on a node.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::network;
 use orca_model::spec::template::{Template, argument_secrets};
@@ -19,13 +18,13 @@ const INTERNAL_DOMAIN: &str = ".orca.internal";
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {
     /// The preview's host for each host of the original.
-    hosts: BTreeMap<String, String>,
+    hosts: SortedMap<String, String>,
     /// The preview's `host:port` for each port that the original exposes.
-    ports: BTreeMap<u16, String>,
+    ports: SortedMap<u16, String>,
     /// Hosts at which exposed ports are reached.
-    nodes: BTreeSet<String>,
+    nodes: SortedSet<String>,
     /// Hosts that stay within the preview.
-    local_hosts: BTreeSet<String>,
+    local_hosts: SortedSet<String>,
 }
 
 impl Addresses {
@@ -114,8 +113,8 @@ impl Addresses {
     }
 
     /// Rewrites the variables, commands and files of a service. Returns the names of those that changed.
-    pub fn rewrite_service(&self, spec: &mut Service) -> BTreeSet<String> {
-        let mut changed = BTreeSet::new();
+    pub fn rewrite_service(&self, spec: &mut Service) -> SortedSet<String> {
+        let mut changed = SortedSet::new();
         // An exposed port is recognized only together with its host.
         for Connection { host_variable, port_variable, address, .. } in database::connections(spec) {
             let rewritten = self.rewrite(&address.to_string());
@@ -239,7 +238,7 @@ mod tests {
         let connections = database::connections(&spec);
         assert_eq!(connections.len(), 1);
         assert_eq!(connections[0].address.to_string(), "db.shop-pr:5432");
-        assert_eq!(connections[0].secrets, BTreeSet::from(["PW".to_owned()]));
+        assert_eq!(connections[0].secrets, SortedSet::from(["PW".to_owned()]));
     }
 
     proptest! {

@@ -2,10 +2,10 @@
 //! copied at one instant, and to one node. The [versions](orca_model::spec::merge) of mounted files are part of the
 //! configuration, so they are also copied without `--with-data`, and for an update.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::spec::merge::version_stem;
 use orca_model::spec::{BackupSettings, Service};
@@ -17,7 +17,7 @@ use orca_model::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 #[derive(Debug, Clone, PartialEq)]
 pub struct CopyGroup {
     pub node: NodeId,
-    pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    pub volumes: SortedMap<VolumeName, VolumeRecord>,
     /// The services of the preview that use the copies.
     pub services: Vec<Service>,
     /// The longest time for which the original's containers may be paused, as for a backup.
@@ -39,15 +39,15 @@ pub fn select_originals(
     state: &State,
     from: &Label,
     preview: &Label,
-    services: &BTreeMap<Label, Service>,
+    services: &SortedMap<Label, Service>,
     with_data: bool,
-) -> BTreeSet<VolumeName> {
+) -> SortedSet<VolumeName> {
     let mut originals = mounted_originals(state, from, services);
     if with_data && !state.previews.contains_key(preview) {
         return originals;
     }
 
-    let versions: BTreeSet<&Label> = services.values().flat_map(Service::version_volumes).collect();
+    let versions: SortedSet<&Label> = services.values().flat_map(Service::version_volumes).collect();
     originals.retain(|original| {
         let copy = VolumeName { project: preview.clone(), volume: original.volume.clone() };
         versions.contains(&original.volume)
@@ -60,8 +60,8 @@ pub fn select_originals(
 /// Groups the originals for these services of a preview. One that was not created yet has nothing to copy.
 pub fn groups(
     state: &State,
-    mut pending: BTreeSet<VolumeName>,
-    services: &BTreeMap<Label, Service>,
+    mut pending: SortedSet<VolumeName>,
+    services: &SortedMap<Label, Service>,
 ) -> Result<Vec<CopyGroup>, CopyError> {
     pending.retain(|volume| state.volumes.get(volume).is_some_and(|record| record.status != VolumeStatus::New));
 
@@ -70,7 +70,7 @@ pub fn groups(
         let node = state.volumes[&first].node;
         let group = state.volume_group([&first]);
         let others = group.volumes.into_iter().filter(|volume| pending.remove(volume));
-        let mut volumes = BTreeMap::new();
+        let mut volumes = SortedMap::new();
         for volume in std::iter::once(first.clone()).chain(others) {
             let record = &state.volumes[&volume];
             if record.status != VolumeStatus::Ready {
@@ -98,8 +98,8 @@ pub fn groups(
 }
 
 /// The volumes of `from` that these services of its preview mount, except host directories, which are never copied.
-fn mounted_originals(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> BTreeSet<VolumeName> {
-    let mut originals = BTreeSet::new();
+fn mounted_originals(state: &State, from: &Label, services: &SortedMap<Label, Service>) -> SortedSet<VolumeName> {
+    let mut originals = SortedSet::new();
     for (label, spec) in services {
         let original = ServiceName::new(from.clone(), label.clone());
         let mounted = state.mounted_volumes(&original, spec);

@@ -1,8 +1,7 @@
 //! Recognizes the hosts of databases in a service's configuration. The rules are heuristics that cover the usual notations:
 //! URLs, `host:port`, connection strings, and variables such as `PGHOST`.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::spec::Service;
 use orca_model::spec::template::Template;
 
@@ -42,7 +41,7 @@ pub struct Connection {
     /// `host`, or `host:port` if the service sets the port.
     pub address: Template,
     /// The secrets in all variables with the prefix.
-    pub secrets: BTreeSet<String>,
+    pub secrets: SortedSet<String>,
 }
 
 pub fn connections(spec: &Service) -> Vec<Connection> {

@@ -3,10 +3,10 @@
 //! An address in the settings is used as it is. A reported one must be public, unless the settings allow private ones. The
 //! address from which an agent behind NAT connects is never used, because its router may forward no port.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::report::replica::HostFacts;
 use orca_model::spec::outbound::is_public;
@@ -17,12 +17,12 @@ use crate::serving::{ServingStatus, serving_status};
 use crate::view::View;
 
 #[derive(Debug, Clone, Default)]
-pub struct NodeAddresses(pub BTreeMap<NodeId, PublicNode>);
+pub struct NodeAddresses(pub SortedMap<NodeId, PublicNode>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicNode {
     pub status: ServingStatus,
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: SortedSet<IpAddr>,
     /// False if the node has not reported to this leader, so that it may have other addresses.
     pub is_complete: bool,
     pub impairment: Option<Impairment>,
@@ -56,7 +56,7 @@ impl fmt::Display for Impairment {
 
 impl NodeAddresses {
     pub fn new(view: View<'_>, settings: &PublicDns) -> NodeAddresses {
-        let mut nodes = BTreeMap::new();
+        let mut nodes = SortedMap::new();
         for (id, node) in &view.state.nodes {
             let facts = view.inventory.node_report(*id).map(|report| &report.facts);
             let reported = facts.map(|facts| reported_addresses(view.state, settings, facts));
@@ -72,12 +72,12 @@ impl NodeAddresses {
     }
 
     /// The addresses of this type whose node is known to serve.
-    pub fn serving(&self, record_type: RecordType) -> BTreeSet<IpAddr> {
+    pub fn serving(&self, record_type: RecordType) -> SortedSet<IpAddr> {
         self.select(record_type, |node| node.status == ServingStatus::Serving && node.impairment.is_none())
     }
 
     /// The addresses of this type whose node matches.
-    pub fn select(&self, record_type: RecordType, matches: impl Fn(&PublicNode) -> bool) -> BTreeSet<IpAddr> {
+    pub fn select(&self, record_type: RecordType, matches: impl Fn(&PublicNode) -> bool) -> SortedSet<IpAddr> {
         let nodes = self.0.values().filter(|node| matches(node));
         let addresses = nodes.flat_map(|node| node.addresses.iter().copied());
         addresses.filter(|address| RecordType::of(*address) == record_type).collect()
@@ -113,7 +113,7 @@ fn impairment(view: View<'_>, node: NodeId) -> Option<Impairment> {
 
 /// Whether the replicas of all routes are on running nodes that this node does not reach.
 fn is_isolated(view: View<'_>, node: NodeId) -> bool {
-    let mut unreached: BTreeSet<NodeId> = view.state.nodes.keys().copied().filter(|peer| *peer != node).collect();
+    let mut unreached: SortedSet<NodeId> = view.state.nodes.keys().copied().filter(|peer| *peer != node).collect();
     unreached.retain(|peer| view.inventory.reachability(node, *peer).is_down());
     unreached.retain(|peer| !view.inventory.is_unreachable(*peer, view.now));
     if unreached.is_empty() {
@@ -122,7 +122,7 @@ fn is_isolated(view: View<'_>, node: NodeId) -> bool {
 
     let placements = view.state.routes.values().flat_map(|service| view.state.placements_of(service));
     let serving = placements.filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let hosts: BTreeSet<NodeId> = serving.map(|(_, placement)| placement.node).collect();
+    let hosts: SortedSet<NodeId> = serving.map(|(_, placement)| placement.node).collect();
     !hosts.is_empty() && hosts.is_subset(&unreached)
 }
 
@@ -141,7 +141,7 @@ fn fallback(view: View<'_>, node: NodeId) -> Fallback {
 }
 
 /// At most one address of each type.
-fn reported_addresses(state: &State, settings: &PublicDns, facts: &HostFacts) -> BTreeSet<IpAddr> {
+fn reported_addresses(state: &State, settings: &PublicDns, facts: &HostFacts) -> SortedSet<IpAddr> {
     // NAT may translate this address to that of a listener, so only the family must match.
     let declared = facts.public_address.as_deref().and_then(|host| host.parse::<IpAddr>().ok());
     let declared = declared.filter(|address| listener_addresses(facts).any(|listener| may_accept(listener, *address)));
@@ -157,7 +157,7 @@ fn reported_addresses(state: &State, settings: &PublicDns, facts: &HostFacts) ->
         candidates.retain(|address| !floating.addresses.contains(address));
     }
 
-    let mut addresses = BTreeSet::new();
+    let mut addresses = SortedSet::new();
     for record_type in RecordType::ALL {
         addresses.extend(candidates.iter().copied().find(|address| RecordType::of(*address) == record_type));
     }
@@ -177,7 +177,7 @@ fn accepts(listener: IpAddr, address: IpAddr) -> bool {
     listener == address || (listener.is_unspecified() && (listener.is_ipv6() || address.is_ipv4()))
 }
 
-fn recorded_addresses(state: &State, node: NodeId) -> BTreeSet<IpAddr> {
-    let records = state.public_dns.values().flat_map(BTreeMap::values).flat_map(|records| &records.addresses);
+fn recorded_addresses(state: &State, node: NodeId) -> SortedSet<IpAddr> {
+    let records = state.public_dns.values().flat_map(SortedMap::values).flat_map(|records| &records.addresses);
     records.filter(|(_, owner)| **owner == Some(node)).map(|(address, _)| *address).collect()
 }

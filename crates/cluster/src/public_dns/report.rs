@@ -1,8 +1,8 @@
 //! Converts the result of an attempt to update records into the command that stores it, with the text of its event.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use orca_model::collections::SortedSet;
 use orca_model::command::Command;
 use orca_model::id::NodeId;
 use orca_model::state::public_dns::{PublicDnsUpdate, PublishedRecords};
@@ -85,7 +85,7 @@ fn event_text(owners: &Owners<'_>, target: &Target, attempt: &Attempt) -> Option
     let mut parts = Vec::new();
 
     // Another program has changed them, or a leader that could not record its change.
-    let stored: BTreeSet<IpAddr> = owners.stored.addresses.keys().copied().collect();
+    let stored: SortedSet<IpAddr> = owners.stored.addresses.keys().copied().collect();
     if !stored.is_empty() && stored != before.addresses {
         parts.push(format!("found {} instead of {}", list(&before.addresses), list(&stored)));
     }
@@ -105,7 +105,7 @@ fn event_text(owners: &Owners<'_>, target: &Target, attempt: &Attempt) -> Option
 }
 
 /// The addresses as a comma-separated list, or `none`.
-pub fn list(addresses: &BTreeSet<IpAddr>) -> String {
+pub fn list(addresses: &SortedSet<IpAddr>) -> String {
     if addresses.is_empty() {
         return "none".to_owned();
     }

@@ -24,8 +24,8 @@ struct Cluster {
     state: State,
     inventory: Inventory,
     controller: Controller,
-    facts: BTreeMap<u8, HostFacts>,
-    unreachable: BTreeSet<u8>,
+    facts: SortedMap<u8, HostFacts>,
+    unreachable: SortedSet<u8>,
     provider: RecordSet,
     is_provider_down: bool,
     reads: u32,
@@ -45,13 +45,13 @@ enum Fault {
 impl Cluster {
     fn new(published: &[&str]) -> Cluster {
         let now = Timestamp(1_000_000);
-        let addresses: BTreeSet<IpAddr> = published.iter().map(|address| address.parse().unwrap()).collect();
+        let addresses: SortedSet<IpAddr> = published.iter().map(|address| address.parse().unwrap()).collect();
         let mut cluster = Cluster {
             state: State::default(),
             inventory: Inventory::new(now),
             controller: Controller::new(target()),
             facts: NODES.map(|node| (node, facts(&address_of(node).to_string(), "0.0.0.0:80"))).into(),
-            unreachable: BTreeSet::new(),
+            unreachable: SortedSet::new(),
             provider: RecordSet { ttl_secs: (!addresses.is_empty()).then_some(60), addresses },
             is_provider_down: false,
             reads: 0,
@@ -115,12 +115,12 @@ impl Cluster {
     }
 
     fn synchronize(&mut self) {
-        let sent_versions = BTreeMap::new();
+        let sent_versions = SortedMap::new();
         let view = View {
             state: &self.state,
             inventory: &self.inventory,
             sent_versions: &sent_versions,
-            recent_traffic: &BTreeMap::new(),
+            recent_traffic: &SortedMap::new(),
             now: self.now,
         };
         let nodes = NodeAddresses::new(view, self.state.active_public_dns().unwrap());
@@ -425,7 +425,7 @@ fn a_reported_address_must_be_public_and_have_a_listener() {
 
     cluster.settings().allow_private = true;
     assert_eq!(cluster.addresses_with(facts("", "0.0.0.0:80")), "10.0.0.1");
-    cluster.settings().addresses.insert("n1".to_owned(), BTreeSet::new());
+    cluster.settings().addresses.insert("n1".to_owned(), SortedSet::new());
     assert_eq!(cluster.addresses_with(facts("8.0.0.1", "0.0.0.0:80")), "none");
 }
 
@@ -444,7 +444,7 @@ proptest! {
         faults in prop::collection::vec((fault(), prop::sample::select(vec![1_u64, 2, 5, 70])), 1..16),
     ) {
         let mut cluster = Cluster::settled();
-        let mut unavailable_at = BTreeMap::new();
+        let mut unavailable_at = SortedMap::new();
 
         for (fault, seconds) in faults {
             for second in 0..seconds {

@@ -6,15 +6,15 @@
 //!
 //! Connections are kept until the new primary is ready, because the old one may yet return.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::{Backend, Tables, Upstream};
 
 /// The last ready primary of each service that has a standby.
 #[derive(Debug, Default)]
-pub struct Primaries(BTreeMap<ServiceName, Primary>);
+pub struct Primaries(SortedMap<ServiceName, Primary>);
 
 #[derive(Debug)]
 struct Primary {
@@ -25,9 +25,9 @@ struct Primary {
 
 impl Primaries {
     /// Returns the addresses of the primaries that these tables replace. Each is returned once.
-    pub fn handle_tables(&mut self, tables: &Tables) -> BTreeSet<IpAddr> {
+    pub fn handle_tables(&mut self, tables: &Tables) -> SortedSet<IpAddr> {
         self.0.retain(|name, _| tables.services.get(name).is_some_and(|upstream| upstream.has_standby));
-        let mut replaced = BTreeSet::new();
+        let mut replaced = SortedSet::new();
 
         for (name, upstream) in tables.services.iter().filter(|(_, upstream)| upstream.has_standby) {
             let Some(backend) = upstream.backends.first() else { continue };

@@ -6,11 +6,11 @@
 //!
 //! Connections are kept while the name has no other ready replica, because the old one is then the only one that works.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::route::{BackendLocation, Tables, Upstream};
 use orca_model::spec::DottedAlias;
@@ -25,7 +25,7 @@ pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct Withdrawals {
     tables: Arc<Tables>,
-    pending: BTreeMap<(Name, ReplicaId), Withdrawal>,
+    pending: SortedMap<(Name, ReplicaId), Withdrawal>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,9 +67,9 @@ impl Withdrawals {
     }
 
     /// The addresses whose connections must be reset now. Each withdrawal is returned once.
-    pub fn poll_resets(&mut self, reachability: &Reachability, now: Timestamp) -> BTreeSet<IpAddr> {
+    pub fn poll_resets(&mut self, reachability: &Reachability, now: Timestamp) -> SortedSet<IpAddr> {
         let tables = &self.tables;
-        let mut addresses = BTreeSet::new();
+        let mut addresses = SortedSet::new();
 
         self.pending.retain(|(name, _), withdrawal| {
             if now.since(withdrawal.since) < GRACE_PERIOD {

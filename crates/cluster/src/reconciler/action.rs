@@ -1,11 +1,11 @@
 //! The actions that the reconciler requests from its driver, and their results.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::certificate::KeyName;
+use orca_model::collections::SortedMap;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind, PullSummary, RunState};
@@ -64,9 +64,9 @@ pub enum Task {
 
 /// The sealed secrets of a desired state. The executor unseals them to create a replica and then discards the
 /// plaintext.
-pub type Secrets = BTreeMap<SecretName, NodeSealedValue>;
+pub type Secrets = SortedMap<SecretName, NodeSealedValue>;
 /// The sealed private keys of a desired state. They are unsealed when the routing tables that need them are applied.
-pub type Keys = BTreeMap<KeyName, NodeSealedValue>;
+pub type Keys = SortedMap<KeyName, NodeSealedValue>;
 
 /// The result of an action.
 #[derive(Debug, Clone, PartialEq, Eq)]

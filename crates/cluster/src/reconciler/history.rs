@@ -1,7 +1,6 @@
 //! The facts about a replica that its runtime does not store, and that one Orca process therefore passes to the next.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::time::Timestamp;
@@ -27,7 +26,7 @@ impl ReplicaHistory {
 
 impl Reconciler {
     /// Continues the histories of the checkpoint's replicas. Call it before passing any other input.
-    pub fn restore_histories(&mut self, histories: &BTreeMap<ReplicaId, ReplicaHistory>) {
+    pub fn restore_histories(&mut self, histories: &SortedMap<ReplicaId, ReplicaHistory>) {
         for (id, history) in histories {
             let Some(replica) = self.replicas.get_mut(id) else { continue };
             replica.restarts = history.restarts;

@@ -9,11 +9,11 @@ mod probing;
 mod tests;
 mod volumes;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, ShutdownStep, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Exit, Phase, PullProgress, PullSummary, ReplicaError, ReplicaReport, ReplicaUsage};
@@ -415,7 +415,7 @@ impl Replica {
             ready_after_ms: self.ready_after_ms,
             start_period_ms: self.start_period().and_then(|period| u64::try_from(period.as_millis()).ok()),
             is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.has_unconfirmed_probe()),
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
             postgres: self.postgres_report(),
         }
     }

@@ -3,9 +3,9 @@
 //! A replica can be changed only through this type, which then marks it as *active* and as unreported. The reconciler
 //! makes it *idle* again once it is ready and waits for nothing but its next probe.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 
@@ -13,18 +13,18 @@ use super::replica::Replica;
 
 #[derive(Debug, Default)]
 pub(super) struct Replicas {
-    all: BTreeMap<ReplicaId, Replica>,
-    active: BTreeSet<ReplicaId>,
+    all: SortedMap<ReplicaId, Replica>,
+    active: SortedSet<ReplicaId>,
     /// The deadlines of the idle replicas that have one.
-    idle_deadlines: BTreeMap<ReplicaId, (Timestamp, &'static str)>,
+    idle_deadlines: SortedMap<ReplicaId, (Timestamp, &'static str)>,
     /// The replicas that were added, borrowed mutably or removed since [`take_unreported`](Replicas::take_unreported).
-    unreported: BTreeSet<ReplicaId>,
+    unreported: SortedSet<ReplicaId>,
 }
 
 impl Deref for Replicas {
-    type Target = BTreeMap<ReplicaId, Replica>;
+    type Target = SortedMap<ReplicaId, Replica>;
 
-    fn deref(&self) -> &BTreeMap<ReplicaId, Replica> {
+    fn deref(&self) -> &SortedMap<ReplicaId, Replica> {
         &self.all
     }
 }
@@ -55,7 +55,7 @@ impl Replicas {
         self.unreported.insert(id);
     }
 
-    pub fn take_unreported(&mut self) -> BTreeSet<ReplicaId> {
+    pub fn take_unreported(&mut self) -> SortedSet<ReplicaId> {
         std::mem::take(&mut self.unreported)
     }
 
@@ -85,8 +85,8 @@ impl Replicas {
 
     /// Activates the idle replicas whose deadlines have been reached.
     pub fn activate_due(&mut self, now: Timestamp) {
-        let due = self.idle_deadlines.extract_if(.., |_, (at, _)| *at <= now);
-        self.active.extend(due.map(|(id, _)| id));
+        let due = self.idle_deadlines.extract(|_, (at, _)| *at <= now);
+        self.active.extend(due.into_keys());
     }
 
     /// Skips the replica until it is changed or its deadline is reached.

@@ -3,8 +3,7 @@
 //! desired state on disk) may have started before the agent restarted. A run that is withdrawn while in progress is
 //! allowed to finish.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredState, RUN_START_DELAY_MAX};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{RunReport, RunState};
@@ -15,7 +14,7 @@ use super::ActionId;
 #[derive(Debug, Default)]
 pub struct Runs {
     /// Keyed by replica and cron expression.
-    all: BTreeMap<(ReplicaId, String), Run>,
+    all: SortedMap<(ReplicaId, String), Run>,
 }
 
 /// A run's replica, schedule, due time and start deadline.
@@ -85,7 +84,7 @@ impl Runs {
         }
     }
 
-    pub fn reports(&self, replica: ReplicaId) -> BTreeMap<String, RunReport> {
+    pub fn reports(&self, replica: ReplicaId) -> SortedMap<String, RunReport> {
         let runs = self.all.range((replica, String::new())..).take_while(|((owner, _), _)| *owner == replica);
         runs.map(|((_, cron), run)| (cron.clone(), RunReport { due: run.due, state: run.state.clone() })).collect()
     }
@@ -134,8 +133,8 @@ pub(super) mod tests {
                 limits,
             }),
             port: None,
-            env: BTreeMap::new(),
-            secrets: BTreeMap::new(),
+            env: SortedMap::new(),
+            secrets: SortedMap::new(),
             resources: Resources::default(),
             liveness: None,
             readiness: None,
@@ -161,7 +160,7 @@ pub(super) mod tests {
     }
 
     fn desired(runs: &[(&str, Timestamp)]) -> DesiredState {
-        DesiredState { replicas: BTreeMap::from([(R1, Arc::new(module_replica(runs)))]), ..DesiredState::default() }
+        DesiredState { replicas: SortedMap::from([(R1, Arc::new(module_replica(runs)))]), ..DesiredState::default() }
     }
 
     /// The runs that start now, given the replica's readiness.

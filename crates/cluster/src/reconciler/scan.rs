@@ -1,8 +1,8 @@
 //! Decides when a node scans its volumes, and tracks which replicas the last scan does not cover. One scan runs at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
@@ -19,9 +19,9 @@ pub(super) struct Scans {
     desired: DesiredVolumes,
     report: VolumeReport,
     /// Replicas that have changed since the last scan began.
-    changed: BTreeSet<ReplicaId>,
+    changed: SortedSet<ReplicaId>,
     /// While a scan runs: the changed replicas that it covers.
-    running: Option<BTreeSet<ReplicaId>>,
+    running: Option<SortedSet<ReplicaId>>,
     is_requested: bool,
     has_failed: bool,
     next_scan_at: Timestamp,
@@ -65,13 +65,13 @@ impl Scans {
     }
 
     /// Returns whether the report has changed, and the replicas that it covers now.
-    pub(super) fn finish(&mut self, result: Option<VolumeReport>, now: Timestamp) -> (bool, BTreeSet<ReplicaId>) {
+    pub(super) fn finish(&mut self, result: Option<VolumeReport>, now: Timestamp) -> (bool, SortedSet<ReplicaId>) {
         let covered = self.running.take().unwrap_or_default();
         self.has_failed = result.is_none();
         let Some(mut report) = result else {
             self.changed.extend(covered);
             self.next_scan_at = now + RETRY_DELAY;
-            return (false, BTreeSet::new());
+            return (false, SortedSet::new());
         };
         self.next_scan_at = now + SCAN_INTERVAL;
         let deleted = self.report.copies.iter().filter(|(copy, presence)| {
@@ -82,7 +82,7 @@ impl Scans {
         (has_changed, covered)
     }
 
-    pub(super) fn report<T>(&self, replicas: &BTreeMap<ReplicaId, T>) -> VolumeReport {
+    pub(super) fn report<T>(&self, replicas: &SortedMap<ReplicaId, T>) -> VolumeReport {
         let pending = self.changed.iter().chain(self.running.iter().flatten());
         let unscanned = pending.filter(|replica| replicas.contains_key(replica)).copied().collect();
         VolumeReport { unscanned, ..self.report.clone() }

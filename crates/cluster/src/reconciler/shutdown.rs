@@ -9,10 +9,10 @@ mod order;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredState, ShutdownStep};
 use orca_model::id::ReplicaId;
 use orca_model::report::traffic::InFlight;
@@ -33,14 +33,14 @@ const DRAIN_WAIT_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub(super) struct Shutdown {
     started_at: Timestamp,
-    ranks: BTreeMap<ReplicaId, StopRank>,
+    ranks: SortedMap<ReplicaId, StopRank>,
     leader_seen_at: Timestamp,
     /// There has been no leader for [`LEADER_WAIT_MAX`].
     is_leaderless: bool,
     /// The withdrawn replicas to which the local proxy has no requests, if there is no leader.
-    idle_replicas: BTreeSet<ReplicaId>,
+    idle_replicas: SortedSet<ReplicaId>,
     /// The stop of each one-off replica. It keeps its stage, so that its exit is reported as its result.
-    job_stops: BTreeMap<ReplicaId, ActionId>,
+    job_stops: SortedMap<ReplicaId, ActionId>,
 }
 
 impl Reconciler {
@@ -51,8 +51,8 @@ impl Reconciler {
             ranks: order::ranks(&self.desired),
             leader_seen_at: now,
             is_leaderless: false,
-            idle_replicas: BTreeSet::new(),
-            job_stops: BTreeMap::new(),
+            idle_replicas: SortedSet::new(),
+            job_stops: SortedMap::new(),
         });
         self.replicas.activate_all();
         self.changed = true;
@@ -64,7 +64,7 @@ impl Reconciler {
     pub fn handle_shutdown_progress(
         &mut self,
         has_leader: bool,
-        in_flight: &BTreeMap<ReplicaId, InFlight>,
+        in_flight: &SortedMap<ReplicaId, InFlight>,
         now: Timestamp,
     ) {
         // The counts are final only if the tables without these replicas are in use.

@@ -24,7 +24,7 @@ pub(super) fn container() -> DesiredReplica {
     };
 
     let workload = Workload::Container(Container {
-        mounts: BTreeMap::new(),
+        mounts: SortedMap::new(),
         image: "web:1".to_owned(),
         digest: None,
         pull: false,
@@ -117,7 +117,7 @@ fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay(
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(
         DesiredState {
-            replicas: BTreeMap::from([(ReplicaId(1), Arc::new(module_replica(&[("a", start)])))]),
+            replicas: SortedMap::from([(ReplicaId(1), Arc::new(module_replica(&[("a", start)])))]),
             ..desired(1)
         },
         start,
@@ -171,7 +171,7 @@ fn a_denied_pull_is_retried_immediately_when_its_login_changes() {
             container.cluster_login = login;
         }
 
-        let replicas = BTreeMap::from([(ReplicaId(1), Arc::new(replica))]);
+        let replicas = SortedMap::from([(ReplicaId(1), Arc::new(replica))]);
         node.handle_desired_state(DesiredState { replicas, ..desired(number) }, now);
         assert_eq!(deny_pull(&mut node, now), is_pulled, "desired state {number}");
     }
@@ -229,7 +229,7 @@ struct Harness {
     node: Reconciler,
     tables: Arc<Tables>,
     /// The address at which each replica responds.
-    listeners: BTreeMap<ReplicaId, SocketAddr>,
+    listeners: SortedMap<ReplicaId, SocketAddr>,
 }
 
 impl Harness {
@@ -261,7 +261,7 @@ impl Harness {
     }
 
     /// The replicas that the proxy routes to, and their addresses.
-    fn routed(&self) -> BTreeMap<u64, String> {
+    fn routed(&self) -> SortedMap<u64, String> {
         let backends = self.tables.services.values().flat_map(|upstream| &upstream.backends);
         backends.map(|backend| (backend.replica.0, backend.location.address().unwrap().to_string())).collect()
     }
@@ -316,7 +316,7 @@ fn two_serving_replicas(start: Timestamp) -> Harness {
     );
     let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
     harness.run_actions(start);
-    let expected = BTreeMap::from([(1, FIRST_ADDRESS.to_owned()), (2, SECOND_ADDRESS.to_owned())]);
+    let expected = SortedMap::from([(1, FIRST_ADDRESS.to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     assert_eq!(harness.routed(), expected);
 
     harness
@@ -332,7 +332,7 @@ fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
     let later = now + Duration::from_secs(10);
     harness.node.handle_timeout(later);
     harness.run_actions(later);
-    assert_eq!(harness.routed(), BTreeMap::from([(2, SECOND_ADDRESS.to_owned())]));
+    assert_eq!(harness.routed(), SortedMap::from([(2, SECOND_ADDRESS.to_owned())]));
     assert_eq!((harness.report(1).phase, harness.report(1).last_exit), (Phase::Unready, None));
 
     harness.handle_event(RuntimeEvent::Exited { replica, exited: Exited { code: 3, ..Exited::default() } }, later);
@@ -389,7 +389,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
         later,
     );
     assert!(harness.routed().is_empty());
-    harness.listeners = BTreeMap::from([
+    harness.listeners = SortedMap::from([
         (ReplicaId(2), socket(FIRST_ADDRESS).unwrap()),
         (ReplicaId(1), socket(SECOND_ADDRESS).unwrap()),
     ]);
@@ -397,12 +397,12 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     harness.node.handle_timeout(retry_at);
     harness.run_actions(retry_at);
     // The node corrects its tables without a leader.
-    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
+    assert_eq!(harness.routed(), SortedMap::from([(2, FIRST_ADDRESS.to_owned())]));
     harness.handle_event(
         RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND_ADDRESS), has_healthcheck: false },
         retry_at,
     );
-    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
+    assert_eq!(harness.routed(), SortedMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
     assert_eq!((harness.report(1).phase, harness.report(1).current_error), (Phase::Ready, None));
     assert_eq!(harness.report(1).address, socket(SECOND_ADDRESS));
 }
@@ -421,10 +421,10 @@ fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_i
         RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(2, running_at(now, FIRST_ADDRESS))]),
         now,
     );
-    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
+    assert_eq!(harness.routed(), SortedMap::from([(2, FIRST_ADDRESS.to_owned())]));
 
     harness.handle_event(RuntimeEvent::Found(discovered(1, running_at(now, SECOND_ADDRESS))), now);
-    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
+    assert_eq!(harness.routed(), SortedMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
 }
 
 #[test]
@@ -438,7 +438,7 @@ fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
 
     harness.node.handle_results([(id, ActionResult::Applied { number, generation: Generation(1) })], now);
     harness.run_actions(now);
-    let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND_ADDRESS.to_owned())]);
+    let expected = SortedMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     let later = now + Duration::from_secs(5);
     harness.node.handle_timeout(later);
     harness.run_actions(later);
@@ -575,7 +575,7 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
     let pulling = PullProgress::transfer(1, Some(2));
-    node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
+    node.handle_pulls(&SortedMap::from([(action.id, pulling), (ActionId(99), pulling)]));
     assert!(!node.take_changed());
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
     node.handle_results(
@@ -724,7 +724,7 @@ fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
     node.handle_results([(id, ActionResult::Probed(Ok(())))], start);
     assert!(node.poll_action().is_none(), "the image's check is not queried");
 
-    let without = DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(container()))]), ..desired(2) };
+    let without = DesiredState { replicas: SortedMap::from([(ReplicaId(1), Arc::new(container()))]), ..desired(2) };
     node.handle_desired_state(without, start);
     assert!(next_tables(&mut node).is_some());
     let probe = next_probe(&mut node).expect("the image's check is queried now");

@@ -1,10 +1,10 @@
 //! Each service's traffic in the last minute. It is computed when it is read, because the counters change with most
 //! reports, and few windows are read between two of them.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::NodeReport;
 use orca_model::state::Window;
@@ -21,7 +21,7 @@ pub trait RecentTraffic: Debug + Send + Sync {
 #[derive(Debug)]
 pub struct TrafficSample {
     pub at: Timestamp,
-    pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
+    pub nodes: SortedMap<NodeId, Arc<NodeReport>>,
 }
 
 impl RecentTraffic for TrafficSample {
@@ -34,7 +34,7 @@ impl RecentTraffic for TrafficSample {
 }
 
 /// Fixed windows. The empty map stands for a leader that has no sample yet.
-impl RecentTraffic for BTreeMap<ServiceName, Window> {
+impl RecentTraffic for SortedMap<ServiceName, Window> {
     fn window(&self, _: View<'_>, service: &ServiceName) -> Option<Window> {
         self.get(service).cloned()
     }

@@ -1,7 +1,6 @@
 //! Digests the files of a mounted path on disk. A digest covers what Git stores of a file: its content and whether it is
 //! executable, but not its owner, times or other permissions.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -9,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::collections::{SortedMap, StableSort as _};
 
 use crate::{EntryFilter, FileDigest};
 
@@ -16,11 +16,11 @@ use crate::{EntryFilter, FileDigest};
 pub const ENTRY_BYTES: u64 = 4096;
 
 /// Implements [`Files::digest_files`](crate::Files::digest_files).
-pub fn digest_files(root: &Path, bytes_max: u64, filter: EntryFilter<'_>) -> Option<BTreeMap<String, FileDigest>> {
+pub fn digest_files(root: &Path, bytes_max: u64, filter: EntryFilter<'_>) -> Option<SortedMap<String, FileDigest>> {
     let root = fs::canonicalize(root).ok()?;
     let metadata = fs::metadata(&root).ok()?;
     if metadata.is_file() {
-        return Some(BTreeMap::from([(String::new(), digest_file(&root, &metadata)?)]));
+        return Some(SortedMap::from([(String::new(), digest_file(&root, &metadata)?)]));
     }
 
     let mut files = Vec::new();
@@ -29,7 +29,7 @@ pub fn digest_files(root: &Path, bytes_max: u64, filter: EntryFilter<'_>) -> Opt
     while let Some(directory) = pending.pop() {
         let entries = fs::read_dir(directory).ok()?.map(|entry| Some(entry.ok()?.path()));
         let mut paths: Vec<_> = entries.collect::<Option<_>>()?;
-        paths.sort();
+        paths.stable_sort();
 
         for path in paths {
             let metadata = fs::symlink_metadata(&path).ok()?;

@@ -1,9 +1,8 @@
 //! What the files and the last deploy declare about the ports of one service. Nothing here is a guess from other
 //! services, so these ports may receive a public domain.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::project::DeployedProject;
 use orca_model::spec::{ExposedPort, Host, Service, Transport};
 
@@ -65,7 +64,7 @@ pub struct DeclaredPorts<'a> {
     /// The service keeps the conversion of the releases that had no record.
     pub is_legacy: bool,
     /// The entries that such a service does not open yet; see [`mapping`].
-    pub withheld_ports: BTreeSet<String>,
+    pub withheld_ports: SortedSet<String>,
 }
 
 /// The evidence that a service is its project's site, strongest first.
@@ -121,7 +120,7 @@ impl<'a> DeclaredPorts<'a> {
             publish: overrides::get(node, "publish").and_then(parse_flag),
             deployed,
             is_legacy,
-            withheld_ports: BTreeSet::new(),
+            withheld_ports: SortedSet::new(),
         };
 
         service.read_route(proxy);
@@ -145,13 +144,13 @@ impl<'a> DeclaredPorts<'a> {
     }
 
     /// The HTTP ports that were not opened when the service was deployed, and that the user has not edited since.
-    fn find_withheld_ports(&self, recorded: Option<&BTreeSet<String>>) -> BTreeSet<String> {
+    fn find_withheld_ports(&self, recorded: Option<&SortedSet<String>>) -> SortedSet<String> {
         if recorded.is_none() && self.has_new_web_port() {
-            return BTreeSet::new();
+            return SortedSet::new();
         }
 
         let exposed = self.legacy_exposed_ports();
-        let exposed: BTreeSet<String> = exposed.into_iter().filter(|port| !port.is_udp).map(mapping).collect();
+        let exposed: SortedSet<String> = exposed.into_iter().filter(|port| !port.is_udp).map(mapping).collect();
         let closed = self.legacy_web_ports().into_iter().filter(|port| port.host.is_some() && !self.is_deployed(port));
         let closed = closed.map(mapping).filter(|entry| !exposed.contains(entry));
 
@@ -227,7 +226,7 @@ impl<'a> DeclaredPorts<'a> {
     pub fn legacy_web_ports(&self) -> Vec<&PublishedPort> {
         let web = self.published.iter().filter(|port| port.exposure(self.well_known_port) == PortExposure::Web);
         let mut web: Vec<&PublishedPort> = web.filter(|port| !self.bypasses_proxy(port)).collect();
-        web.sort_by_key(|port| is_tls_container_port(port));
+        web.stable_sort_by_key(|port| is_tls_container_port(port));
         web
     }
 
@@ -269,7 +268,7 @@ impl<'a> DeclaredPorts<'a> {
     }
 
     /// The container's TCP ports in `ports` and `expose`.
-    pub fn container_ports(&self) -> BTreeSet<u16> {
+    pub fn container_ports(&self) -> SortedSet<u16> {
         let published = self.published.iter().filter(|port| !port.is_udp).map(|port| port.container);
         published.chain(self.internal.iter().copied()).collect()
     }
@@ -290,7 +289,7 @@ impl<'a> DeclaredPorts<'a> {
             }
 
             let protocols = ports.map(|port| (port.container, port.protocol(self.well_known_port)));
-            let protocols: BTreeMap<u16, PortProtocol> =
+            let protocols: SortedMap<u16, PortProtocol> =
                 protocols.filter(|(_, protocol)| *protocol != PortProtocol::Other).collect();
             if !protocols.is_empty() {
                 return self.select_web_port(&protocols);
@@ -300,7 +299,7 @@ impl<'a> DeclaredPorts<'a> {
         self.select_web_port(&self.internal.iter().map(|number| (*number, self.protocol_of(*number))).collect())
     }
 
-    fn select_web_port(&self, protocols: &BTreeMap<u16, PortProtocol>) -> Option<u16> {
+    fn select_web_port(&self, protocols: &SortedMap<u16, PortProtocol>) -> Option<u16> {
         let mut usual_ports = self.image_http_port().into_iter().chain([HTTP_PORT]);
         if let Some(number) = usual_ports.find(|number| protocols.contains_key(number)) {
             return Some(number);

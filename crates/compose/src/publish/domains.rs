@@ -2,9 +2,8 @@
 //! entry, which is the service with the strongest evidence of being its site. The choice is remembered, so that a
 //! service that is added later cannot take the domain.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::project::ports::{AssignedDomain, ProjectPorts};
 use orca_model::spec::Host;
@@ -21,7 +20,7 @@ const SYNTAX_HINT: &str = "use DOMAIN, SERVICE=DOMAIN or SERVICE:PORT=DOMAIN; `n
 
 /// The services that can have a domain, by name.
 #[derive(Default)]
-pub struct WebEntries(BTreeMap<String, WebEntry>);
+pub struct WebEntries(SortedMap<String, WebEntry>);
 
 struct WebEntry {
     span: SourceSpan,
@@ -29,7 +28,7 @@ struct WebEntry {
     has_web_port: bool,
     has_overridden_domain: bool,
     /// The hosts of its proxy labels, if it has such a route. Services with the same hosts are paths of one site.
-    routed_hosts: Option<BTreeSet<String>>,
+    routed_hosts: Option<SortedSet<String>>,
 }
 
 /// One value of `--domain`.

@@ -1,8 +1,7 @@
 //! Converts published ports to `expose`, and explains those that stay closed. Of two services with the same host port,
 //! the one that has it in the cluster keeps it, or else the first in the file.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::ports::ServicePorts;
 use orca_model::spec::ExposedPort;
 use orca_model::spec::check::EXPOSED_MAX;
@@ -22,7 +21,7 @@ const RESTRICTION_KEYS: [&str; 4] = ["allow", "basic_auth", "deny", "forward_aut
 
 /// The service that has each host port of the project.
 #[derive(Default)]
-pub struct PortClaims(BTreeMap<ExposedPort, String>);
+pub struct PortClaims(SortedMap<ExposedPort, String>);
 
 impl PortClaims {
     /// Reserves the ports that take precedence over the order of the file.
@@ -64,7 +63,7 @@ impl PortClaims {
         ports.extend(public.filter(|port| !port.is_on_proxy_port() && !service.is_withheld(port)));
 
         // A file may list a port for both IPv4 and IPv6.
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         ports.retain(|port| seen.insert(node_port(port)));
         ports.retain(|port| check_restrictions(service, port, main_port, report) && self.claim(service, port, report));
         ports

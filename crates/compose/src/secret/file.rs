@@ -3,6 +3,7 @@
 //! wrong key after a rollback.
 
 use orca_config::env_file::contains_secrets;
+use orca_model::collections::StableSort as _;
 use orca_model::limit::SECRET_LENGTH_MAX;
 use orca_model::project::inputs::SecretValue;
 use orca_model::spec::container::File;
@@ -80,7 +81,7 @@ impl MountedFile<'_> {
         let directory = self.path.rfind('/').map_or("", |slash| &self.path[..=slash]);
         let mut names = self.files.list(directory.trim_end_matches('/')).unwrap_or_default();
         names.retain(|name| name.contains("key") || name.contains(".pem"));
-        names.sort();
+        names.stable_sort();
 
         let mut sources =
             names.iter().take(KEY_CANDIDATES_MAX).map(|name| self.files.read(&format!("{directory}{name}")));

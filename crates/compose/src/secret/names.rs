@@ -4,8 +4,7 @@
 //! A new secret is therefore named after its origin only, and a deployed service keeps the names that it has. A cluster
 //! without project records keeps the names of earlier releases, where the first service gets the plain name.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::DeployedProject;
 use orca_model::secret::SECRET_NAME_LENGTH_MAX;
 use orca_model::spec::Service;
@@ -45,21 +44,21 @@ pub struct SecretUse<'a> {
 }
 
 /// Secret names by service, and then by [origin](SecretUse::origin_text).
-pub type NamesByService = BTreeMap<String, BTreeMap<String, String>>;
+pub type NamesByService = SortedMap<String, SortedMap<String, String>>;
 
 #[derive(Debug)]
 pub struct SecretNames {
     pub supports_records: bool,
     recorded: NamesByService,
-    deployed: BTreeMap<String, DeployedSecrets>,
+    deployed: SortedMap<String, DeployedSecrets>,
     /// The names of this conversion.
     pub assigned: NamesByService,
     /// The origins that each name has in this conversion.
-    assigned_origins: BTreeMap<String, BTreeSet<String>>,
+    assigned_origins: SortedMap<String, SortedSet<String>>,
     /// The first name of each origin, in the record or else in this conversion.
-    shared: BTreeMap<String, String>,
+    shared: SortedMap<String, String>,
     /// The services and origins that each name has in the record.
-    recorded_uses: BTreeMap<String, Vec<RecordedUse>>,
+    recorded_uses: SortedMap<String, Vec<RecordedUse>>,
 }
 
 #[derive(Debug)]
@@ -71,10 +70,10 @@ struct RecordedUse {
 /// The secrets that a deployed service refers to.
 #[derive(Debug)]
 struct DeployedSecrets {
-    by_variable: BTreeMap<String, BTreeSet<String>>,
+    by_variable: SortedMap<String, SortedSet<String>>,
     /// The secret that ends the credentials of an address, by variable.
-    address_passwords: BTreeMap<String, String>,
-    outside_variables: BTreeSet<String>,
+    address_passwords: SortedMap<String, String>,
+    outside_variables: SortedSet<String>,
 }
 
 impl SecretUse<'_> {
@@ -111,8 +110,8 @@ impl SecretNames {
         let recorded: NamesByService =
             records.map(|(service, record)| (service.to_string(), record.inputs.secret_names.clone())).collect();
 
-        let mut shared = BTreeMap::new();
-        let mut recorded_uses: BTreeMap<String, Vec<RecordedUse>> = BTreeMap::new();
+        let mut shared = SortedMap::new();
+        let mut recorded_uses: SortedMap<String, Vec<RecordedUse>> = SortedMap::new();
         for (service, names) in &recorded {
             for (origin, name) in names {
                 shared.entry(origin.clone()).or_insert_with(|| name.clone());
@@ -126,8 +125,8 @@ impl SecretNames {
             supports_records: project.supports_records(),
             recorded,
             deployed: services.map(|(name, service)| (name.to_string(), DeployedSecrets::of(service))).collect(),
-            assigned: BTreeMap::new(),
-            assigned_origins: BTreeMap::new(),
+            assigned: SortedMap::new(),
+            assigned_origins: SortedMap::new(),
             shared,
             recorded_uses,
         }
@@ -183,8 +182,8 @@ impl SecretNames {
 
 impl DeployedSecrets {
     fn of(service: &Service) -> DeployedSecrets {
-        let mut by_variable = BTreeMap::new();
-        let mut address_passwords = BTreeMap::new();
+        let mut by_variable = SortedMap::new();
+        let mut address_passwords = SortedMap::new();
         for (variable, template) in &service.env {
             let text = template.to_string();
             if let Some(name) = template.secrets().find(|name| text.contains(&format!(":${{secrets.{name}}}@"))) {
@@ -193,7 +192,7 @@ impl DeployedSecrets {
             by_variable.insert(variable.clone(), template.secrets().map(str::to_owned).collect());
         }
 
-        let without_variables = Service { env: BTreeMap::new(), ..service.clone() };
+        let without_variables = Service { env: SortedMap::new(), ..service.clone() };
         let others = without_variables.secrets().into_iter().chain(service.build_secrets());
         DeployedSecrets { by_variable, address_passwords, outside_variables: others.map(str::to_owned).collect() }
     }

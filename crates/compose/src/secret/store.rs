@@ -1,8 +1,7 @@
 //! Collects the secrets of a project, with their names and values.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::env_file::contains_secrets;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::DeployedProject;
 use orca_model::project::inputs::{SecretInput, SecretValue};
 
@@ -15,15 +14,15 @@ pub const PLACEHOLDER: &str = "orcastoredsecret";
 #[derive(Debug)]
 pub struct Secrets {
     /// By name.
-    pub inputs: BTreeMap<String, SecretInput>,
+    pub inputs: SortedMap<String, SecretInput>,
     /// The paths of the top-level `secrets`, by name.
-    pub declared_files: BTreeMap<String, String>,
+    pub declared_files: SortedMap<String, String>,
     /// The variables of the project whose values are part of a secret.
-    pub secret_variables: BTreeSet<String>,
+    pub secret_variables: SortedSet<String>,
     /// The files that are missing, and whose secrets keep their stored values.
-    pub missing_files: BTreeSet<String>,
+    pub missing_files: SortedSet<String>,
     /// The secrets to which the files gave a value in an earlier deploy, unless missing inputs are dropped.
-    recorded: BTreeSet<String>,
+    recorded: SortedSet<String>,
     names: SecretNames,
 }
 
@@ -31,10 +30,10 @@ impl Secrets {
     pub fn new(deployed: &DeployedProject, drops_missing: bool) -> Secrets {
         let recorded = deployed.record.inputs.secrets.keys().filter(|_| !drops_missing);
         Secrets {
-            inputs: BTreeMap::new(),
-            declared_files: BTreeMap::new(),
-            secret_variables: BTreeSet::new(),
-            missing_files: BTreeSet::new(),
+            inputs: SortedMap::new(),
+            declared_files: SortedMap::new(),
+            secret_variables: SortedSet::new(),
+            missing_files: SortedSet::new(),
             recorded: recorded.cloned().collect(),
             names: SecretNames::new(deployed),
         }

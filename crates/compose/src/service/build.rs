@@ -1,10 +1,9 @@
 //! Converts the `build` of a service to `[service.build]`. A service whose `image` is built by another service gets the
 //! same build, and the cluster builds it once for both.
 
-use std::collections::BTreeMap;
-
 use orca_config::toml::Kind;
 use orca_model::build::is_built_image;
+use orca_model::collections::SortedMap;
 use orca_model::image_access::canonical_name;
 use orca_model::project::SharedImage;
 use orca_model::spec::Source as ServiceSource;
@@ -28,8 +27,8 @@ pub struct Builder<'a> {
 }
 
 /// The services with a build, by the name that Compose gives their image.
-pub fn index_builders<'a>(services: &[&'a Entry], project: &str) -> BTreeMap<String, Builder<'a>> {
-    let mut builders = BTreeMap::new();
+pub fn index_builders<'a>(services: &[&'a Entry], project: &str) -> SortedMap<String, Builder<'a>> {
+    let mut builders = SortedMap::new();
     for Entry { key: service, node, .. } in services.iter().copied() {
         let Some(build) = node.map().unwrap_or_default().iter().find(|entry| entry.key == "build") else { continue };
         let names = match node.get_string("image") {

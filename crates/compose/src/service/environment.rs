@@ -1,6 +1,6 @@
 //! Converts the `environment` and the `env_file` of a service.
 
-use std::collections::BTreeMap;
+use orca_model::collections::{SortedMap, StableSort as _};
 
 use super::Converter;
 use crate::PathKind;
@@ -28,7 +28,7 @@ impl Converter<'_> {
 
         let Some(environment) = self.environments.get(name) else { return };
         let mut variables: Vec<(&String, &Variable)> = environment.iter().collect();
-        variables.sort_by_key(|(_, variable)| variable.order);
+        variables.stable_sort_by_key(|(_, variable)| variable.order);
 
         let unrecorded = unrecorded_service(self.request, name);
         let mut entries = Vec::new();
@@ -115,7 +115,7 @@ impl Converter<'_> {
     /// Refuses to drop variables of a deployed service that this missing file may have provided.
     fn check_unrecorded_env_file(&mut self, service: &str, path: &str, span: SourceSpan) {
         let Some(deployed) = unrecorded_service(self.request, service) else { return };
-        let empty = BTreeMap::new();
+        let empty = SortedMap::new();
         let environment = self.environments.get(service).unwrap_or(&empty);
 
         if let Some(name) = deployed.env.keys().find(|name| !environment.contains_key(*name)) {

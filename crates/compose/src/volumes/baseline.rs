@@ -1,8 +1,7 @@
 //! Lets the first merge into a volume of an earlier release replace the edited files. That volume has no digests, so the
 //! record holds those of the project's files from before the edit. A file with such a digest has nothing of a container.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::project::mounts::MountRecord;
 use orca_model::spec::merge::REPLACED_FILES_MAX;
 
@@ -30,8 +29,8 @@ impl Mounts<'_> {
     }
 
     /// The former digests of the files that have been edited since the baseline.
-    pub(super) fn edited_baseline_files(&self, code: &str, version: &LocalVersion) -> BTreeSet<String> {
-        let mut baseline: BTreeSet<&String> = self.records_of_code(code).flat_map(|record| &record.baseline).collect();
+    pub(super) fn edited_baseline_files(&self, code: &str, version: &LocalVersion) -> SortedSet<String> {
+        let mut baseline: SortedSet<&String> = self.records_of_code(code).flat_map(|record| &record.baseline).collect();
         if !baseline.is_empty() {
             for digest in version.file_digests() {
                 baseline.remove(&digest);

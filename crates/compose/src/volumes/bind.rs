@@ -1,10 +1,9 @@
 //! Collects the project paths that all services mount, before any service is converted. Services that share a path
 //! must keep sharing it, so its storage and its content are decided once.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord};
 use orca_model::spec::check::{FILES_MAX, VOLUMES_MAX};
 use orca_model::spec::{Service, VolumeSource};
@@ -43,7 +42,7 @@ pub struct BindMount {
     /// Its record from the last deploy, if that had the same source.
     pub recorded: Option<MountRecord>,
     /// The paths below it that other mounts of the service hide.
-    pub hidden: BTreeSet<String>,
+    pub hidden: SortedSet<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,11 +55,11 @@ pub enum Access {
 
 #[derive(Debug, Default)]
 pub struct BindMounts {
-    pub by_source: BTreeMap<String, Vec<BindMount>>,
+    pub by_source: SortedMap<String, Vec<BindMount>>,
     /// The content of each mounted directory.
-    pub contents: BTreeMap<String, MountContent>,
+    pub contents: SortedMap<String, MountContent>,
     /// The sources that have been scanned.
-    pub versions: BTreeMap<String, Option<LocalVersion>>,
+    pub versions: SortedMap<String, Option<LocalVersion>>,
 }
 
 impl BindMounts {
@@ -98,7 +97,7 @@ impl BindMounts {
 
     /// The paths below a directory that are not part of its versions: those that other mounts hide in all its
     /// containers, and the sources of mounted data.
-    pub fn skipped_paths(&self, source: &str) -> BTreeSet<String> {
+    pub fn skipped_paths(&self, source: &str) -> SortedSet<String> {
         let mounts = self.of_source(source);
         let mut skipped = mounts.first().map(|mount| mount.hidden.clone()).unwrap_or_default();
         skipped.retain(|path| mounts.iter().all(|mount| mount.hidden.contains(path)));
@@ -128,7 +127,7 @@ impl Mounts<'_> {
     /// Records the project paths and subpaths that any service mounts. Errors in `volumes` are reported when the
     /// service is converted.
     pub fn record_mounts(&mut self, services: &[&Entry], report: &mut Report) {
-        let mut build_contexts = BTreeSet::new();
+        let mut build_contexts = SortedSet::new();
         for service in services {
             build_contexts.extend(self.build_context(&service.node));
             self.record_service_mounts(service, report);
@@ -153,7 +152,7 @@ impl Mounts<'_> {
         let mounts = parse_mounts(&service.node);
         let targets: Vec<String> =
             mounts.iter().take(VOLUMES_MAX + FILES_MAX).map(|mount| mount.target.clone()).collect();
-        let mut sources = BTreeMap::new();
+        let mut sources = SortedMap::new();
         for mount in &mounts {
             match &mount.kind {
                 MountKind::Bind(source) => {
@@ -196,10 +195,10 @@ impl Mounts<'_> {
     fn read_settings(
         &self,
         service: &Entry,
-        sources: &BTreeMap<String, String>,
+        sources: &SortedMap<String, String>,
         report: &mut Report,
-    ) -> BTreeMap<String, MountContent> {
-        let mut settings = BTreeMap::new();
+    ) -> SortedMap<String, MountContent> {
+        let mut settings = SortedMap::new();
         let Some(node) = overrides::get(&service.node, "mounts") else { return settings };
         let Some(entries) = node.map() else {
             report.error(node.span, Kind::Type, "expected a mapping of mount points", Some(SETTING_HINT));
@@ -234,7 +233,7 @@ impl Mounts<'_> {
         service: &str,
         source: String,
         mount: &Mount,
-        settings: &BTreeMap<String, MountContent>,
+        settings: &SortedMap<String, MountContent>,
     ) -> BindMount {
         let project = &self.request.deployed;
         let target = mount.target.clone();
@@ -259,7 +258,7 @@ impl Mounts<'_> {
             is_legacy: !project.supports_records() || was_deployed_as_legacy && setting.is_none(),
             mode: mount.mode,
             access: Access::ReadOnly,
-            hidden: BTreeSet::new(),
+            hidden: SortedSet::new(),
             source,
             target,
             is_file,

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use orca_model::collections::StableSort as _;
 use orca_model::project::mounts::MountContent;
 
 use crate::load::join;
@@ -146,7 +147,7 @@ fn sample_file_names(root: &str, files: &dyn Files) -> Vec<String> {
         let Some(directory) = pending.pop_front() else { break };
         let mut entries = files.list(&directory).unwrap_or_default();
         entries.retain(|name| !name.starts_with('.'));
-        entries.sort();
+        entries.stable_sort();
 
         for name in entries.into_iter().take(SAMPLED_ENTRIES_MAX.saturating_sub(names.len())) {
             let path = join(&directory, &format!("./{name}"));

@@ -1,5 +1,6 @@
 //! Names the volumes of mounted paths, and finds the directories that are small enough to be part of a specification.
 
+use orca_model::collections::StableSort as _;
 use orca_model::spec::check::FILES_MAX;
 use orca_model::spec::size::FILE_CONTENT_BYTES_MAX;
 
@@ -37,7 +38,7 @@ pub fn text_files(root: &str, files: &dyn Files) -> Option<Vec<String>> {
     let mut pending = vec![String::new()];
     for _ in 0..DIRECTORIES_MAX {
         let Some(directory) = pending.pop() else {
-            names.sort();
+            names.stable_sort();
             return Some(names);
         };
 

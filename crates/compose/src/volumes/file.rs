@@ -1,8 +1,7 @@
 //! Converts the mount of one project file. A short text file is part of the specification, any other is uploaded to a
 //! volume for each version, and a file that containers write to is stored in a volume of its own.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::project::mounts::MountContent;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::merge::Merge;
@@ -80,13 +79,13 @@ impl Mounts<'_> {
     }
 
     fn scan_file(&mut self, path: &str) -> Option<LocalVersion> {
-        self.scan(path, &ScanOptions { skipped: BTreeSet::new(), skips_data: false, bytes_max: u64::MAX })
+        self.scan(path, &ScanOptions { skipped: SortedSet::new(), skips_data: false, bytes_max: u64::MAX })
     }
 
     /// Returns the name of the volume for the file's version.
     fn upload_file(&mut self, path: &str) -> Option<String> {
         let name = format!("{}-{}", volume_name(path), self.scan_file(path)?.id());
-        self.record_seed(&name, path, false, BTreeSet::new());
+        self.record_seed(&name, path, false, SortedSet::new());
         Some(name)
     }
 
@@ -100,7 +99,7 @@ impl Mounts<'_> {
         let is_data = self.bind_mounts.setting(source).map_or(has_data_name, |content| content == MountContent::Data);
         let is_empty = self.files.read(source).is_ok_and(|file| file.text.is_empty());
         if kind == PathKind::Other || is_data && !is_empty {
-            self.record_seed(&name, source, true, BTreeSet::new());
+            self.record_seed(&name, source, true, SortedSet::new());
         }
 
         let result = if is_data { "which is filled only once" } else { "and is updated unless a container changed it" };
@@ -136,8 +135,8 @@ impl Mounts<'_> {
             from,
             into,
             subpath: String::new(),
-            keep: BTreeSet::new(),
-            replace: BTreeSet::new(),
+            keep: SortedSet::new(),
+            replace: SortedSet::new(),
         });
     }
 

@@ -4,8 +4,7 @@
 //!
 //! The lists of paths are bounded. One that is too long has the parent directories instead, so it protects more files.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::check::is_relative_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, ROOT_PATH};
 
@@ -29,28 +28,28 @@ pub struct Comparison<'a> {
     /// Whether the deployed service has another version.
     pub is_new_version: bool,
     /// The untracked paths of earlier deploys, with the IDs of their working directories.
-    pub recorded: BTreeMap<String, String>,
+    pub recorded: SortedMap<String, String>,
     /// The kept paths of the deployed merge.
-    pub last_kept: BTreeSet<String>,
+    pub last_kept: SortedSet<String>,
 }
 
 pub struct KeptPaths {
-    pub paths: BTreeSet<String>,
+    pub paths: SortedSet<String>,
     /// Those that only another working directory has, and of which the user is warned.
-    pub missing: BTreeSet<String>,
+    pub missing: SortedSet<String>,
     /// The untracked paths for the record.
-    pub untracked: BTreeMap<String, String>,
+    pub untracked: SortedMap<String, String>,
 }
 
 impl Comparison<'_> {
     /// `required` are the ignored paths and those of data. Unless the version is new or the user has deleted a kept file,
     /// the result has the paths of the deployed merge, so that no service restarts.
-    pub fn select_kept_paths(&self, required: BTreeSet<String>) -> KeptPaths {
+    pub fn select_kept_paths(&self, required: SortedSet<String>) -> KeptPaths {
         let directory = self.files.working_directory(self.code);
         let id = directory.as_ref().map(|directory| directory.id.as_str());
 
         let others = self.recorded.iter().filter(|(path, sender)| self.is_protected(path, id == Some(sender.as_str())));
-        let mut others: BTreeSet<String> = others.map(|(path, _)| path.clone()).collect();
+        let mut others: SortedSet<String> = others.map(|(path, _)| path.clone()).collect();
         if self.is_new_version {
             others = summarize(others, OTHER_PATHS_MAX);
         }
@@ -67,7 +66,7 @@ impl Comparison<'_> {
         missing.retain(|path| (self.is_new_version || self.last_kept.contains(path)) && !is_covered(path, &paths));
         paths.extend(missing.iter().cloned());
 
-        let mut untracked: BTreeMap<String, String> =
+        let mut untracked: SortedMap<String, String> =
             others.into_iter().map(|path| (path.clone(), self.only_sender(&path))).collect();
         if let Some(directory) = &directory {
             let uncommitted = self.version.files.keys().filter(|path| !directory.committed.contains(*path));
@@ -98,13 +97,13 @@ impl Comparison<'_> {
     /// The ID of the working directory that sent all recorded paths at and below this one. Empty if there are several.
     fn only_sender(&self, parent: &str) -> String {
         let below = self.recorded.iter().filter(|(path, _)| prefixes(path).any(|prefix| prefix == parent));
-        let senders: BTreeSet<&String> = below.map(|(_, sender)| sender).collect();
+        let senders: SortedSet<&String> = below.map(|(_, sender)| sender).collect();
         if senders.len() == 1 { senders.into_iter().cloned().collect() } else { String::new() }
     }
 }
 
 /// Replaces the deepest paths by their parents until the list is short enough.
-fn summarize(mut paths: BTreeSet<String>, count_max: usize) -> BTreeSet<String> {
+fn summarize(mut paths: SortedSet<String>, count_max: usize) -> SortedSet<String> {
     while paths.len() > count_max {
         let depth = paths.iter().map(|path| path.matches('/').count()).max().unwrap_or_default();
         paths = paths.iter().map(|path| prefixes(path).nth(depth).unwrap_or(path.as_str()).to_owned()).collect();
@@ -118,7 +117,7 @@ fn valid_parent(path: &str) -> String {
     valid.last().unwrap_or(ROOT_PATH).to_owned()
 }
 
-fn is_covered(path: &str, parents: &BTreeSet<String>) -> bool {
+fn is_covered(path: &str, parents: &SortedSet<String>) -> bool {
     prefixes(path).any(|prefix| parents.contains(prefix))
 }
 

@@ -1,9 +1,8 @@
 //! Converts the mount of a project directory that containers only read: to files of the specification if it is small,
 //! and otherwise to a volume for each version.
 
-use std::collections::BTreeSet;
-
 use orca_config::toml::Kind;
+use orca_model::collections::SortedSet;
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord};
 use orca_model::spec::container::File;
 
@@ -146,7 +145,7 @@ impl Mounts<'_> {
             ));
         }
 
-        self.record_seed(&name, &mount.source, false, BTreeSet::new());
+        self.record_seed(&name, &mount.source, false, SortedSet::new());
         service.mount(("name", name), "", mount.target.clone(), true);
     }
 

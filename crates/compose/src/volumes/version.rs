@@ -3,11 +3,11 @@
 //! A clone lacks the paths that Git ignores. They have digests of their own, and the record supplies those of the
 //! missing ones, so a clone with no other difference has the deployed version.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::rc::Rc;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::MountFingerprint;
 use orca_model::spec::check::is_relative_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, VERSION_DIGITS};
@@ -28,7 +28,7 @@ const IGNORED_PATHS_MAX: usize = KEPT_PATHS_MAX / 2;
 #[derive(Debug, Clone)]
 pub struct ScanOptions {
     /// Paths below the directory that other mounts hide, or that hold data.
-    pub skipped: BTreeSet<String>,
+    pub skipped: SortedSet<String>,
     /// Also skips the entries that look like local data.
     pub skips_data: bool,
     pub bytes_max: u64,
@@ -39,13 +39,13 @@ pub struct ScanOptions {
 pub struct LocalVersion {
     pub fingerprint: MountFingerprint,
     /// The entries that are not part of the version.
-    pub excluded: BTreeSet<String>,
+    pub excluded: SortedSet<String>,
     /// Those of them that look like data.
-    pub data_paths: BTreeSet<String>,
+    pub data_paths: SortedSet<String>,
     /// The directories with ignored entries that the fingerprint has no room for.
-    pub partly_ignored: BTreeSet<String>,
+    pub partly_ignored: SortedSet<String>,
     /// The uploaded files that are not in an ignored path.
-    pub files: Rc<BTreeMap<String, FileDigest>>,
+    pub files: Rc<SortedMap<String, FileDigest>>,
 }
 
 struct Scanner<'a> {
@@ -54,10 +54,10 @@ struct Scanner<'a> {
     options: &'a ScanOptions,
     ignore: GitIgnore,
     /// The outermost entries that Git ignores.
-    ignored: BTreeSet<String>,
-    excluded: BTreeSet<String>,
-    data_paths: BTreeSet<String>,
-    partly_ignored: BTreeSet<String>,
+    ignored: SortedSet<String>,
+    excluded: SortedSet<String>,
+    data_paths: SortedSet<String>,
+    partly_ignored: SortedSet<String>,
 }
 
 impl LocalVersion {
@@ -68,10 +68,10 @@ impl LocalVersion {
             files,
             options,
             ignore: GitIgnore::of_directory(root, files),
-            ignored: BTreeSet::new(),
-            excluded: BTreeSet::new(),
-            data_paths: BTreeSet::new(),
-            partly_ignored: BTreeSet::new(),
+            ignored: SortedSet::new(),
+            excluded: SortedSet::new(),
+            data_paths: SortedSet::new(),
+            partly_ignored: SortedSet::new(),
         };
         let mut digests =
             files.digest_files(root, options.bytes_max, &mut |path, is_directory| scanner.visit(path, is_directory))?;
@@ -182,7 +182,7 @@ fn is_project_file(path: &str) -> bool {
 }
 
 /// The ignored entry that is or contains this path.
-fn ignored_parent<'a>(path: &str, ignored: &'a BTreeSet<String>) -> Option<&'a String> {
+fn ignored_parent<'a>(path: &str, ignored: &'a SortedSet<String>) -> Option<&'a String> {
     let mut prefixes = path.match_indices('/').map(|(slash, _)| &path[..slash]).chain([path]);
     prefixes.find_map(|prefix| ignored.get(prefix))
 }
@@ -194,14 +194,14 @@ fn is_rebuilt_file(missing: &str, added: &str) -> bool {
         && missing.strip_suffix(file_name(missing)) == added.strip_suffix(file_name(added))
 }
 
-fn combine_digests(digests: &BTreeMap<String, FileDigest>, ignored: &BTreeSet<String>) -> MountFingerprint {
+fn combine_digests(digests: &SortedMap<String, FileDigest>, ignored: &SortedSet<String>) -> MountFingerprint {
     let mut tracked = Context::new(&SHA256);
     for (path, digest) in digests.iter().filter(|(path, _)| ignored_parent(path, ignored).is_none()) {
         add_entry(&mut tracked, path, digest);
     }
 
     // An ignored file may be a password, so its digest continues from the tracked files, which the record lacks.
-    let mut contexts: BTreeMap<&String, Context> = BTreeMap::new();
+    let mut contexts: SortedMap<&String, Context> = SortedMap::new();
     for (path, digest) in digests {
         if let Some(parent) = ignored_parent(path, ignored) {
             add_entry(contexts.entry(parent).or_insert_with(|| tracked.clone()), path, digest);

@@ -1,8 +1,7 @@
 //! Converts the mount of a project directory that containers may write to. Its volume is filled once. If it holds code,
 //! each later version is uploaded and [merged](orca_model::spec::merge) into that volume.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountFingerprint, MountRecord};
 use orca_model::spec::merge::Merge;
 
@@ -31,7 +30,7 @@ impl Mounts<'_> {
         service: &mut ServiceContext<'_>,
     ) {
         let name = volume_name(root);
-        self.record_seed(&name, root, true, BTreeSet::new());
+        self.record_seed(&name, root, true, SortedSet::new());
         let subpath = relative_path(&mount.source, root);
         service.mount(("name", name.clone()), subpath, mount.target.clone(), mount.access == Access::ReadOnly);
 
@@ -168,8 +167,8 @@ impl Mounts<'_> {
         last_merge: Option<&Merge>,
         is_new_version: bool,
     ) -> Comparison<'a> {
-        let mut recorded = BTreeMap::new();
-        let mut last_kept = BTreeSet::new();
+        let mut recorded = SortedMap::new();
+        let mut last_kept = SortedSet::new();
         if !self.request.drop_missing_inputs {
             last_kept.extend(last_merge.iter().flat_map(|last| last.keep.iter().cloned()));
             for (path, sender) in self.records_of_code(code).flat_map(|record| &record.untracked) {
@@ -206,7 +205,12 @@ impl Mounts<'_> {
 
 /// The ignored paths of a version, and those that it omits. `keeps_data` adds the data directories that the last version
 /// may have had as code. Only a new version does that, so that local data alone restarts nothing.
-fn required_paths(code: &str, version: &LocalVersion, skipped: BTreeSet<String>, keeps_data: bool) -> BTreeSet<String> {
+fn required_paths(
+    code: &str,
+    version: &LocalVersion,
+    skipped: SortedSet<String>,
+    keeps_data: bool,
+) -> SortedSet<String> {
     let mut paths = skipped;
     paths.extend(code.is_empty().then(|| ".env".to_owned()));
     paths.extend(version.fingerprint.ignored.keys().chain(&version.partly_ignored).cloned());

@@ -1,8 +1,7 @@
 //! The conversion of names, ports, jobs, resources and mounts.
 
-use std::collections::BTreeMap;
-
 use orca_compose::SeedSource;
+use orca_model::collections::SortedMap;
 
 use crate::support::{MemoryFiles, converted, import_text};
 
@@ -45,7 +44,7 @@ fn only_a_secret_that_compose_requires_needs_a_value() {
 
 #[test]
 fn configuration_files_are_embedded_and_a_host_directory_is_created() {
-    let files = MemoryFiles(BTreeMap::from([("conf/a.conf", "a"), ("conf/sub/key", "PRIVATE KEY-----")]));
+    let files = MemoryFiles(SortedMap::from([("conf/a.conf", "a"), ("conf/sub/key", "PRIVATE KEY-----")]));
     let imported =
         import_text("services: {a: {image: a, volumes: ['./conf:/etc/nginx', '/srv/media:/media']}}", &files).unwrap();
     assert_contains(
@@ -61,8 +60,8 @@ fn configuration_files_are_embedded_and_a_host_directory_is_created() {
 #[test]
 fn a_writable_directory_gets_the_same_volume_whether_or_not_it_is_empty() {
     let file = "services: {a: {image: a, volumes: ['./db:/etc/app/']}}";
-    let empty = import_text(file, &MemoryFiles(BTreeMap::from([("db/.gitkeep", "")]))).unwrap();
-    let filled = import_text(file, &MemoryFiles(BTreeMap::from([("db/rows", "1")]))).unwrap();
+    let empty = import_text(file, &MemoryFiles(SortedMap::from([("db/.gitkeep", "")]))).unwrap();
+    let filled = import_text(file, &MemoryFiles(SortedMap::from([("db/rows", "1")]))).unwrap();
     assert_eq!(empty.text, filled.text);
     assert_contains(&empty.text, &["name = \"db-1cc694\"\npath = \"/etc/app\""]);
     assert!(empty.seeds.is_empty());
@@ -75,7 +74,7 @@ fn a_writable_directory_gets_the_same_volume_whether_or_not_it_is_empty() {
 /// The name of the volume for a read-only directory with one file of this length.
 fn volume_for_site(length: usize) -> String {
     let text: &'static str = "a".repeat(length).leak();
-    let files = MemoryFiles(BTreeMap::from([("site/index.html", text)]));
+    let files = MemoryFiles(SortedMap::from([("site/index.html", text)]));
     let imported = import_text("services: {a: {image: a, volumes: ['./site:/usr/share/nginx/html']}}", &files)
         .expect("a valid file");
     assert_contains(&imported.text, &["read_only = true"]);

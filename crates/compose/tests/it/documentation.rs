@@ -1,11 +1,11 @@
 //! Checks that docs/reference/compose-keys.md matches the table of Compose keys, and that the importer behaves as the table specifies.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use expect_test::expect_file;
 use orca_compose::keys::{KeySupport, Section, document};
 use orca_compose::{ImportResult, NoteSeverity};
+use orca_model::collections::SortedMap;
 
 use crate::support::{MemoryFiles, import_text, notes};
 
@@ -61,7 +61,7 @@ fn no_key_of_the_specification_is_missing_or_listed_twice() {
     }
     for section in Section::ALL {
         let names: Vec<&str> = section.keys().iter().map(|key| key.name).collect();
-        let unique: std::collections::BTreeSet<&&str> = names.iter().collect();
+        let unique: orca_model::collections::SortedSet<&&str> = names.iter().collect();
         assert_eq!(unique.len(), names.len(), "{section:?}");
     }
 }
@@ -225,7 +225,7 @@ fn value(section: Section, name: &str) -> &'static str {
 
 #[test]
 fn the_importer_handles_each_key_as_documented() {
-    let files = MemoryFiles(BTreeMap::from([
+    let files = MemoryFiles(SortedMap::from([
         ("other.yaml", "services:\n  base:\n    image: base\n    user: root\n"),
         ("web.env", "A=1\n"),
     ]));

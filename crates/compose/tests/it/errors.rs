@@ -1,9 +1,8 @@
 //! Invalid files produce errors with positions.
 
-use std::collections::BTreeMap;
-
 use expect_test::{Expect, expect};
 use orca_config::toml::render;
+use orca_model::collections::SortedMap;
 
 use crate::support::{MemoryFiles, import_text, notes};
 
@@ -169,7 +168,7 @@ fn aliases_that_expand_exponentially_are_an_error() {
 
 #[test]
 fn files_that_refer_to_themselves_are_an_error() {
-    let files = MemoryFiles(BTreeMap::from([("a.yaml", "include: [a.yaml]\nservices: {}\n")]));
+    let files = MemoryFiles(SortedMap::from([("a.yaml", "include: [a.yaml]\nservices: {}\n")]));
     let problems = import_text("include: [a.yaml]\nservices: {}\n", &files).unwrap_err();
     assert!(problems[0].message.contains("more than 64 files"), "{problems:?}");
     let cycle = "services:\n  a:\n    extends: b\n  b:\n    extends: a\n";
@@ -179,7 +178,7 @@ fn files_that_refer_to_themselves_are_an_error() {
 
 #[test]
 fn included_files_keep_their_own_directory() {
-    let files = MemoryFiles(BTreeMap::from([
+    let files = MemoryFiles(SortedMap::from([
         ("db/compose.yaml", "services:\n  db:\n    image: postgres\n    volumes: [./db.conf:/etc/db.conf]\n"),
         ("db/db.conf", "x"),
     ]));

@@ -1,9 +1,8 @@
 //! The names of secrets, and the conversion of a deployed project whose inputs are missing.
 
-use std::collections::BTreeMap;
-
 use orca_compose::{Files, ImportResult, Request, import};
 use orca_config::toml::{FileReadError, Problem, SourceFile, generated_projects};
+use orca_model::collections::SortedMap;
 use orca_model::project::inputs::SecretValue;
 use orca_model::project::{DeployedProject, ProjectRecord};
 use orca_model::version::ClusterVersion;
@@ -107,7 +106,7 @@ impl Cluster {
 }
 
 fn memory_files(directory: Directory<'_>) -> MemoryFiles {
-    MemoryFiles(directory.iter().copied().collect::<BTreeMap<_, _>>())
+    MemoryFiles(directory.iter().copied().collect::<SortedMap<_, _>>())
 }
 
 /// A project whose services have this value in the variable `KEY`.

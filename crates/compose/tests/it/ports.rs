@@ -1,9 +1,8 @@
 //! Published ports and domains, on the first deploy and on later ones.
 
-use std::collections::BTreeMap;
-
 use orca_compose::{ImportResult, Request, import};
 use orca_config::toml::{SourceFile, project};
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::project::DeployedProject;
 use orca_model::spec::Service;
@@ -26,7 +25,7 @@ fn source(name: &str, text: &str) -> SourceFile {
 }
 
 #[track_caller]
-fn parse_services(text: &str) -> BTreeMap<Label, Service> {
+fn parse_services(text: &str) -> SortedMap<Label, Service> {
     let name = "shop".parse().expect("this is a name");
     project(&source("service.toml", text), &name).expect("the services are valid").services
 }

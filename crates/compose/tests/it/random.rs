@@ -1,8 +1,7 @@
 //! The importer terminates without panicking on arbitrary input.
 
-use std::collections::BTreeMap;
-
 use orca_compose::keys::Section;
+use orca_model::collections::SortedMap;
 use proptest::prelude::*;
 
 use crate::support::{MemoryFiles, import_text};
@@ -52,9 +51,9 @@ fn value() -> impl Strategy<Value = String> {
     })
 }
 
-fn entries(section: Section) -> impl Strategy<Value = BTreeMap<&'static str, String>> {
+fn entries(section: Section) -> impl Strategy<Value = SortedMap<&'static str, String>> {
     let names: Vec<&str> = section.keys().iter().map(|key| key.name).collect();
-    prop::collection::btree_map(prop::sample::select(names), value(), 0..5)
+    prop::collection::btree_map(prop::sample::select(names), value(), 0..5).prop_map(SortedMap::from_iter)
 }
 
 proptest! {

@@ -1,6 +1,5 @@
 //! On-disk and in-memory file sources for the importer.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use orca_compose::directory::ProjectDirectory;
 use orca_compose::{EntryFilter, FileDigest, Files, ImportResult, PathKind, Request, import};
 use orca_config::toml::{Problem, SourceFile};
+use orca_model::collections::SortedMap;
 
 /// A directory of the repository, which appears as /srv/NAME in the output.
 pub struct Directory {
@@ -43,7 +43,7 @@ impl Files for Directory {
         path: &str,
         bytes_max: u64,
         filter: EntryFilter<'_>,
-    ) -> Option<BTreeMap<String, FileDigest>> {
+    ) -> Option<SortedMap<String, FileDigest>> {
         ProjectDirectory { directory: self.path.clone() }.digest_files(path, bytes_max, filter)
     }
 
@@ -58,7 +58,7 @@ impl Files for Directory {
 
 /// File contents by path.
 #[derive(Default)]
-pub struct MemoryFiles(pub BTreeMap<&'static str, &'static str>);
+pub struct MemoryFiles(pub SortedMap<&'static str, &'static str>);
 
 impl Files for MemoryFiles {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
@@ -93,8 +93,8 @@ impl Files for MemoryFiles {
         )
     }
 
-    fn digest_files(&self, path: &str, _: u64, filter: EntryFilter<'_>) -> Option<BTreeMap<String, FileDigest>> {
-        let mut digests = BTreeMap::new();
+    fn digest_files(&self, path: &str, _: u64, filter: EntryFilter<'_>) -> Option<SortedMap<String, FileDigest>> {
+        let mut digests = SortedMap::new();
         for (name, text) in &self.0 {
             let Ok(relative) = Path::new(name).strip_prefix(path) else { continue };
             let relative = relative.to_str()?;

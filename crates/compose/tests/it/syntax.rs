@@ -1,6 +1,6 @@
 //! Files are read as Compose reads them, within limits.
 
-use std::collections::BTreeMap;
+use orca_model::collections::SortedMap;
 
 use crate::support::{MemoryFiles, converted, import_text, notes};
 
@@ -20,7 +20,7 @@ fn a_number_sign_in_a_command_does_not_start_a_comment() {
 
 #[test]
 fn dotenv_names_the_project_and_its_files() {
-    let files = MemoryFiles(BTreeMap::from([(".env", "COMPOSE_PROJECT_NAME=prod\nCOMPOSE_FILE=a.yaml:b.yaml\n")]));
+    let files = MemoryFiles(SortedMap::from([(".env", "COMPOSE_PROJECT_NAME=prod\nCOMPOSE_FILE=a.yaml:b.yaml\n")]));
     assert_eq!(orca_compose::listed_files(&files, &[]), ["a.yaml", "b.yaml"]);
     let imported =
         import_text("name: x\nvolumes: {v: {}}\nservices: {a: {image: a, volumes: ['v:/v']}}", &files).unwrap();
@@ -30,7 +30,7 @@ fn dotenv_names_the_project_and_its_files() {
 
 #[test]
 fn an_env_file_that_orca_would_read_differently_is_copied() {
-    let files = MemoryFiles(BTreeMap::from([("a.env", "A=\"ab\\cd\"\n")]));
+    let files = MemoryFiles(SortedMap::from([("a.env", "A=\"ab\\cd\"\n")]));
     let imported = import_text("services: {a: {image: a, env_file: a.env}}", &files).unwrap();
     assert!(imported.text.contains("env = { A = 'ab\\cd' }"), "{}", imported.text);
 }

@@ -1,7 +1,9 @@
 //! Finds the passwords in addresses and in files of `NAME=value` lines, so that the other text can change without them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
+
+use orca_model::collections::{SortedMap, StableSort as _};
 
 use super::{assignments, is_secret_name};
 
@@ -49,7 +51,7 @@ pub fn password_range(text: &str) -> Option<Range<usize>> {
 pub fn list_passwords(text: &str) -> String {
     let lines = text.lines().filter_map(PasswordLine::parse);
     let mut passwords: Vec<String> = lines.map(|line| format!("{}={}", line.name, line.password)).collect();
-    passwords.sort();
+    passwords.stable_sort();
     passwords.join("\n")
 }
 
@@ -57,7 +59,7 @@ pub fn list_passwords(text: &str) -> String {
 /// is therefore taken from the edited file.
 pub fn keep_passwords(edited: &str, stored: &str) -> String {
     // A name can occur in several sections of a file.
-    let mut stored_lines: BTreeMap<&str, VecDeque<PasswordLine<'_>>> = BTreeMap::new();
+    let mut stored_lines: SortedMap<&str, VecDeque<PasswordLine<'_>>> = SortedMap::new();
     for line in stored.lines().map(|line| line.trim_end_matches('\r')).filter_map(PasswordLine::parse) {
         stored_lines.entry(line.name).or_default().push_back(line);
     }

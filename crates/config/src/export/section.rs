@@ -1,8 +1,8 @@
 //! A TOML table that keeps its keys in insertion order, and the TOML forms of sizes, durations and lists.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::resource::Memory;
 use toml::Value;
 
@@ -15,7 +15,7 @@ pub(super) struct Section {
 
 impl Section {
     /// A table with user-defined keys.
-    pub fn from_entries<T: ToString>(entries: &BTreeMap<String, T>) -> Section {
+    pub fn from_entries<T: ToString>(entries: &SortedMap<String, T>) -> Section {
         let values = entries.iter().map(|(key, value)| (key.clone(), Value::from(value.to_string()))).collect();
         Section { values, tables: Vec::new() }
     }

@@ -1,9 +1,9 @@
 //! Writes one `[[service]]` or `[[job]]` table.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::autoscale::Autoscale;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::Label;
 use orca_model::resource::{GpuRequest, GpuVendor, Resources};
 use orca_model::spec::build::{BuildRepo, BuildSpec};
@@ -140,7 +140,7 @@ fn build_table(build: &BuildSpec) -> Section {
     table.set_optional("dockerfile_inline", dockerfile_inline.as_deref());
     table.set_optional("target", target.as_deref());
     table.set_inline("args", Section::from_entries(args));
-    let secrets: BTreeMap<String, String> =
+    let secrets: SortedMap<String, String> =
         secrets.iter().map(|(id, name)| (id.clone(), secret_reference(name))).collect();
     table.set_inline("secrets", Section::from_entries(&secrets));
     table.set_unless_default("timeout_secs", seconds(*timeout), seconds(BuildSpec::TIMEOUT));
@@ -189,18 +189,18 @@ fn write_routes(table: &mut Section, service: &Service) {
         routes.extend(&service.routes);
     }
 
-    let hosts: BTreeSet<&Host> = routes.iter().map(|route| &route.host).collect();
+    let hosts: SortedSet<&Host> = routes.iter().map(|route| &route.host).collect();
     let mut domains: Vec<String> =
         hosts.into_iter().filter(|host| **host != Host::Any).map(ToString::to_string).collect();
 
     // Probes use the first domain.
-    domains.sort_by_key(|domain| Some(domain.as_str()) != service.probe_host());
+    domains.stable_sort_by_key(|domain| Some(domain.as_str()) != service.probe_host());
     match domains.as_slice() {
         [domain] => table.set("domain", domain.as_str()),
         domains => table.set_strings("domains", domains),
     }
 
-    let paths: BTreeSet<&str> = routes.iter().map(|route| route.path.as_str()).collect();
+    let paths: SortedSet<&str> = routes.iter().map(|route| route.path.as_str()).collect();
     if domains.is_empty() || paths.iter().any(|path| *path != "/") {
         table.set_strings("routes", paths.into_iter().map(format_path_prefix));
     }
@@ -213,7 +213,7 @@ fn is_implied_by_redirect(service: &Service, route: &Route) -> bool {
     }
 }
 
-fn write_dependencies(table: &mut Section, names: &BTreeSet<Label>, conditions: &BTreeMap<Label, Condition>) {
+fn write_dependencies(table: &mut Section, names: &SortedSet<Label>, conditions: &SortedMap<Label, Condition>) {
     if conditions.is_empty() {
         return table.set_strings("depends_on", names);
     }

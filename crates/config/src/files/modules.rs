@@ -1,12 +1,12 @@
 //! Reads the local components of a project, and packs the files of each module into a tar archive. An archive has only
 //! names and contents, so its digest is the same in every checkout.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::Label;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::spec::{Project, Source};
@@ -23,11 +23,11 @@ pub(super) fn read(
     options: ReadOptions<'_>,
     project: &mut Project,
     service_file: &Path,
-    contents: &mut BTreeMap<String, Vec<u8>>,
+    contents: &mut SortedMap<String, Vec<u8>>,
 ) -> Result<(), ConfigLoadError> {
     let directory = service_file.parent().unwrap_or(Path::new("."));
     // Hundreds of services may share one module.
-    let mut digests: BTreeMap<String, String> = BTreeMap::new();
+    let mut digests: SortedMap<String, String> = SortedMap::new();
 
     for service in project.services.values_mut() {
         let Source::Module(module) = &mut service.source else { continue };
@@ -50,7 +50,7 @@ pub(super) fn read(
 }
 
 /// Returns the digest.
-fn store(mut bytes: Vec<u8>, contents: &mut BTreeMap<String, Vec<u8>>) -> String {
+fn store(mut bytes: Vec<u8>, contents: &mut SortedMap<String, Vec<u8>>) -> String {
     let digest = hex::encode(digest::digest(&digest::SHA256, &bytes));
     // The spare capacity would count against the memory limit of a repository's reader.
     bytes.shrink_to_fit();
@@ -84,7 +84,7 @@ fn pack_files(
     options: ReadOptions<'_>,
     service: &Label,
     directory: &Path,
-    files: &BTreeMap<String, String>,
+    files: &SortedMap<String, String>,
 ) -> Result<Vec<u8>, ConfigLoadError> {
     let mut archive = tar::Builder::new(Vec::new());
     let sources =
@@ -137,7 +137,7 @@ fn add_entry(
         let children = fs::read_dir(source)?.map(|entry| Ok(entry?.file_name().into()));
         let mut children = children.collect::<io::Result<Vec<PathBuf>>>()?;
         children.retain(|child| !OMITTED_NAMES.iter().any(|omitted| child == Path::new(omitted)));
-        children.sort();
+        children.stable_sort();
         return Ok(children);
     }
 
@@ -164,7 +164,7 @@ mod tests {
 
     fn pack(root: &Path, path: &str, source: &str) -> Result<Vec<u8>, String> {
         let options = ReadOptions { root: Some(root), describe_invalid_module: |_| None };
-        let files = BTreeMap::from([(path.to_owned(), source.to_owned())]);
+        let files = SortedMap::from([(path.to_owned(), source.to_owned())]);
         pack_files(options, &"web".parse().unwrap(), root, &files).map_err(|error| format!("{error:?}"))
     }
 

@@ -1,8 +1,7 @@
 //! Parses a job schedule from phrases such as "every weekday at 9 am" or "every 15 minutes", or from cron syntax. Each
 //! phrase is parsed separately, and the results are combined into the five cron fields.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::spec::check;
 
 use super::number::number;
@@ -22,7 +21,7 @@ pub struct ScheduleParts {
     /// Hour and minute.
     time: Option<(u32, u32)>,
     /// Sunday is 0.
-    weekdays: BTreeSet<u32>,
+    weekdays: SortedSet<u32>,
     frequency: Frequency,
 }
 

@@ -3,12 +3,11 @@
 //! A template contains only references. `orca secrets generate` creates the values and stores them in the cluster, so
 //! they are never in a file that could be committed or sent to a build.
 
-use std::collections::BTreeSet;
-
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::{hmac, rand};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use orca_model::collections::SortedSet;
 use orca_model::spec::Project;
 
 /// The secrets for which any random text is valid.
@@ -40,7 +39,7 @@ const SECRETS_WITH_OPTIONS: &[(&[&str], &str)] = &[
 /// The commands that create the secrets of a project. A secret that no template uses may be the credential of another
 /// system, so it is not generated. All are scoped to the project, because another one can use the same template.
 pub fn commands(project: &Project) -> Vec<String> {
-    let used: BTreeSet<&str> = project.services.values().flat_map(|service| service.secrets()).collect();
+    let used: SortedSet<&str> = project.services.values().flat_map(|service| service.secrets()).collect();
     let (passwords, mut others): (Vec<&str>, Vec<&str>) =
         used.into_iter().partition(|name| RANDOM_TEXT_SECRETS.contains(name));
     let mut commands = Vec::new();

@@ -1,7 +1,6 @@
 //! Reads `[service.build]`, or its short form `build = "DIRECTORY"`.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::spec::build::{BuildRepo, BuildSpec};
 use orca_model::spec::repo::{Branch, Repo};
 use orca_model::spec::template::Template;
@@ -47,7 +46,7 @@ fn string_map(
     build: &mut Table<'_>,
     key: &'static str,
     read: impl Fn(&Item<'_>) -> Option<String>,
-) -> BTreeMap<String, String> {
+) -> SortedMap<String, String> {
     build.table(key, |table| {
         table.entries().into_iter().filter_map(|(name, item)| Some((name.to_owned(), read(&item)?))).collect()
     })

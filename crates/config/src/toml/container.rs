@@ -1,8 +1,7 @@
 //! Reads the container options of a service.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ::toml::de::DeValue;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::check::KeyPath;
 use orca_model::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
 use orca_model::spec::merge::Merge;
@@ -71,8 +70,8 @@ fn user(item: &Item<'_>) -> Option<String> {
 }
 
 /// Reads entries such as `"/run"` or `"/tmp:size=64m,mode=1777"`.
-fn tmpfs(table: &mut Table<'_>) -> BTreeMap<String, String> {
-    let mut directories = BTreeMap::new();
+fn tmpfs(table: &mut Table<'_>) -> SortedMap<String, String> {
+    let mut directories = SortedMap::new();
     for (item, text) in table.get("tmpfs").iter().flat_map(Item::strings) {
         let (path, options) = text.split_once(':').unwrap_or((text, ""));
         if directories.insert(path.to_owned(), options.to_owned()).is_some() {
@@ -83,7 +82,7 @@ fn tmpfs(table: &mut Table<'_>) -> BTreeMap<String, String> {
 }
 
 /// Reads `nofile = 65535`, or both limits: `nproc = { soft = 100, hard = 200 }`.
-fn ulimits(table: &mut Table<'_>) -> BTreeMap<String, Ulimit> {
+fn ulimits(table: &mut Table<'_>) -> SortedMap<String, Ulimit> {
     table.table("ulimits", |limits| {
         limits.entries().into_iter().filter_map(|(name, item)| Some((name.to_owned(), ulimit(&item)?))).collect()
     })
@@ -110,7 +109,7 @@ fn ulimit(item: &Item<'_>) -> Option<Ulimit> {
 }
 
 /// Reads capability names, and removes the prefix `CAP_` that Compose accepts.
-fn capabilities(table: &mut Table<'_>, key: &'static str) -> BTreeSet<String> {
+fn capabilities(table: &mut Table<'_>, key: &'static str) -> SortedSet<String> {
     table.get(key).iter().flat_map(Item::strings).map(|(_, text)| normalize_capability(text)).collect()
 }
 
@@ -119,12 +118,12 @@ fn normalize_capability(text: &str) -> String {
     upper.strip_prefix("CAP_").map(str::to_owned).unwrap_or(upper)
 }
 
-fn paths(table: &mut Table<'_>, key: &'static str) -> BTreeSet<String> {
+fn paths(table: &mut Table<'_>, key: &'static str) -> SortedSet<String> {
     table.get(key).iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect()
 }
 
 /// Reads a table of user-defined names with string values.
-fn string_map(table: &mut Table<'_>, key: &'static str) -> BTreeMap<String, String> {
+fn string_map(table: &mut Table<'_>, key: &'static str) -> SortedMap<String, String> {
     table.table(key, |entries| {
         entries
             .entries()

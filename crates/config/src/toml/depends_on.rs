@@ -1,17 +1,16 @@
 //! Reads `depends_on`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ::toml::de::DeValue;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::spec::{Condition, check};
 
 use super::table::{Item, Table};
 
 /// Reads `["db"]` or `{ db = "started" }`. Returns all names, and the conditions other than the default `healthy`.
-pub(super) fn read(table: &mut Table<'_>) -> (BTreeSet<Label>, BTreeMap<Label, Condition>) {
-    let mut names = BTreeSet::new();
-    let mut conditions = BTreeMap::new();
+pub(super) fn read(table: &mut Table<'_>) -> (SortedSet<Label>, SortedMap<Label, Condition>) {
+    let mut names = SortedSet::new();
+    let mut conditions = SortedMap::new();
     let Some(item) = table.get("depends_on") else { return (names, conditions) };
 
     if let DeValue::Table(_) = item.value {

@@ -1,11 +1,10 @@
 //! Reads the proxy settings of a service into an [`Edge`].
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use std::time::Duration;
 
 use ::toml::de::DeValue;
 use ipnet::IpNet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, LabelError};
 use orca_model::resource::Memory;
 use orca_model::spec::check::KeyPath;
@@ -246,7 +245,7 @@ fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
 }
 
 fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
-    let mut remove = BTreeSet::new();
+    let mut remove = SortedSet::new();
     let names = rules.get("remove");
     for (item, name) in names.iter().flat_map(Item::strings) {
         if !remove.insert(name.to_ascii_lowercase()) {
@@ -257,9 +256,9 @@ fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
 }
 
 /// Reads a table of header values, with the names in lower case.
-fn header_values(rules: &mut Table<'_>, key: &'static str) -> BTreeMap<String, String> {
+fn header_values(rules: &mut Table<'_>, key: &'static str) -> SortedMap<String, String> {
     rules.table(key, |fields| {
-        let mut values = BTreeMap::new();
+        let mut values = SortedMap::new();
         for (name, item) in fields.entries() {
             let Some(value) = item.free_form_string() else { continue };
             if values.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
@@ -303,7 +302,7 @@ fn parse_service_reference(text: &str) -> Result<(Option<Label>, Label), LabelEr
     }
 }
 
-fn error_pages(table: &mut Table<'_>) -> BTreeMap<String, String> {
+fn error_pages(table: &mut Table<'_>) -> SortedMap<String, String> {
     table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.file_contents()?))).collect()
 }
 
@@ -365,9 +364,9 @@ fn exact_domain(item: &Item<'_>) -> Option<String> {
     }
 }
 
-pub(super) fn networks(table: &mut Table<'_>, key: &'static str) -> BTreeSet<IpNet> {
+pub(super) fn networks(table: &mut Table<'_>, key: &'static str) -> SortedSet<IpNet> {
     reject_empty_list(table, key, "remove it: it would have no effect");
-    let mut networks = BTreeSet::new();
+    let mut networks = SortedSet::new();
     for (item, text) in table.get(key).iter().flat_map(Item::strings) {
         let network = text.parse::<IpNet>().or_else(|_| text.parse().map(|address: std::net::IpAddr| address.into()));
         match network {

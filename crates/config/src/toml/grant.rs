@@ -1,7 +1,6 @@
 //! Reads the `[project.NAME]` tables of `cluster.toml`, which grant domains and ports to a project.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::spec::expose::PortMapping;
 use orca_model::spec::grant::Grant;
@@ -12,8 +11,8 @@ use super::table::{Item, Table};
 const DOMAIN_HINT: Option<&str> = Some("for example \"blog.example.com\" or \"*.blog.example.com\"");
 const PORT_HINT: Option<&str> = Some("for example \"5432/tcp\" or \"7000-7009/udp\"");
 
-pub(super) fn read(projects: &mut Table<'_>) -> BTreeMap<Label, Grant> {
-    let mut grants = BTreeMap::new();
+pub(super) fn read(projects: &mut Table<'_>) -> SortedMap<Label, Grant> {
+    let mut grants = SortedMap::new();
     for (name, item) in projects.entries() {
         if item.table().is_none() {
             continue;

@@ -1,7 +1,6 @@
 //! Tests of the host access that a service requests, and of `[policy] allow_host`, whose entries are [`Allowance`]s.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::spec::host::{
     Allowance, HostAccess, HostAccessRequest, UnmountableReason, check_allowable, check_mountable,
 };
@@ -82,7 +81,7 @@ fn a_service_may_use_only_allowed_host_access_and_paths_below_allowed_ones() {
 #[test]
 fn allowances_are_stored_as_sorted_strings() {
     let text = r#"["","/","/srv","network","privileged"]"#;
-    let allowed: BTreeSet<Allowance> = serde_json::from_str(text).unwrap();
+    let allowed: SortedSet<Allowance> = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&allowed).unwrap(), text);
     assert_eq!(allowed.iter().nth(2), Some(&Allowance::from(HostAccessRequest::Path("/srv"))));
 }

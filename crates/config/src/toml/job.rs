@@ -1,8 +1,7 @@
 //! Reads `[[job]]`. A job is first read as a service, so it accepts all container keys. This module adds the keys
 //! specific to jobs and rejects those that do not apply.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::spec::{Job, Schedule, check};
 
 use super::release::timeout;
@@ -62,7 +61,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
 
     let service = &mut draft.service;
     service.schedules = schedule.into_iter().map(|cron| Schedule { cron }).collect();
-    service.routes = BTreeSet::new();
+    service.routes = SortedSet::new();
     service.replicas = 0;
 
     service.job = Some(Job {

@@ -1,7 +1,6 @@
 //! Reads `module` and `[[service.file]]` of a Wasm service.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::spec::module::REGISTRY_PREFIX;
 use orca_model::spec::{HostLimits, Module, ModuleLimits};
 
@@ -18,7 +17,7 @@ pub(super) fn read(service: &mut Table<'_>, item: &Item<'_>) -> (Module, ModuleL
         false => (read_path(item), ModuleLimits::default()),
     };
 
-    let mut files = BTreeMap::new();
+    let mut files = SortedMap::new();
     service.tables("file", |file| read_file(file, &mut files));
     (Module { files, ..Module::new(path.unwrap_or(PLACEHOLDER_PATH)) }, limits)
 }
@@ -68,7 +67,7 @@ fn read_path<'a>(item: &Item<'a>) -> Option<&'a str> {
     Some(text)
 }
 
-fn read_file(file: &mut Table<'_>, files: &mut BTreeMap<String, String>) {
+fn read_file(file: &mut Table<'_>, files: &mut SortedMap<String, String>) {
     const SOURCE_HINT: &str = "write `source = \"./public\"`, which names a file or a directory";
 
     for key in ["content", "mode", "owner"] {

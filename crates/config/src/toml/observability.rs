@@ -1,7 +1,6 @@
 //! `[observability]` and `[[notify]]` of `cluster.toml`.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::event::EventKind;
 use orca_model::spec::notify::Email;
 use orca_model::spec::template::Template;
@@ -65,7 +64,7 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
                     table.report_missing("from", "an e-mail receiver needs a sender address", hint);
                 }
 
-                let to: BTreeSet<String> = match email.value.as_str() {
+                let to: SortedSet<String> = match email.value.as_str() {
                     Some(address) => [address.to_owned()].into(),
                     None => email.strings().into_iter().map(|(_, address)| address.to_owned()).collect(),
                 };
@@ -92,7 +91,7 @@ fn template(item: &Item<'_>) -> Option<Template> {
     item.parse(str::parse::<Template>, None)
 }
 
-fn events(item: &Item<'_>) -> BTreeSet<EventKind> {
+fn events(item: &Item<'_>) -> SortedSet<EventKind> {
     item.strings().into_iter().filter_map(|(item, word)| parse_event_kind(&item, word)).collect()
 }
 

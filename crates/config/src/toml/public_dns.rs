@@ -1,8 +1,8 @@
 //! `[public_dns]` in cluster.toml.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::public_dns::{PublicDns, RecordType};
 
 use super::table::{Item, Table};
@@ -24,14 +24,14 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Box<PublicDns>> {
     (public_dns != PublicDns::default()).then(|| Box::new(public_dns))
 }
 
-fn record_types(list: &Item<'_>) -> BTreeSet<RecordType> {
+fn record_types(list: &Item<'_>) -> SortedSet<RecordType> {
     let items = list.items();
     let names: Vec<&str> = items.iter().filter_map(|item| item.word(&RecordType::ALL.map(RecordType::name))).collect();
     RecordType::ALL.into_iter().filter(|record_type| names.contains(&record_type.name())).collect()
 }
 
-fn node_addresses(table: &mut Table<'_>) -> BTreeMap<String, BTreeSet<IpAddr>> {
-    let mut nodes = BTreeMap::new();
+fn node_addresses(table: &mut Table<'_>) -> SortedMap<String, SortedSet<IpAddr>> {
+    let mut nodes = SortedMap::new();
     for (node, list) in table.entries() {
         let items = list.items();
         let addresses = items.iter().filter_map(|item| item.parse(str::parse::<IpAddr>, Some(ADDRESS_HINT)));

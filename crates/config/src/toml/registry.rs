@@ -1,7 +1,6 @@
 //! `[[registry]]` in cluster.toml.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::id::Label;
 use orca_model::secret::SecretName;
 use orca_model::spec::registry::{ClusterRegistry, RegistryLogin, RegistryProjects, canonical_host};
@@ -73,7 +72,7 @@ fn read_password(item: &Item<'_>) -> Option<SecretName> {
 
 fn read_projects(item: &Item<'_>) -> Option<RegistryProjects> {
     let entries = item.strings();
-    let mut projects = BTreeSet::new();
+    let mut projects = SortedSet::new();
     for (entry, name) in &entries {
         if *name != RegistryProjects::WILDCARD {
             projects.insert(entry.parse(Label::new, Some(PROJECTS_HINT))?);

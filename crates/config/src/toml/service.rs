@@ -1,9 +1,9 @@
 //! Reads one `[[service]]` table into a [`Service`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ::toml::de::DeValue;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::ENTRY_BYTES;
 use orca_model::id::Label;
 use orca_model::resource::{Cpu, Resources};
@@ -40,8 +40,8 @@ pub(super) struct ServiceDraft {
     /// The key paths of the redirects and of the basic auth users.
     pub redirects: Vec<KeyPath>,
     pub users: Vec<KeyPath>,
-    pub aliases: BTreeMap<Label, KeyPath>,
-    pub dotted_aliases: BTreeMap<DottedAlias, KeyPath>,
+    pub aliases: SortedMap<Label, KeyPath>,
+    pub dotted_aliases: SortedMap<DottedAlias, KeyPath>,
 }
 
 /// Whether the file gave a valid name. Otherwise the name in the [`ServiceDraft`] is a placeholder.
@@ -267,11 +267,11 @@ fn placeholder_name() -> Label {
 }
 
 /// The aliases without and with dots, each with its key path.
-fn read_aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedAlias, KeyPath>) {
+fn read_aliases(table: &mut Table<'_>) -> (SortedMap<Label, KeyPath>, SortedMap<DottedAlias, KeyPath>) {
     const HINT: Option<&str> = Some("an alias has the form of a service name, or of several joined by dots");
 
-    let mut plain = BTreeMap::new();
-    let mut dotted = BTreeMap::new();
+    let mut plain = SortedMap::new();
+    let mut dotted = SortedMap::new();
     let Some(list) = table.get("aliases") else { return (plain, dotted) };
 
     for (item, text) in list.strings() {
@@ -368,7 +368,7 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     (source, limits)
 }
 
-fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
+fn read_env(table: &mut Table<'_>) -> SortedMap<String, Template> {
     /// Service keys that end up in `[service.env]` when a user appends a line.
     const SERVICE_KEYS: [&str; 8] =
         ["image", "port", "replicas", "domain", "routes", "command", "depends_on", "health"];
@@ -383,11 +383,11 @@ fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
             "a table",
             Some(format!("add a `[service.env]` table with one line per variable: {name} = \"…\"")),
         );
-        return BTreeMap::new();
+        return SortedMap::new();
     }
 
     table.table("env", |env| {
-        let mut values = BTreeMap::new();
+        let mut values = SortedMap::new();
         for (name, item) in env.entries() {
             let hint = match item.value {
                 DeValue::String(_) => None,
@@ -410,9 +410,9 @@ fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
 }
 
 /// The variables of the files in `env_file`. Later files take precedence.
-fn read_env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
-    let mut variables = BTreeMap::new();
-    let Some(list) = table.get("env_file") else { return variables };
+fn read_env_files(table: &mut Table<'_>) -> SortedMap<String, Template> {
+    let Some(list) = table.get("env_file") else { return SortedMap::new() };
+    let mut variables = Vec::new();
     let files = if list.value.is_str() { vec![list] } else { list.items() };
     for item in files {
         let Some((path, text)) = item.string().zip(item.file_contents()) else { continue };
@@ -440,13 +440,13 @@ fn read_env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
                 continue;
             }
             match value.parse::<Template>() {
-                Ok(value) => drop(variables.insert(name.to_owned(), value)),
+                Ok(value) => variables.push((name.to_owned(), value)),
                 Err(error) => item.report_invalid(format!("`{name}` in `{path}`: {error}"), None),
             }
         }
     }
 
-    variables
+    SortedMap::from_iter(variables)
 }
 
 fn read_resources(table: &mut Table<'_>) -> Resources {
@@ -912,8 +912,8 @@ fn registry_credential(registry: &mut Table<'_>, key: &'static str, hint: &str) 
 }
 
 /// Reads the exposed node ports, each with its key path. An entry is a string or a table with further options.
-fn read_expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
-    let mut ports = BTreeMap::new();
+fn read_expose(table: &mut Table<'_>) -> (SortedMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
+    let mut ports = SortedMap::new();
     let mut key_paths = Vec::new();
 
     for item in table.get("expose").iter().flat_map(Item::items) {
@@ -928,7 +928,7 @@ fn read_expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(
                 let proxy_protocol = entry.get("proxy_protocol").is_some_and(|item| item.word(&["v2"]).is_some());
                 (port.and_then(|port| port_mappings(&port)), from, proxy_protocol)
             }),
-            _ => (port_mappings(&item), BTreeSet::new(), false),
+            _ => (port_mappings(&item), SortedSet::new(), false),
         };
 
         for PortMapping { port, to } in mappings.into_iter().flatten() {

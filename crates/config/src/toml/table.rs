@@ -3,11 +3,11 @@
 //! absent value, and the [`Report`] records the error.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
 use ::toml::de::{DeTable, DeValue};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::expansion::Budget;
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
@@ -58,7 +58,7 @@ impl<'f> Report<'f> {
     /// All problems, in file order. `syntax_errors` is indexed by line. The parse tree is unreliable on these lines, so
     /// only the syntax error is reported for such a line or below such a header, and no key in the file is reported as
     /// missing.
-    pub fn finish(&self, syntax_errors: BTreeMap<usize, Problem>) -> Vec<Problem> {
+    pub fn finish(&self, syntax_errors: SortedMap<usize, Problem>) -> Vec<Problem> {
         let misplaced_secrets = self.misplaced_secrets.take();
         let problems_found = self.problems_found.take().into_iter();
         let problems_found = problems_found.filter(|(key_path, _)| {
@@ -76,7 +76,7 @@ impl<'f> Report<'f> {
             problems.extend(syntax_errors.into_values());
         }
 
-        problems.sort_by_key(|problem| problem.span.start);
+        problems.stable_sort_by_key(|problem| problem.span.start);
         problems.dedup();
         problems.truncate(PROBLEMS_MAX);
         problems
@@ -271,7 +271,11 @@ fn is_at_or_below(key_path: &KeyPath, ancestor: &KeyPath) -> bool {
 }
 
 /// Whether the problem's line, or the table header above it, has a syntax error. `headers` has sorted line numbers.
-fn is_affected_by_syntax_error(problem: &Problem, headers: &[usize], syntax_errors: &BTreeMap<usize, Problem>) -> bool {
+fn is_affected_by_syntax_error(
+    problem: &Problem,
+    headers: &[usize],
+    syntax_errors: &SortedMap<usize, Problem>,
+) -> bool {
     let header = headers[..headers.partition_point(|line| *line <= problem.line)].last();
     syntax_errors.contains_key(&problem.line) || header.is_some_and(|line| syntax_errors.contains_key(line))
 }
@@ -514,7 +518,7 @@ impl<'r> Table<'r> {
                 Some(format!("`{key}` belongs in `{table}`"))
             }
             _ => {
-                let mut seen = BTreeSet::new();
+                let mut seen = SortedSet::new();
                 let distinct = self.known_keys.iter().filter(|key| seen.insert(**key));
                 let known_keys: Vec<String> = distinct.map(|key| format!("`{key}`")).collect();
                 Some(format!("valid keys here: {}", known_keys.join(", ")))

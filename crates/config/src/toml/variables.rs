@@ -2,10 +2,10 @@
 //! the rest of the reader is unaware of it.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use ::toml::de::DeValue;
+use orca_model::collections::SortedMap;
 use orca_model::expansion::Budget;
 use orca_model::spec::template::is_secret_name as is_valid_name;
 
@@ -16,7 +16,7 @@ use crate::env_file;
 pub const FILE: &str = ".env";
 
 /// The variables that a service file references, with their values, for display in a plan.
-pub fn used(file: &SourceFile, variables: &str) -> BTreeMap<String, String> {
+pub fn used(file: &SourceFile, variables: &str) -> SortedMap<String, String> {
     let assignments = env_file::assignments(variables).unwrap_or_default().into_iter();
     assignments
         .filter(|(name, value)| is_referenced(file, name) && !env_file::is_secret(name, value))
@@ -40,7 +40,7 @@ pub(super) struct SecretVariableUse {
 pub(super) fn substitute(
     value: &mut DeValue<'_>,
     span: Range<usize>,
-    variables: &BTreeMap<&str, String>,
+    variables: &SortedMap<&str, String>,
     is_command: bool,
     budget: &Budget,
 ) -> Vec<SecretVariableUse> {
@@ -78,7 +78,7 @@ pub(super) fn substitute(
 /// variable that looks like a secret.
 fn substitute_text<'a>(
     text: &str,
-    variables: &BTreeMap<&'a str, String>,
+    variables: &SortedMap<&'a str, String>,
     is_command: bool,
     budget: &Budget,
 ) -> Result<Option<String>, &'a str> {
@@ -137,7 +137,7 @@ mod tests {
     fn variables_are_substituted_as_in_compose() {
         let variables =
             [("PORT", "80"), ("EMPTY", ""), ("DB_PASSWORD", "x")].map(|(name, value)| (name, value.to_owned()));
-        let variables = BTreeMap::from(variables);
+        let variables = SortedMap::from(variables);
         let budget = Budget::new(1000);
 
         for (text, expected) in [
@@ -156,7 +156,7 @@ mod tests {
             );
         }
 
-        assert_eq!(substitute_text("${PORT:-80}", &BTreeMap::new(), false, &budget), Ok(None));
+        assert_eq!(substitute_text("${PORT:-80}", &SortedMap::new(), false, &budget), Ok(None));
         assert_eq!(
             substitute_text("app ${OTHER:-7} ${PORT}", &variables, true, &budget),
             Ok(Some("app ${OTHER:-7} 80".to_owned()))

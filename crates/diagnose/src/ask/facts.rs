@@ -1,10 +1,10 @@
 //! The inputs of the analysis: the cluster's status, events and findings.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use orca_cluster::view::View;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::Health;
 use orca_model::event::Event;
@@ -24,7 +24,7 @@ use crate::status;
 pub struct Facts {
     /// Wall-clock time, like all other times here.
     pub now: Timestamp,
-    pub services: BTreeMap<ServiceName, ServiceFacts>,
+    pub services: SortedMap<ServiceName, ServiceFacts>,
     pub nodes: Vec<NodeStatus>,
     /// Oldest first.
     pub events: Vec<Arc<Event>>,
@@ -39,7 +39,7 @@ pub struct Facts {
 pub struct ServiceFacts {
     pub status: ServiceStatus,
     pub finding: Option<ServiceFinding>,
-    pub hosts: BTreeSet<String>,
+    pub hosts: SortedSet<String>,
     /// The secrets that it refers to.
     pub secrets: Vec<SecretName>,
     /// The proxy's configured rejection rules: the HTTP status, the key, and a description of the setting.
@@ -51,7 +51,7 @@ impl Facts {
     /// project. `evaluation` must be limited to the same scope.
     pub fn of(
         view: View<'_>,
-        waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
+        waiting: &SortedMap<ServiceName, Vec<WaitReason>>,
         mut evaluation: Evaluation,
         can_read: impl Fn(Option<&Label>) -> bool,
     ) -> Facts {
@@ -116,7 +116,7 @@ fn rejection_rules(edge: &Edge) -> Vec<(u16, &'static str, String)> {
     [rate, body, login].into_iter().flatten().chain(addresses.map(|(_, rule)| rule)).collect()
 }
 
-fn hosts(spec: &Service) -> BTreeSet<String> {
+fn hosts(spec: &Service) -> SortedSet<String> {
     let hosts = spec.routes.iter().filter_map(|route| match &route.host {
         Host::Exact(name) | Host::Wildcard(name) => Some(name.clone()),
         Host::Any => None,
@@ -124,6 +124,6 @@ fn hosts(spec: &Service) -> BTreeSet<String> {
     hosts.collect()
 }
 
-fn join_networks(networks: &BTreeSet<IpNet>) -> String {
+fn join_networks(networks: &SortedSet<IpNet>) -> String {
     networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -1,8 +1,8 @@
 //! Selects the findings of the [engine](crate::health) that a question is about. Their order and text do not change.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::diagnosis::ask::{Confidence, Evidence, Kind};
 use orca_model::diagnosis::cause::{CauseSentence, ServiceCause};
 use orca_model::diagnosis::health::{BACKUP_FAILED, HealthFinding, NOT_SPREAD};
@@ -22,7 +22,7 @@ use crate::why::is_effect;
 const EVENT_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The findings about the services and nodes in the question, or all findings if it names nothing.
-pub fn select(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName>) -> Vec<Statement> {
+pub fn select(facts: &Facts, question: &Question, targets: &SortedSet<ServiceName>) -> Vec<Statement> {
     let mut selected: Vec<&HealthFinding> = Vec::new();
     for finding in facts.health.findings.iter().filter(|finding| is_symptomatic(finding)) {
         let is_target = finding.services.iter().any(|service| targets.contains(service));
@@ -36,7 +36,7 @@ pub fn select(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName
     }
 
     // The finding of a named service comes before those that only list it.
-    selected.sort_by_key(|finding| !is_primary(facts, question, finding));
+    selected.stable_sort_by_key(|finding| !is_primary(facts, question, finding));
     let mut statements: Vec<Statement> = selected.into_iter().map(|finding| describe_finding(facts, finding)).collect();
 
     // A stop or a past restart is no problem, but it can be the reason for the question.

@@ -1,8 +1,7 @@
 //! Parses a question: the services, nodes and domains that it names, allowing for variations in spelling, and the
 //! keywords that indicate the kind of problem. A question that names nothing applies to everything that is unhealthy.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::event::EventKind;
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::spec::Host;
@@ -19,16 +18,16 @@ const MISSPELLING_LENGTH_MIN: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Question {
-    pub services: BTreeSet<ServiceName>,
-    pub nodes: BTreeSet<NodeId>,
-    pub hosts: BTreeSet<String>,
-    pub topics: BTreeSet<Topic>,
+    pub services: SortedSet<ServiceName>,
+    pub nodes: SortedSet<NodeId>,
+    pub hosts: SortedSet<String>,
+    pub topics: SortedSet<Topic>,
     /// HTTP statuses that clients get.
-    pub statuses: BTreeSet<u16>,
+    pub statuses: SortedSet<u16>,
     /// Names in the question that match nothing.
-    pub unknown_names: BTreeSet<String>,
+    pub unknown_names: SortedSet<String>,
     /// Domains in the question that no service serves.
-    pub unknown_hosts: BTreeSet<String>,
+    pub unknown_hosts: SortedSet<String>,
     /// Set if the question is about past changes rather than a problem.
     pub history: Option<HistoryFilter>,
     pub intent: Intent,
@@ -365,7 +364,7 @@ impl Question {
     /// Handles domains that no service lists. A service may serve all hosts.
     fn match_catch_all_hosts(&mut self, words: &[&str], facts: &Facts) {
         let hosts = words.iter().filter_map(|word| word.split('/').next()).filter(|host| is_domain(host));
-        let hosts: BTreeSet<String> = hosts.map(str::to_owned).collect();
+        let hosts: SortedSet<String> = hosts.map(str::to_owned).collect();
         if hosts.is_empty() {
             return;
         }
@@ -421,7 +420,7 @@ impl Question {
     }
 
     /// The services that the answer is about.
-    pub fn targets(&self, facts: &Facts) -> BTreeSet<ServiceName> {
+    pub fn targets(&self, facts: &Facts) -> SortedSet<ServiceName> {
         if !self.services.is_empty() {
             return self.services.clone();
         }
@@ -507,7 +506,7 @@ fn may_be_name(word: &str) -> bool {
 
 /// The subjects of the question that are not common words. Most subjects are not names: "orders are not being
 /// processed".
-fn unknown_names(words: &[&str]) -> BTreeSet<String> {
+fn unknown_names(words: &[&str]) -> SortedSet<String> {
     const WORDS_MAX: usize = 3;
     if words.len() <= WORDS_MAX && words.iter().all(|word| word.len() >= 3 && may_be_name(word)) {
         return words.iter().map(|word| (*word).to_owned()).collect();
@@ -585,7 +584,7 @@ fn runs_any_image(service: &ServiceFacts, images: &[&str]) -> bool {
     images.iter().any(|image| service.status.source.contains(image))
 }
 
-fn runs_on_any_node(service: &ServiceFacts, nodes: &BTreeSet<NodeId>) -> bool {
+fn runs_on_any_node(service: &ServiceFacts, nodes: &SortedSet<NodeId>) -> bool {
     service.status.replicas.iter().any(|replica| nodes.contains(&replica.node))
 }
 

@@ -1,10 +1,10 @@
 //! The inputs and the result of a check.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
 use orca_cluster::view::View;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
@@ -20,15 +20,15 @@ use orca_model::time::Timestamp;
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     pub view: View<'a>,
-    pub waiting: &'a BTreeMap<ServiceName, Vec<WaitReason>>,
+    pub waiting: &'a SortedMap<ServiceName, Vec<WaitReason>>,
     pub scope: Scope<'a>,
     pub replication: Option<&'a ReplicationReport>,
     pub disk: &'a DiskProbe,
     /// The expiry time of each user-provided certificate; `None` if it cannot be read.
-    pub supplied_certificates: &'a BTreeMap<ServiceName, Option<Timestamp>>,
+    pub supplied_certificates: &'a SortedMap<ServiceName, Option<Timestamp>>,
     /// The recent lines of replicas, oldest first. Only those of the services in scope and their dependencies in the same
     /// project are read.
-    pub logs: &'a BTreeMap<ReplicaId, Arc<[TimedLine]>>,
+    pub logs: &'a SortedMap<ReplicaId, Arc<[TimedLine]>>,
 }
 
 /// A log line whose secrets are redacted.
@@ -72,7 +72,7 @@ impl<'a> Inputs<'a> {
     /// The services for which a node has counted requests or connections recently. Most have none in a large cluster.
     pub(super) fn services_with_symptoms(&self) -> Vec<(&'a ServiceName, &'a DeployedService)> {
         let nodes = self.symptoms().into_iter();
-        let names: BTreeSet<&ServiceName> = nodes.flat_map(|(_, symptoms)| symptoms.services.keys()).collect();
+        let names: SortedSet<&ServiceName> = nodes.flat_map(|(_, symptoms)| symptoms.services.keys()).collect();
 
         let state = self.view.state;
         let selected = names.into_iter().filter(|name| self.includes(name));
@@ -116,7 +116,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// The services that have a serving replica on a node.
-    pub(super) fn services_serving_on(&self, node: NodeId) -> BTreeSet<ServiceName> {
+    pub(super) fn services_serving_on(&self, node: NodeId) -> SortedSet<ServiceName> {
         let placements = self.view.state.placements.values();
         let serving = placements.filter(|placement| placement.node == node && placement.state == PlacementState::Serve);
         serving.map(|placement| placement.service.clone()).collect()

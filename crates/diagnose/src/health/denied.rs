@@ -1,7 +1,6 @@
 //! Calls to services of other projects that are not `internal`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::{Label, ServiceName};
@@ -17,7 +16,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("calls between projects", "no calls are denied repeatedly");
     check.unknown_reason = inputs.missing_measurements();
 
-    let mut denied: BTreeMap<(&Label, &ServiceName), (u64, BTreeSet<ServiceName>)> = BTreeMap::new();
+    let mut denied: SortedMap<(&Label, &ServiceName), (u64, SortedSet<ServiceName>)> = SortedMap::new();
     for (node, symptoms) in inputs.symptoms() {
         for (project, caller) in &symptoms.callers {
             for (target, count) in caller.denied.iter().filter(|(_, count)| count.last_minute > 0) {

@@ -1,8 +1,7 @@
 //! Finds the dependency whose outage explains the symptom of a service.
 
-use std::collections::BTreeSet;
-
 use orca_cluster::view::View;
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::health::HealthSeverity;
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::State;
@@ -41,9 +40,9 @@ pub(super) fn database(view: View<'_>, name: &ServiceName) -> Option<ServiceName
 }
 
 /// The services in `depends_on`, and those with a port that a variable names as a host.
-pub(super) fn configured(state: &State, name: &ServiceName) -> BTreeSet<ServiceName> {
-    let Some(spec) = state.services.get(name).map(|deployed| deployed.spec()) else { return BTreeSet::new() };
-    let mut dependencies: BTreeSet<ServiceName> =
+pub(super) fn configured(state: &State, name: &ServiceName) -> SortedSet<ServiceName> {
+    let Some(spec) = state.services.get(name).map(|deployed| deployed.spec()) else { return SortedSet::new() };
+    let mut dependencies: SortedSet<ServiceName> =
         spec.depends_on.iter().map(|label| ServiceName::new(name.project.clone(), label.clone())).collect();
 
     for template in spec.env.values() {
@@ -59,10 +58,10 @@ pub(super) fn configured(state: &State, name: &ServiceName) -> BTreeSet<ServiceN
 }
 
 /// The services that a peer in a log line can be. Drivers often print the address to which the name resolved.
-fn services_at(view: View<'_>, name: &ServiceName, peer: &Peer) -> BTreeSet<ServiceName> {
+fn services_at(view: View<'_>, name: &ServiceName, peer: &Peer) -> SortedSet<ServiceName> {
     let host = peer.host.as_deref().unwrap_or_default();
     if peer.is_own_container() {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
     if host.parse::<std::net::IpAddr>().is_err() {
         return resolve_host(view.state, name, host).filter(|other| other != name).into_iter().collect();

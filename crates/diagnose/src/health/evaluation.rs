@@ -1,8 +1,7 @@
 //! The result of the engine. The finding of each service replaces the findings that it was selected from, and is linked
 //! to the finding that causes it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
@@ -19,11 +18,11 @@ use super::{requests, services};
 pub struct Evaluation {
     pub health: Health,
     /// Healthy services are omitted.
-    pub services: BTreeMap<ServiceName, ServiceFinding>,
+    pub services: SortedMap<ServiceName, ServiceFinding>,
     /// The replicas whose recent lines belong in [`Inputs::logs`].
     pub log_sources: Vec<LogSource>,
     /// The code of each service's own problem.
-    pub own_codes: BTreeMap<ServiceName, Code>,
+    pub own_codes: SortedMap<ServiceName, Code>,
 }
 
 impl Evaluation {
@@ -31,22 +30,22 @@ impl Evaluation {
     pub(super) fn new(
         inputs: &Inputs<'_>,
         mut health: Health,
-        problems: &BTreeMap<ServiceName, OwnProblem>,
+        problems: &SortedMap<ServiceName, OwnProblem>,
         position: usize,
     ) -> Evaluation {
-        let mut affecting: BTreeMap<&ServiceName, Vec<&HealthFinding>> = BTreeMap::new();
+        let mut affecting: SortedMap<&ServiceName, Vec<&HealthFinding>> = SortedMap::new();
         for finding in &health.findings {
             finding.services.iter().for_each(|name| affecting.entry(name).or_default().push(finding));
         }
-        affecting.values_mut().for_each(|findings| findings.sort_by_key(|finding| finding.severity));
+        affecting.values_mut().for_each(|findings| findings.stable_sort_by_key(|finding| finding.severity));
 
         let mut ranking = Ranking::new(inputs);
         // A status has no logs, so its codes do not include the suspicions.
         let own_codes = problems.iter().map(|(name, problem)| (name.clone(), problem.status_code)).collect();
         let problems = &with_confirmed_suspicions(inputs, &mut ranking, problems.clone());
 
-        let mut ranked = BTreeMap::new();
-        for name in problems.keys().chain(affecting.keys().copied()).collect::<BTreeSet<_>>() {
+        let mut ranked = SortedMap::new();
+        for name in problems.keys().chain(affecting.keys().copied()).collect::<SortedSet<_>>() {
             let others = affecting.get(name).map_or(&[][..], Vec::as_slice);
             ranked.extend(ranking.rank(name, problems.get(name), others).map(|finding| (name.clone(), finding)));
         }
@@ -54,7 +53,7 @@ impl Evaluation {
         record_failed_checks(&mut health, problems, &ranked);
         replace_findings(inputs, &mut health, &ranked, position);
         link_effects(&mut health, &ranked);
-        health.findings.sort_by_key(|finding| (finding.severity, finding.caused_by.is_some()));
+        health.findings.stable_sort_by_key(|finding| (finding.severity, finding.caused_by.is_some()));
 
         Evaluation { health, services: ranked, log_sources: ranking.log_sources, own_codes }
     }
@@ -89,8 +88,8 @@ impl Evaluation {
 fn with_confirmed_suspicions(
     inputs: &Inputs<'_>,
     ranking: &mut Ranking<'_>,
-    mut problems: BTreeMap<ServiceName, OwnProblem>,
-) -> BTreeMap<ServiceName, OwnProblem> {
+    mut problems: SortedMap<ServiceName, OwnProblem>,
+) -> SortedMap<ServiceName, OwnProblem> {
     for (name, _) in inputs.services() {
         if let Some(problem) = ranking.confirmed_problem(name, problems.get(name)) {
             problems.insert(name.clone(), problem);
@@ -101,8 +100,8 @@ fn with_confirmed_suspicions(
 
 fn record_failed_checks(
     health: &mut Health,
-    problems: &BTreeMap<ServiceName, OwnProblem>,
-    ranked: &BTreeMap<ServiceName, ServiceFinding>,
+    problems: &SortedMap<ServiceName, OwnProblem>,
+    ranked: &SortedMap<ServiceName, ServiceFinding>,
 ) {
     for (name, problem) in problems.iter().filter(|(_, problem)| problem.impact.severity().is_some()) {
         let Some(finding) = ranked.get(name).filter(|finding| finding.severity.is_some()) else { continue };
@@ -120,7 +119,7 @@ fn record_failed_checks(
 fn replace_findings(
     inputs: &Inputs<'_>,
     health: &mut Health,
-    ranked: &BTreeMap<ServiceName, ServiceFinding>,
+    ranked: &SortedMap<ServiceName, ServiceFinding>,
     position: usize,
 ) {
     let mut added = Vec::new();
@@ -176,9 +175,9 @@ fn evidence_text(evidence: &Evidence) -> String {
 }
 
 /// Sets `caused_by`, so that one fault is notified once.
-fn link_effects(health: &mut Health, ranked: &BTreeMap<ServiceName, ServiceFinding>) {
+fn link_effects(health: &mut Health, ranked: &SortedMap<ServiceName, ServiceFinding>) {
     // A stopped service has no finding, so its first dependent in each project represents the fault.
-    let mut representatives = BTreeMap::new();
+    let mut representatives = SortedMap::new();
 
     for (name, finding) in ranked.iter().filter(|(_, finding)| finding.severity.is_some()) {
         let key = HealthFinding::service_key(name);

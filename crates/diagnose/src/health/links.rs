@@ -1,9 +1,9 @@
 //! Mesh links that fail between two running nodes, and the requests that fail because of them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_cluster::nat;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::NodeId;
@@ -23,7 +23,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     }
 
     let mut check = Check::new("mesh links", "every node reaches every other node");
-    let mut failing: BTreeMap<(NodeId, NodeId), Vec<(NodeId, &PeerLink)>> = BTreeMap::new();
+    let mut failing: SortedMap<(NodeId, NodeId), Vec<(NodeId, &PeerLink)>> = SortedMap::new();
     for &from in &workers {
         let node_report = view.inventory.node_report(from).filter(|_| inputs.is_reporting(from));
         for &to in workers.iter().filter(|to| **to != from) {
@@ -55,8 +55,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 /// One finding for both directions.
 fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> HealthFinding {
     let view = inputs.view;
-    let mut services = BTreeSet::new();
-    let mut ports = BTreeSet::new();
+    let mut services = SortedSet::new();
+    let mut ports = SortedSet::new();
     let mut evidence = Vec::new();
     let mut has_failures = false;
     for &(from, link) in links {
@@ -76,7 +76,7 @@ fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(N
         for service in inputs.services_serving_on(link.node).into_iter().filter(|service| inputs.includes(service)) {
             let placements = view.state.placements_of(&service);
             let serving = placements.filter(|(id, placement)| view.serving_report(*id, placement).is_some());
-            let nodes: BTreeSet<NodeId> = serving.map(|(_, placement)| placement.node).collect();
+            let nodes: SortedSet<NodeId> = serving.map(|(_, placement)| placement.node).collect();
             if !nodes.contains(&link.node) {
                 continue;
             }

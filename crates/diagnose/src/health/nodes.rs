@@ -1,9 +1,9 @@
 //! Nodes that do not report to the leader. A node that its peers still reach has lost only its link to the leader.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::view::View;
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::Node;
@@ -31,9 +31,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
     let view = inputs.view;
     let name = &node.name;
-    let with_volumes: BTreeSet<&ServiceName> = view.state.services_pinned_to(id).collect();
+    let with_volumes: SortedSet<&ServiceName> = view.state.services_pinned_to(id).collect();
     let placed = view.state.placements.values().filter(|placement| placement.node == id);
-    let services: BTreeSet<&ServiceName> =
+    let services: SortedSet<&ServiceName> =
         placed.map(|placement| &placement.service).chain(with_volumes.clone()).collect();
 
     let mut evidence = vec![match view.inventory.last_contact_at(id) {

@@ -1,10 +1,9 @@
 //! The address records of the names in `[public_dns]`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::public_dns::addresses::NodeAddresses;
 use orca_cluster::public_dns::report::list;
 use orca_cluster::serving::ServingStatus;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::spec::public_dns::{PublicDns, RecordType};
 use orca_model::state::State;
@@ -15,7 +14,7 @@ use super::check::{Check, Inputs, severity, warning};
 /// The names that fail with the same error.
 #[derive(Default)]
 struct Failure<'a> {
-    names: BTreeSet<&'a str>,
+    names: SortedSet<&'a str>,
     /// The records that send clients to a node that cannot serve.
     outdated: Vec<String>,
 }
@@ -26,7 +25,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let nodes = NodeAddresses::new(inputs.view, settings);
 
     let mut check = Check::new("public DNS", "the address records follow the nodes that can serve");
-    let mut failures: BTreeMap<&str, Failure<'_>> = BTreeMap::new();
+    let mut failures: SortedMap<&str, Failure<'_>> = SortedMap::new();
     for name in &settings.names {
         for record_type in settings.types.iter().copied() {
             let Some(records) = state.published_records(name, record_type) else {
@@ -71,7 +70,7 @@ fn unserved_finding(
     record_type: RecordType,
     records: &PublishedRecords,
 ) -> Option<HealthFinding> {
-    let addresses: BTreeSet<_> = records.addresses.keys().copied().collect();
+    let addresses: SortedSet<_> = records.addresses.keys().copied().collect();
     let may_serve = addresses.iter().any(|address| nodes.may_serve(*address));
     if addresses.is_empty() || may_serve || !nodes.serving(record_type).is_empty() {
         return None;

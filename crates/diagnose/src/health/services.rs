@@ -1,7 +1,6 @@
 //! The problem that [`why`](mod@crate::why) finds in each service, and its severity. Normal operation has none.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthSeverity;
 use orca_model::id::ServiceName;
@@ -42,10 +41,10 @@ impl Impact {
 }
 
 /// The check has no findings yet: the [ranking](super::ranking) turns the problems into findings.
-pub(super) fn check(inputs: &Inputs<'_>) -> (Check, BTreeMap<ServiceName, OwnProblem>) {
+pub(super) fn check(inputs: &Inputs<'_>) -> (Check, SortedMap<ServiceName, OwnProblem>) {
     let view = inputs.view;
     let mut check = Check::new(CHECK, "all replicas are ready");
-    let mut problems = BTreeMap::new();
+    let mut problems = SortedMap::new();
 
     for (name, _) in inputs.services() {
         if view.state.placements_of(name).any(|(_, placement)| view.inventory.last_report_at(placement.node).is_none())

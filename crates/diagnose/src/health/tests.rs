@@ -2,7 +2,6 @@
 
 mod standby;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use orca_config::toml::{self, SourceFile};
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::wal::{WalProblemKind, WalUpdate};
 use orca_model::backup::{BackupFailure, BackupUpdate};
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthSeverity};
@@ -64,27 +64,27 @@ fn count(count: u64) -> Count {
 /// `shop/db` runs on n2, and `blog/web` on n1.
 struct TestCluster {
     state: State,
-    reports: BTreeMap<NodeId, NodeReport>,
-    recent: BTreeMap<ServiceName, Window>,
+    reports: SortedMap<NodeId, NodeReport>,
+    recent: SortedMap<ServiceName, Window>,
     /// The seconds since the last report of n2.
     unreported_secs: u64,
     replication: ReplicationReport,
     disk: DiskProbe,
-    certificates: BTreeMap<ServiceName, Option<Timestamp>>,
-    logs: BTreeMap<ReplicaId, Arc<[TimedLine]>>,
+    certificates: SortedMap<ServiceName, Option<Timestamp>>,
+    logs: SortedMap<ReplicaId, Arc<[TimedLine]>>,
 }
 
 impl TestCluster {
     fn new() -> TestCluster {
         let mut cluster = TestCluster {
             state: State::default(),
-            reports: BTreeMap::new(),
-            recent: BTreeMap::new(),
+            reports: SortedMap::new(),
+            recent: SortedMap::new(),
             unreported_secs: 0,
             replication: ReplicationReport { leader: N1, term: 1, voters: 2, servers: Vec::new() },
             disk: DiskProbe::Responds,
-            certificates: BTreeMap::new(),
-            logs: BTreeMap::new(),
+            certificates: SortedMap::new(),
+            logs: SortedMap::new(),
         };
 
         for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
@@ -190,7 +190,7 @@ impl TestCluster {
         for (node, report) in &self.reports {
             inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
         }
-        let sent = BTreeMap::new();
+        let sent = SortedMap::new();
         let view = View {
             state: &self.state,
             inventory: &inventory,
@@ -201,7 +201,7 @@ impl TestCluster {
 
         let evaluation = evaluate(&Inputs {
             view,
-            waiting: &BTreeMap::new(),
+            waiting: &SortedMap::new(),
             scope,
             replication: Some(&self.replication),
             disk: &self.disk,
@@ -313,7 +313,7 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
 
     let mut inventory = Inventory::new(NOW);
     inventory.record(N2, cluster.reports[&N2].clone(), NOW);
-    let sent = BTreeMap::new();
+    let sent = SortedMap::new();
     let view = View {
         state: &cluster.state,
         inventory: &inventory,
@@ -321,8 +321,8 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
         recent_traffic: &cluster.recent,
         now: NOW,
     };
-    let status = crate::status::status(view, &BTreeMap::new());
-    assert_eq!(status.nodes[1].paths.peers, BTreeMap::from([("n1".to_owned(), path)]));
+    let status = crate::status::status(view, &SortedMap::new());
+    assert_eq!(status.nodes[1].paths.peers, SortedMap::from([("n1".to_owned(), path)]));
     assert!(status.nodes[1].facts.as_ref().unwrap().network.is_empty());
     assert_eq!(status.services[1].replicas[0].address, None, "port 0 is not an address to show");
 }

@@ -1,5 +1,6 @@
 //! Prepares a log line for matching and quoting, and rates how likely it is to state an error.
 
+use orca_model::collections::StableSort as _;
 use orca_model::report::excerpt::is_frame;
 
 /// The lowest [`error_score`] of a line that reports an error.
@@ -285,7 +286,7 @@ fn mask_values(mut line: String) -> String {
         values.chain(schemes.map(|(index, word)| (index + word.len(), false))).collect();
 
     // From the end, so that a replacement does not move the remaining offsets.
-    values.sort_unstable();
+    values.stable_sort();
     for (start, is_quoted) in values.into_iter().rev() {
         let end = line[start..].find(|c: char| ends_value(c, is_quoted)).map_or(line.len(), |length| start + length);
         if end > start {

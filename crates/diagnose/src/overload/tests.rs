@@ -52,8 +52,8 @@ fn overload(report: NodeReport, is_visible: impl Fn(&ServiceName) -> bool) -> Op
     let mut inventory = Inventory::new(NOW);
     inventory.record(NodeId(1), report, NOW);
 
-    let sent = BTreeMap::new();
-    let recent = BTreeMap::new();
+    let sent = SortedMap::new();
+    let recent = SortedMap::new();
     let view = View { state: &state, inventory: &inventory, sent_versions: &sent, recent_traffic: &recent, now: NOW };
     node_overload(view, NodeId(1), is_visible)
 }

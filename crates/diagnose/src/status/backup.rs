@@ -1,9 +1,8 @@
 //! The status of a volume's backups.
 
-use std::collections::BTreeMap;
-
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Record, Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::ServiceName;
 use orca_model::spec::VolumeSource;
 use orca_model::state::backups::declared_name;
@@ -68,13 +67,13 @@ pub fn of_service(state: &State, name: &ServiceName, deployed: &DeployedService)
 /// Every volume that is backed up or has snapshots in the repository.
 pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
     let volumes = state.services.keys().flat_map(|name| state.backed_up_volumes(name));
-    let mut by_volume: BTreeMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
+    let mut by_volume: SortedMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
     for snapshot in snapshots {
         by_volume.entry(snapshot.volume.clone()).or_default().push(snapshot);
     }
 
     let statuses = by_volume.into_iter().map(|(volume, mut snapshots)| {
-        snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
+        snapshots.stable_sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
         snapshots.dedup_by(|snapshot, other| snapshot.id == other.id);
         VolumeBackups {
             backup: volume_backup(state, volume.clone()),
@@ -101,7 +100,7 @@ pub fn images(state: &State, is_visible: impl Fn(&ServiceName) -> bool) -> Vec<I
 /// The state backups of this cluster, followed by those of every other cluster in the repository.
 pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
     let name = state.backup_host();
-    let mut by_cluster: BTreeMap<String, Vec<StateBackup>> = BTreeMap::new();
+    let mut by_cluster: SortedMap<String, Vec<StateBackup>> = SortedMap::new();
     for backup in backups {
         by_cluster.entry(backup.cluster.clone()).or_default().push(backup);
     }
@@ -110,7 +109,7 @@ pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
     let others = by_cluster.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
     let all = [(name, state.backups.state.clone(), own_backups)].into_iter().chain(others);
     let statuses = all.map(|(cluster, record, mut backups)| {
-        backups.sort_by_key(|backup| std::cmp::Reverse(backup.at));
+        backups.stable_sort_by_key(|backup| std::cmp::Reverse(backup.at));
         backups.dedup_by_key(|backup| backup.at);
         StateBackups { cluster, record, backups }
     });

@@ -1,9 +1,8 @@
 //! The entries of `orca certs`: every HTTPS host and the issuer of its certificate.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::plan::certificate;
 use orca_model::certificate::wildcard_of;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Host, Service};
@@ -15,7 +14,7 @@ use orca_model::time::Timestamp;
 #[derive(Debug)]
 pub struct HttpsHosts<'a> {
     state: &'a State,
-    supplied: BTreeSet<&'a Host>,
+    supplied: SortedSet<&'a Host>,
 }
 
 impl<'a> HttpsHosts<'a> {
@@ -40,13 +39,13 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
     let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let supplied_hosts = HttpsHosts::new(state).supplied;
 
-    let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
+    let mut hosts: SortedMap<Host, Vec<ServiceName>> = SortedMap::new();
     for (name, deployed) in services.filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
         let subjects = deployed.spec().routes.iter().map(|route| match supplied_hosts.contains(&route.host) {
             true => route.host.clone(),
             false => certificate::subject(state, &name.project, &route.host),
         });
-        for host in subjects.collect::<BTreeSet<Host>>() {
+        for host in subjects.collect::<SortedSet<Host>>() {
             hosts.entry(host).or_default().push(name.clone());
         }
     }

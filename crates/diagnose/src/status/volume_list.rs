@@ -1,10 +1,9 @@
 //! The entries of `orca volume ls`.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::copy_selection::unrecorded_copies;
 use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
@@ -15,7 +14,7 @@ use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeId, Volum
 pub fn list(view: View<'_>) -> Vec<ListedVolume> {
     let state = view.state;
     let recorded = state.volumes.iter().map(|(name, record)| (name.clone(), listed_volume(state, name, record)));
-    let mut volumes: BTreeMap<VolumeName, ListedVolume> = recorded.collect();
+    let mut volumes: SortedMap<VolumeName, ListedVolume> = recorded.collect();
 
     for address in unrecorded_copies(view) {
         let volume = volumes.entry(address.volume.clone()).or_insert_with(|| volume_without_record(state, &address));

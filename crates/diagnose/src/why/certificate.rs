@@ -7,6 +7,7 @@ use orca_cluster::nat;
 use orca_cluster::plan::certificate::{reachability, subject};
 use orca_cluster::view::View;
 use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertificate, Problem};
+use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{Label, NodeId};
 use orca_model::spec::Settings;
@@ -176,7 +177,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
             // The router of a node behind NAT may forward no port to it.
             let nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead && !node.witness);
             let mut nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
-            nodes.sort_by_key(|node| nat::translated_address(view, *node).is_some());
+            nodes.stable_sort_by_key(|node| nat::translated_address(view, *node).is_some());
             let nodes: Vec<String> = nodes.into_iter().take(3).map(|node| describe_node(view, node)).collect();
             format!("create an A or AAAA record for {host} with the public address of {}; {retry}", nodes.join(" or "))
         }

@@ -1,8 +1,7 @@
 //! Explains why no node has GPUs for a replica.
 
-use std::collections::BTreeMap;
-
 use orca_cluster::view::View;
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::NodeId;
 use orca_model::report::waiting::NodeRejection;
@@ -12,7 +11,7 @@ use orca_model::resource::GpuRequest;
 pub(super) fn diagnose_shortage(
     view: View<'_>,
     request: GpuRequest,
-    refused: &BTreeMap<NodeId, NodeRejection>,
+    refused: &SortedMap<NodeId, NodeRejection>,
 ) -> Diagnosis {
     let is_in_use =
         refused.values().any(|reason| matches!(reason, NodeRejection::Gpu(shortage) if shortage.is_in_use()));

@@ -4,9 +4,8 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::view::View;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
 use orca_model::report::excerpt::is_frame;
@@ -228,10 +227,10 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
 
 /// The indexes of the lines that can affect [`decisive_line_of`]: the latest occurrences of each error, warning or success,
 /// and the line after them.
-pub fn relevant_lines(lines: &[&str]) -> BTreeSet<usize> {
+pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
     // The number of occurrences of each message that are still wanted.
-    let mut wanted: BTreeMap<String, usize> = BTreeMap::new();
-    let mut relevant = BTreeSet::new();
+    let mut wanted: SortedMap<String, usize> = SortedMap::new();
+    let mut relevant = SortedSet::new();
     let mut last_harmless = None;
     let (mut errors, mut minor_messages) = (0, 0);
     let optional = optional_exceptions(lines);
@@ -269,8 +268,8 @@ pub fn relevant_lines(lines: &[&str]) -> BTreeSet<usize> {
 }
 
 /// The failed connections and the fields of errors in the stack traces of messages about optional work, such as telemetry.
-fn optional_exceptions(lines: &[&str]) -> BTreeSet<usize> {
-    let mut exceptions = BTreeSet::new();
+fn optional_exceptions(lines: &[&str]) -> SortedSet<usize> {
+    let mut exceptions = SortedSet::new();
     let mut header: Option<&str> = None;
 
     for (index, text) in lines.iter().copied().enumerate() {

@@ -17,6 +17,7 @@ mod tally;
 mod tests;
 
 use orca_cluster::view::View;
+use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::health::HealthSeverity;
 use orca_model::human::count;
 use orca_model::id::{ReplicaId, ServiceName};
@@ -66,7 +67,7 @@ pub fn symptoms(view: View<'_>, name: &ServiceName) -> Vec<Symptom> {
     }
     symptoms.extend(error_lines::judge(&service));
 
-    symptoms.sort_by_key(|symptom| (symptom.severity, symptom.kind));
+    symptoms.stable_sort_by_key(|symptom| (symptom.severity, symptom.kind));
     symptoms
 }
 

@@ -1,6 +1,5 @@
 //! Tests of every user-visible diagnosis text.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use expect_test::{Expect, expect};
 use orca_cluster::inventory::{Inventory, SUSPECT_AFTER};
 use orca_cluster::view::View;
 use orca_config::toml::{SourceFile, project};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Diagnosis;
 use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
@@ -43,7 +43,7 @@ pub(super) struct World {
     /// The other nodes that have reported.
     idle_nodes: Vec<NodeId>,
     /// The traffic of the last minute.
-    recent: BTreeMap<ServiceName, Window>,
+    recent: SortedMap<ServiceName, Window>,
     waiting: Vec<WaitReason>,
     /// The desired state last sent to the node.
     sent: DesiredStateVersion,
@@ -61,7 +61,7 @@ impl World {
             state: State::default(),
             node_report: NodeReport::default(),
             idle_nodes: Vec::new(),
-            recent: BTreeMap::new(),
+            recent: SortedMap::new(),
             waiting: vec![],
             sent: DesiredStateVersion::default(),
             wall_time: NOW,
@@ -95,7 +95,7 @@ impl World {
             spec,
             template: revision,
             digest: None,
-            built_on: BTreeSet::new(),
+            built_on: SortedSet::new(),
             local_image: None,
             pull: false,
             at: NOW,
@@ -159,7 +159,7 @@ impl World {
             inventory.record(*node, NodeReport::default(), NOW);
         }
         inventory.record_clock(self.wall_time, NOW);
-        let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
+        let sent = SortedMap::from([(N1, (self.sent, Generation::default()))]);
         inspect(View {
             state: &self.state,
             inventory: &inventory,
@@ -1127,7 +1127,7 @@ fn a_route_uses_https_if_another_service_supplies_the_certificate() {
     let mut world = World::new("domain = 'shop.test'\nroutes = ['/api/*']");
     let api_status = |world: &World| {
         world
-            .with_view(|view| crate::status::status_of(view, &BTreeMap::new(), |service| *service == name("api")))
+            .with_view(|view| crate::status::status_of(view, &SortedMap::new(), |service| *service == name("api")))
             .services
             .remove(0)
     };
@@ -1143,8 +1143,8 @@ fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
     let status = |now| {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, world.node_report.clone(), NOW);
-        let sent = BTreeMap::new();
-        let recent = BTreeMap::new();
+        let sent = SortedMap::new();
+        let recent = SortedMap::new();
         let view =
             View { state: &world.state, inventory: &inventory, sent_versions: &sent, recent_traffic: &recent, now };
         let status = crate::status::service(view, &name("api"), &world.state.services[&name("api")], &[]);
@@ -1169,7 +1169,7 @@ fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
     let mut world = World::new("");
     let refused = RefusedMemory { count: 12, last: world.node_report.at };
     let memory = |service: &str| {
-        let refused = BTreeMap::from([(name(service), refused)]);
+        let refused = SortedMap::from([(name(service), refused)]);
         Some(ModuleMemoryUse { total: Memory(96 << 20), used: Memory(90 << 20), refused })
     };
 
@@ -1573,7 +1573,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     "#]]
     .assert_eq(&format!("{}\n{}\n", failure.cause, evidence_text(&failure)));
 
-    let none = world.with_view(|view| placement_failure(view, Some(&BTreeMap::new())));
+    let none = world.with_view(|view| placement_failure(view, Some(&SortedMap::new())));
     expect!["there is no node it could run on"].assert_eq(&none.cause);
 }
 
@@ -1744,7 +1744,7 @@ fn the_later_of_an_exit_and_a_rollback_is_reported() {
 #[test]
 fn clients_over_a_port_limit_are_reported_while_recent() {
     let mut world = World::new("expose = [\"5432/tcp\"]\nrate_limit = { packets_per_second = 100 }\n");
-    let drops = BTreeMap::from([(DropReason::OverPacketLimit, 1234)]);
+    let drops = SortedMap::from([(DropReason::OverPacketLimit, 1234)]);
     let traffic = PortTraffic { drops, last_limited_at: Some(NOW), ..PortTraffic::default() };
     world.node_report.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
     world.node_report.at = Timestamp(NOW.0 + 59_000);

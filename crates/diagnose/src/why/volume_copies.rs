@@ -3,6 +3,7 @@
 use orca_cluster::copy_selection::{alternative_copies, use_command};
 use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
+use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
 use orca_model::state::{DeployedService, State};
@@ -76,7 +77,7 @@ pub(crate) fn diagnose_conflict(view: View<'_>, volume: &VolumeName, record: &Vo
         let copy = CopyAddress { volume: volume.clone(), node: conflict.node, location: conflict.location.clone() };
         choices.push((copy, conflict.label.generation));
     }
-    choices.sort_by_key(|(_, generation)| std::cmp::Reverse(*generation));
+    choices.stable_sort_by_key(|(_, generation)| std::cmp::Reverse(*generation));
     if has_data && !history.has_conflict_at(record.node, &record.location) {
         choices.push((current, record.generation));
     }

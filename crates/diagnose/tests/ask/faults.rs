@@ -1,9 +1,8 @@
 //! Forty realistic cluster faults, each with a typical question and the expected first cause. They were written
 //! independently of the rules that diagnose them.
 
-use std::collections::BTreeMap;
-
 use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertificate, Problem};
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::id::NodeId;
 use orca_model::report::port_traffic::{DropReason, PortTraffic};
@@ -689,7 +688,7 @@ pub const FAULTS: &[Fault] = &[
                         expose = [\"25565/tcp\"]\nrate_limit = { packets_per_second = 100 }\n";
             let mut world = single_node(text, "games/minecraft", Behavior::Healthy);
             let limited = Some(Timestamp(world.now.0 + 4_000));
-            let drops = BTreeMap::from([(DropReason::OverPacketLimit, 90_210)]);
+            let drops = SortedMap::from([(DropReason::OverPacketLimit, 90_210)]);
             let traffic = PortTraffic { drops, last_limited_at: limited, ..PortTraffic::default() };
             world.node_report_mut(NodeId(1)).facts.ports.insert("25565/tcp".to_owned().try_into().unwrap(), traffic);
             world.advance_secs(5);

@@ -8,11 +8,11 @@ mod others;
 mod reported;
 mod world;
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use faults::Fault;
 use orca_diagnose::ask::{Question, ask};
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::AskResult;
 
 /// The names of the entries of `faults::FAULTS` whose first cause is known to be wrong.
@@ -70,7 +70,7 @@ fn reported_misdiagnoses_stay_fixed() {
 /// Prints the result for each fault, and requires that exactly the faults in `known_misses` have a wrong first cause.
 fn check_first_causes(faults: &[Fault], known_misses: &[&str]) {
     let mut table = String::new();
-    let mut misses = BTreeSet::new();
+    let mut misses = SortedSet::new();
     for fault in faults {
         let result = ask(&(fault.build)().facts(), fault.question);
         let first = result.causes.first();
@@ -95,5 +95,5 @@ fn check_first_causes(faults: &[Fault], known_misses: &[&str]) {
     }
 
     eprintln!("{table}{} of {} right", faults.len() - misses.len(), faults.len());
-    assert_eq!(misses, known_misses.iter().copied().collect::<BTreeSet<_>>(), "\n{table}");
+    assert_eq!(misses, known_misses.iter().copied().collect::<SortedSet<_>>(), "\n{table}");
 }

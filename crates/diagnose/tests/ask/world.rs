@@ -1,7 +1,6 @@
 //! A simulated cluster with faults. Commands change the state, the leader's state machine plans, and nodes report on
 //! their replicas, so events, rollout records, waiting reasons and diagnoses match those of a real cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use orca_config::toml::{SourceFile, render};
 use orca_diagnose::ask::Facts;
 use orca_diagnose::health::{self, DiskProbe, Evaluation, Inputs, Scope, TimedLine, condense};
 use orca_diagnose::why::explain_failure;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
@@ -55,14 +55,14 @@ pub struct World {
     index: u64,
     pub now: Timestamp,
     /// Each behavior with the first revision to which it applies.
-    behaviors: BTreeMap<ServiceName, Vec<(Revision, Behavior)>>,
+    behaviors: SortedMap<ServiceName, Vec<(Revision, Behavior)>>,
     /// Requests and errors per second, with the first revision to which they apply.
-    load: BTreeMap<ServiceName, Vec<(Revision, u64, u64)>>,
-    traffic: BTreeMap<ServiceName, ServiceTraffic>,
-    unreachable: BTreeSet<NodeId>,
+    load: SortedMap<ServiceName, Vec<(Revision, u64, u64)>>,
+    traffic: SortedMap<ServiceName, ServiceTraffic>,
+    unreachable: SortedSet<NodeId>,
     /// The base of each node's reports, to which replicas and traffic are added.
-    observed: BTreeMap<NodeId, NodeReport>,
-    lines: BTreeMap<ReplicaId, Vec<TimedLine>>,
+    observed: SortedMap<NodeId, NodeReport>,
+    lines: SortedMap<ReplicaId, Vec<TimedLine>>,
 }
 
 pub fn service(name: &str) -> ServiceName {
@@ -99,12 +99,12 @@ impl World {
             leader,
             index: 0,
             now: START,
-            behaviors: BTreeMap::new(),
-            load: BTreeMap::new(),
-            traffic: BTreeMap::new(),
-            unreachable: BTreeSet::new(),
-            observed: BTreeMap::new(),
-            lines: BTreeMap::new(),
+            behaviors: SortedMap::new(),
+            load: SortedMap::new(),
+            traffic: SortedMap::new(),
+            unreachable: SortedSet::new(),
+            observed: SortedMap::new(),
+            lines: SortedMap::new(),
         };
 
         for name in nodes {
@@ -325,7 +325,7 @@ impl World {
             start_period_ms: None,
             is_probe_unconfirmed: false,
             postgres: None,
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
         };
 
         let is_one_off = match placement.state {
@@ -384,7 +384,7 @@ impl World {
             scope,
             replication: None,
             disk: &DiskProbe::Responds,
-            supplied_certificates: &BTreeMap::new(),
+            supplied_certificates: &SortedMap::new(),
             logs: &logs,
         })
     }

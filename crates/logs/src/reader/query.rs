@@ -1,9 +1,9 @@
 //! What a reader selects.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 
@@ -14,7 +14,7 @@ use crate::record::{Period, Record, Source};
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     /// An empty set selects all replicas.
-    pub replicas: BTreeSet<ReplicaId>,
+    pub replicas: SortedSet<ReplicaId>,
     /// The first time that is included.
     pub since: Option<Timestamp>,
     /// The first time that is excluded.
@@ -28,7 +28,7 @@ pub struct Query {
     pub after: usize,
     /// Earlier lines are read only from `current` replicas, because they can belong to a former project with this name.
     pub history_start: Option<Timestamp>,
-    pub current: BTreeSet<ReplicaId>,
+    pub current: SortedSet<ReplicaId>,
 }
 
 /// Selects lines by their text.

@@ -1,6 +1,11 @@
 //! Finds the parts of a log that a reader has not read yet. Plain blocks are opened immediately, so their compression does
 //! not affect the reader.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "a log can have tens of thousands of blocks, which are listed in random order"
+)]
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;

@@ -2,9 +2,10 @@
 //! lines themselves are streamed afterwards like any others.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::io;
 
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::time::Timestamp;
 
 use super::query::Query;
@@ -30,14 +31,14 @@ pub struct TailSearch {
     /// The newest matches so far, at most `count`.
     matches: BinaryHeap<Reverse<Position>>,
     /// The parts with a match or a loss.
-    needed: BTreeSet<BlockId>,
+    needed: SortedSet<BlockId>,
 }
 
 impl TailSearch {
     pub fn new(parts: Vec<Part>, count: usize) -> TailSearch {
         let mut remaining: Vec<usize> = (0..parts.len()).filter(|_| count > 0).collect();
-        remaining.sort_by_key(|index| parts[*index].last());
-        TailSearch { parts, remaining, count, matches: BinaryHeap::new(), needed: BTreeSet::new() }
+        remaining.stable_sort_by_key(|index| parts[*index].last());
+        TailSearch { parts, remaining, count, matches: BinaryHeap::new(), needed: SortedSet::new() }
     }
 
     /// Searches one part. Returns `false` if no remaining part can have one of the last matches.
@@ -84,7 +85,7 @@ impl TailSearch {
         let TailSearch { mut parts, matches, mut needed, .. } = self;
         if query.has_context() {
             // The context of a replica starts in the block before its first match, and continues through all later ones.
-            let matching: BTreeSet<BlockId> = matches.iter().map(|Reverse(position)| position.block).collect();
+            let matching: SortedSet<BlockId> = matches.iter().map(|Reverse(position)| position.block).collect();
             for (index, part) in parts.iter().enumerate() {
                 let next = parts.get(index + 1).map(|next| next.id).filter(|next| next.origin == part.id.origin);
                 let next = next.unwrap_or(part.id);

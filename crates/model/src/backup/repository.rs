@@ -1,11 +1,11 @@
 //! The findings of a check or repair of a backup repository, and the request to apply its retention policy.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::{SHORT_ID_LENGTH, VolumeName};
+use crate::collections::SortedSet;
 use crate::id::Label;
 use crate::spec::backup::RetentionPolicy;
 use crate::time::Timestamp;
@@ -83,10 +83,10 @@ pub struct RetentionRequest {
     /// The cluster's name. Backups of other clusters are not deleted.
     pub host: String,
     /// The previews that exist. It is absent if they are unknown; the backups of removed previews are then kept.
-    pub previews: Option<BTreeSet<Label>>,
+    pub previews: Option<SortedSet<Label>>,
     /// The content IDs of the local images that the cluster needs. If it is absent, all images are kept.
     #[serde(default)]
-    pub images: Option<BTreeSet<String>>,
+    pub images: Option<SortedSet<String>>,
     /// The time of the request, from which ages are measured.
     pub now: Timestamp,
 }

@@ -4,18 +4,17 @@
 //! One volume name can refer to different data over time. A snapshot's *lineage* distinguishes them: the volume's *identity*,
 //! which changes when the volume is created again, and its *generation*, which counts the times that its data was replaced.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{Snapshot, VolumeName, incarnation};
+use crate::collections::{SortedMap, SortedSet};
 use crate::time::Timestamp;
 
 /// Which snapshots a restore or a test restore needs.
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotQuery<'a> {
     /// The volumes of the service.
-    pub volumes: &'a BTreeSet<VolumeName>,
+    pub volumes: &'a SortedSet<VolumeName>,
     /// The subset of `volumes` that has no data on the target node, and so must be restored.
-    pub required: &'a BTreeSet<VolumeName>,
+    pub required: &'a SortedSet<VolumeName>,
     /// A prefix of the ID of any snapshot in the set. The default is the newest set.
     pub id: Option<&'a str>,
     /// The cluster's [restic host name](incarnation).
@@ -56,11 +55,11 @@ fn set_size(snapshot: &Snapshot) -> Option<usize> {
 }
 
 /// The volumes in each set.
-struct Sets<'a>(BTreeMap<SetKey<'a>, BTreeSet<&'a VolumeName>>);
+struct Sets<'a>(SortedMap<SetKey<'a>, SortedSet<&'a VolumeName>>);
 
 impl<'a> Sets<'a> {
     fn from_snapshots(snapshots: &'a [Snapshot]) -> Sets<'a> {
-        let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut sets = SortedMap::<_, SortedSet<_>>::new();
         for snapshot in snapshots {
             sets.entry(set_key(snapshot)).or_default().insert(&snapshot.volume);
         }
@@ -72,7 +71,7 @@ impl<'a> Sets<'a> {
         set_size(snapshot).is_none_or(|size| self.0[&set_key(snapshot)].len() >= size)
     }
 
-    fn has_all(&self, snapshot: &'a Snapshot, volumes: &BTreeSet<VolumeName>) -> bool {
+    fn has_all(&self, snapshot: &'a Snapshot, volumes: &SortedSet<VolumeName>) -> bool {
         volumes.iter().all(|volume| self.0[&set_key(snapshot)].contains(volume))
     }
 }
@@ -155,7 +154,7 @@ fn host_preference(snapshot: &Snapshot, cluster: &str) -> u32 {
     incarnation::preference(snapshot.origin.as_ref().map_or(cluster, |origin| &origin.cluster), cluster)
 }
 
-fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
+fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &SortedSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
     let mut found = all.iter().filter(|snapshot| snapshot.id.starts_with(id));
     match (found.next(), found.next()) {
         (None, _) => Err(Unavailable::UnknownId(id.to_owned())),
@@ -171,15 +170,15 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>)
 ///
 /// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
 /// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
-pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
+pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
     let sets = Sets::from_snapshots(all);
-    let mut generations = BTreeMap::<_, Vec<&Snapshot>>::new();
+    let mut generations = SortedMap::<_, Vec<&Snapshot>>::new();
     for snapshot in all {
         let lineage = snapshot.origin.as_ref().and_then(|origin| origin.lineage);
         generations.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
     }
 
-    let mut protected_sets = BTreeSet::new();
+    let mut protected_sets = SortedSet::new();
     for snapshots in generations.values() {
         let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
         let good = snapshots.iter().max_by_key(|snapshot| {
@@ -238,7 +237,7 @@ mod tests {
         set.into_iter().map(|snapshot| Snapshot { consistency: CopyConsistency::InUse, ..snapshot }).collect()
     }
 
-    fn volume_names(letters: &str) -> BTreeSet<VolumeName> {
+    fn volume_names(letters: &str) -> SortedSet<VolumeName> {
         set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect()
     }
 

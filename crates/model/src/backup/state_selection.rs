@@ -1,9 +1,8 @@
 //! Selects the backup of the cluster state for a recovery, among those of several [incarnations](super::incarnation).
 
-use std::collections::BTreeMap;
-
 use super::incarnation::{cluster_name, is_recovery};
 use super::state::StateBackup;
+use crate::collections::{SortedMap, StableSort as _};
 use crate::time::Timestamp;
 
 /// Why a recovery cannot select a backup of the cluster state.
@@ -33,11 +32,11 @@ pub fn select_state(
     }
 
     let name = known_hosts.first().map_or("", |host| cluster_name(host));
-    let mut by_host = BTreeMap::<&str, Vec<&StateBackup>>::new();
+    let mut by_host = SortedMap::<&str, Vec<&StateBackup>>::new();
     for backup in backups.iter().filter(|backup| cluster_name(&backup.cluster) == name) {
         by_host.entry(&backup.cluster).or_default().push(backup);
     }
-    by_host.values_mut().for_each(|backups| backups.sort_by_key(|backup| backup.at));
+    by_host.values_mut().for_each(|backups| backups.stable_sort_by_key(|backup| backup.at));
 
     let known = known_hosts.iter().rev().find_map(|host| by_host.get(host.as_str())?.last().copied());
     let known_at = known.map_or(Timestamp(0), |backup| backup.at);
@@ -45,7 +44,7 @@ pub fn select_state(
 
     let mut later: Vec<Period<'_>> = by_host.values().filter_map(|backups| Period::of(backups)).collect();
     later.retain(|period| period.last.at > known_at);
-    later.sort_by_key(|period| period.first.at);
+    later.stable_sort_by_key(|period| period.first.at);
 
     let mut selected = known;
     for period in &later {

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{Snapshot, VolumeName};
+use crate::collections::StableSort as _;
 use crate::id::VolumeId;
 use crate::resource::Memory;
 use crate::time::Timestamp;
@@ -161,7 +162,7 @@ impl Period {
 /// The periods that these snapshots of one volume cover, oldest first.
 pub fn recoverable_periods<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> Vec<Period> {
     let mut periods = Vec::from_iter(snapshots.into_iter().filter_map(Snapshot::recoverable_period));
-    periods.sort();
+    periods.stable_sort();
 
     let mut merged = Vec::<Period>::new();
     for period in periods {

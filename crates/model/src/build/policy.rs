@@ -2,7 +2,7 @@
 //! downloads the URL of an `ADD`, so it can read the node's loopback services. A custom frontend can do the same, and
 //! can use the cache mounts of other projects.
 
-use std::collections::BTreeMap;
+use crate::collections::SortedMap;
 
 /// The size limit of a Dockerfile, which is checked in memory.
 pub const DOCKERFILE_BYTES_MAX: u64 = 1 << 20;
@@ -27,7 +27,7 @@ pub enum PolicyError {
 }
 
 /// Checks a Dockerfile and its build arguments. `may_reach_host` is true for a build that an admin requested.
-pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: bool) -> Result<(), PolicyError> {
+pub fn check(dockerfile: &str, args: &SortedMap<String, String>, may_reach_host: bool) -> Result<(), PolicyError> {
     if let Some(name) = args.keys().find(|name| is_reserved_argument(name)) {
         return Err(PolicyError::ReservedArgument(name.clone()));
     }

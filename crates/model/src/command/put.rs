@@ -2,13 +2,13 @@
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::image::{ResolvedImage, newest, resolve};
 use crate::certificate::UntrustedReason;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::project::ProjectRecord;
 use crate::secret::{SealedDataKey, SealedValue, SecretName};
@@ -20,7 +20,7 @@ use crate::state::{DeployedService, RolloutFailure, State};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutServices {
     pub project: Label,
-    pub services: BTreeMap<Label, Service>,
+    pub services: SortedMap<Label, Service>,
     /// Removes the project's services that are not in `services`.
     pub prune: bool,
     /// Replaces a running rollout. Otherwise, a running rollout causes a refusal.
@@ -37,16 +37,16 @@ pub struct PutServices {
     pub cancels_removal: bool,
     /// The images to which the names of these services resolve on each node, where relevant. A name that resolves to
     /// another image counts as a change.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub images: BTreeMap<NodeId, BTreeMap<String, LocalImage>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub images: SortedMap<NodeId, SortedMap<String, LocalImage>>,
     /// The nodes that have each image that is in no registry, because it was built or loaded on them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "built")]
-    pub built_images: BTreeMap<String, BTreeSet<NodeId>>,
+    pub built_images: SortedMap<String, SortedSet<NodeId>>,
     /// The images that new templates run, by name. From cluster version 2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "resolved")]
-    pub resolved_images: BTreeMap<String, ResolvedImage>,
+    pub resolved_images: SortedMap<String, ResolvedImage>,
     /// Allocates a virtual address to each service without one. Entries of earlier versions allocate none, even when
     /// they are replayed, because servers that start from different positions in the log must reach the same state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -66,7 +66,7 @@ pub struct PutSecrets {
     /// The key that seals the values, unless the project has it already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_key: Option<SealedDataKey>,
-    pub values: BTreeMap<SecretName, SealedValue>,
+    pub values: SortedMap<SecretName, SealedValue>,
 }
 
 impl PutServices {
@@ -80,9 +80,9 @@ impl PutServices {
             if_generation: None,
             settings: None,
             cancels_removal: true,
-            images: BTreeMap::new(),
-            built_images: BTreeMap::new(),
-            resolved_images: BTreeMap::new(),
+            images: SortedMap::new(),
+            built_images: SortedMap::new(),
+            resolved_images: SortedMap::new(),
             allocates_addresses: true,
             record: None,
             secrets: None,
@@ -91,7 +91,7 @@ impl PutServices {
 
     /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.
     pub fn record_built_images(&mut self) {
-        let mut by_name: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
+        let mut by_name: SortedMap<&String, (bool, SortedSet<NodeId>)> = SortedMap::new();
         for (node, images) in &self.images {
             for (name, image) in images {
                 let (has_digest, nodes) = by_name.entry(name).or_default();
@@ -108,7 +108,7 @@ impl PutServices {
     /// make every deploy a change.
     pub fn resolve_images(&mut self, state: &State) {
         self.resolved_images.clear();
-        let names: BTreeSet<String> = self.images.values().flat_map(BTreeMap::keys).cloned().collect();
+        let names: SortedSet<String> = self.images.values().flat_map(SortedMap::keys).cloned().collect();
         for name in names.into_iter().filter(|name| is_mutable_tag(name)) {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
             let Some(chosen) = newest(&copies).cloned() else { continue };
@@ -137,7 +137,7 @@ impl PutServices {
 
     /// The image names that may now resolve to another image than the running one: those that this deploy leaves
     /// unchanged.
-    pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
+    pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> SortedSet<&'a str> {
         let images = self.services.iter().filter_map(|(label, spec)| {
             let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
             pinned_image(deployed, spec).map(|(image, _)| image)
@@ -147,7 +147,7 @@ impl PutServices {
 
     /// Removes the entries of `images` that cause no change, so that the log entry stays small.
     pub fn retain_changed_images(&mut self, state: &State) {
-        let mut changed = BTreeSet::new();
+        let mut changed = SortedSet::new();
         for (label, spec) in &self.services {
             let name = ServiceName::new(self.project.clone(), label.clone());
             let Some(deployed) = state.services.get(&name) else { continue };
@@ -174,7 +174,7 @@ impl PutServices {
         spec: &Service,
     ) -> Option<(NodeId, String, &LocalImage)> {
         let (image, digest) = pinned_image(deployed, spec)?;
-        let placed: BTreeSet<NodeId> = state.placements_of(name).map(|(_, placement)| placement.node).collect();
+        let placed: SortedSet<NodeId> = state.placements_of(name).map(|(_, placement)| placement.node).collect();
         // A service without replicas may be placed on any node.
         let relevant = self.images.iter().filter(|(node, _)| placed.is_empty() || placed.contains(*node));
         let mut copies = relevant.filter_map(|(node, images)| Some((*node, images.get(image)?)));
@@ -196,38 +196,38 @@ pub fn pinned_image<'a>(deployed: &'a DeployedService, spec: &'a Service) -> Opt
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Outcome"))]
 pub struct PutOutcome {
-    pub services: BTreeMap<ServiceName, ServiceOutcome>,
+    pub services: SortedMap<ServiceName, ServiceOutcome>,
     /// The changes to the settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<String>,
     /// Services of the project that were omitted from the request and kept, because pruning was not requested.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
-    pub unlisted: BTreeSet<ServiceName>,
+    pub unlisted: SortedSet<ServiceName>,
     /// The host access that the new `[policy] allow_host` revokes, by service. Each entry lists the permissions that an
     /// existing service uses and that the new settings no longer allow. The service keeps running, but its next deploy
     /// is refused. Absent if nothing is revoked.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "taken_away")]
-    pub revoked_host_access: BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    pub revoked_host_access: SortedMap<ServiceName, SortedSet<Allowance>>,
     /// Hosts of changed services that will not have a trusted certificate.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub untrusted: BTreeMap<String, UntrustedReason>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub untrusted: SortedMap<String, UntrustedReason>,
     /// The node ports that the deploy opens, or whose target or clients it changes. Only present in a plan.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "openapi", schemars(with = "BTreeMap<String, Vec<String>>"))]
-    pub opened_ports: BTreeMap<ServiceName, Vec<ExposedPort>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "SortedMap<String, Vec<String>>"))]
+    pub opened_ports: SortedMap<ServiceName, Vec<ExposedPort>>,
     /// Services with too few eligible nodes, and the reason. Only present in a plan.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub unplaced: BTreeMap<ServiceName, RolloutFailure>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub unplaced: SortedMap<ServiceName, RolloutFailure>,
     /// The secrets whose passwords changed in the files, and that keep their stored values. Only present in a plan.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub changed_secrets: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub changed_secrets: SortedSet<String>,
     /// Unchanged services whose last update failed. The deploy withdraws that update, so it is no longer reported as a
     /// problem.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
-    pub withdrawn_updates: BTreeSet<ServiceName>,
+    pub withdrawn_updates: SortedSet<ServiceName>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -287,7 +287,7 @@ impl PutOutcome {
     /// the project's files list the other services.
     #[must_use]
     pub fn without_unlisted(self) -> PutOutcome {
-        PutOutcome { unlisted: BTreeSet::new(), ..self }
+        PutOutcome { unlisted: SortedSet::new(), ..self }
     }
 
     /// Whether the deploy must be applied, which it may even if no service and no setting changes.
@@ -312,9 +312,9 @@ pub struct PutPreview {
     /// All services of the preview. Any others that it has are removed.
     pub put: PutServices,
     /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<SecretName, SealedValue>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub secrets: SortedMap<SecretName, SealedValue>,
     /// Copies of the original's volumes. They become the preview's in the same entry, so that no replica starts without them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub volumes: BTreeMap<crate::backup::VolumeName, crate::volume::CopiedVolume>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub volumes: SortedMap<crate::backup::VolumeName, crate::volume::CopiedVolume>,
 }

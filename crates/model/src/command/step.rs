@@ -3,12 +3,11 @@
 //! A *receipt* is the record of a finished rollout. A *trial* is the period in which the error rate of a canary is
 //! measured. An *attempt* is one run of a job, a release command or a one-off command.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::autoscale::ReplicaLoad;
 use crate::backup::VolumeName;
+use crate::collections::SortedMap;
 use crate::floating_address::FloatingRecord;
 use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
@@ -179,7 +178,7 @@ pub enum Step {
     /// Sets the service's schedules, with the next due time of each new one.
     Schedule {
         service: ServiceName,
-        next: BTreeMap<String, Option<Timestamp>>,
+        next: SortedMap<String, Option<Timestamp>>,
     },
     /// The wall clock was set back. `next` is the first unhandled due time.
     #[serde(rename = "reset")]
@@ -292,7 +291,7 @@ pub enum Step {
     /// Records the labels that a node has reported. From cluster version 3.
     RecordNodeLabels {
         node: NodeId,
-        labels: BTreeMap<String, String>,
+        labels: SortedMap<String, String>,
     },
     /// Replaces the record of the floating address, and emits an event with this text. From cluster version 3.
     SetFloatingAddress {

@@ -3,11 +3,10 @@
 //! Services mount only the *current* copy of a volume. A *retained* copy is a former one that is kept until it expires
 //! or a user deletes it.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedMap;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
@@ -25,7 +24,7 @@ pub enum VolumeUpdate {
     /// refused.
     Switch {
         node: NodeId,
-        copies: BTreeMap<VolumeName, NewCopy>,
+        copies: SortedMap<VolumeName, NewCopy>,
         /// Recorded on the previous copies, which are retained unless they were missing.
         reason: RetainedReason,
         /// Wall-clock time at which the previous copies are deleted.
@@ -58,7 +57,7 @@ pub enum VolumeUpdate {
     BeginMove {
         id: u64,
         to: NodeId,
-        destinations: BTreeMap<VolumeName, Destination>,
+        destinations: SortedMap<VolumeName, Destination>,
     },
     /// Stops all services that use the volumes.
     StopForMove {

@@ -3,7 +3,6 @@
 //!
 //! A delta is valid only against the desired state that it names as its base.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DesiredReplica, DesiredState, LogDestinations};
 use crate::certificate::KeyName;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
 use crate::network::nat::NatPeer;
 use crate::network::overlay::Overlay;
@@ -45,7 +45,7 @@ pub struct DesiredStateDelta {
     /// All peers, if any has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "neighbours")]
-    pub mesh_peers: Option<BTreeMap<NodeId, SocketAddr>>,
+    pub mesh_peers: Option<SortedMap<NodeId, SocketAddr>>,
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
     pub nat_peers: MapDelta<NodeId, NatPeer>,
     /// Present if it has changed.
@@ -65,12 +65,12 @@ pub struct DesiredStateDelta {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Replacement<Arc<Ingress>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dead_nodes: Option<BTreeSet<NodeId>>,
+    pub dead_nodes: Option<SortedSet<NodeId>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "forwarding")]
     pub log_destinations: Option<LogDestinations>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub allow_outbound: Option<BTreeSet<IpNet>>,
+    pub allow_outbound: Option<SortedSet<IpNet>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<DesiredVolumes>,
 }
@@ -89,11 +89,11 @@ pub struct Replacement<T> {
 ))]
 pub struct MapDelta<K, V> {
     /// The added and changed entries.
-    #[serde(default = "BTreeMap::new", skip_serializing_if = "BTreeMap::is_empty")]
-    pub set: BTreeMap<K, V>,
+    #[serde(default = "SortedMap::new", skip_serializing_if = "SortedMap::is_empty")]
+    pub set: SortedMap<K, V>,
     /// The keys of the removed entries.
-    #[serde(rename = "gone", default = "BTreeSet::new", skip_serializing_if = "BTreeSet::is_empty")]
-    pub removed: BTreeSet<K>,
+    #[serde(rename = "gone", default = "SortedSet::new", skip_serializing_if = "SortedSet::is_empty")]
+    pub removed: SortedSet<K>,
 }
 
 impl DesiredStateDelta {
@@ -253,7 +253,7 @@ impl<T: PartialEq + Clone> Replacement<T> {
 
 impl<K, V> Default for MapDelta<K, V> {
     fn default() -> MapDelta<K, V> {
-        MapDelta { set: BTreeMap::new(), removed: BTreeSet::new() }
+        MapDelta { set: SortedMap::new(), removed: SortedSet::new() }
     }
 }
 
@@ -264,7 +264,7 @@ impl<K, V> MapDelta<K, V> {
 }
 
 impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
-    fn between(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> MapDelta<K, V> {
+    fn between(before: &SortedMap<K, V>, after: &SortedMap<K, V>) -> MapDelta<K, V> {
         let mut delta = MapDelta::default();
         if std::ptr::eq(before, after) {
             return delta;
@@ -284,7 +284,7 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
         delta
     }
 
-    fn apply_to(self, map: &mut BTreeMap<K, V>) {
+    fn apply_to(self, map: &mut SortedMap<K, V>) {
         map.extend(self.set);
         for key in self.removed {
             map.remove(&key);

@@ -1,11 +1,11 @@
 //! The container that checks a restored copy during a drill, which is a test restore of a backup.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedMap;
 use crate::desired::Container;
 use crate::resource::Resources;
 
@@ -19,5 +19,5 @@ pub struct Check {
     pub env: Vec<String>,
     pub resources: Resources,
     /// The restored volumes, by their path in the container.
-    pub mounts: BTreeMap<String, VolumeName>,
+    pub mounts: SortedMap<String, VolumeName>,
 }

@@ -1,9 +1,8 @@
 //! The destinations to which a node exports the logs of its replicas.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::NodeId;
 use crate::secret::SecretName;
 use crate::spec::Observability;
@@ -17,8 +16,8 @@ pub struct LogDestinations {
     /// The collector endpoints and their request headers.
     pub to: Observability,
     /// The secret that each name in `to` resolves to. Names that resolve to no secret are absent.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, SecretName>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub secrets: SortedMap<String, SecretName>,
 }
 
 impl LogDestinations {

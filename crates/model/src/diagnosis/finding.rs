@@ -1,8 +1,8 @@
 //! One result of `orca doctor`.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
+
+use crate::collections::SortedMap;
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,13 +15,13 @@ pub struct Finding {
     pub unknown: bool,
     pub message: String,
     pub fix: Option<String>,
-    pub details: BTreeMap<String, u64>,
+    pub details: SortedMap<String, u64>,
 }
 
 impl Finding {
     /// The check passed.
     pub fn passed(subject: impl Into<String>, message: impl Into<String>) -> Finding {
-        let details = BTreeMap::new();
+        let details = SortedMap::new();
         Finding { subject: subject.into(), ok: true, unknown: false, message: message.into(), fix: None, details }
     }
 

@@ -4,7 +4,6 @@
 //! nodes. The subnet of a project on a node is `BLOCK.INDEX.0/24`, so two addresses belong to one project exactly if their
 //! third octets are equal. Index 0 is the node itself. A container without such an address is reached through the mesh.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 
@@ -13,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::{Label, NodeId};
 
 /// The default `container_cidr`: 32 blocks.
@@ -62,9 +62,9 @@ pub struct Overlay {
     /// This node's block.
     pub block: Ipv4Net,
     /// The third octet of each project's addresses.
-    pub projects: BTreeMap<Label, u8>,
+    pub projects: SortedMap<Label, u8>,
     /// The other nodes that have a block.
-    pub peers: BTreeMap<NodeId, TunnelPeer>,
+    pub peers: SortedMap<NodeId, TunnelPeer>,
 }
 
 impl TunnelKind {
@@ -157,7 +157,7 @@ mod tests {
             range: CONTAINER_CIDR,
             block: "10.225.0.0/16".parse().unwrap(),
             projects: [(shop.clone(), 7)].into(),
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
         };
 
         assert_eq!(node_address(overlay.block), Ipv4Addr::new(10, 225, 0, 1));

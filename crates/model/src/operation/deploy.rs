@@ -1,12 +1,12 @@
 //! The record of a deploy. It is created in the log entry that changes the services, and gets its result when their
 //! rollouts and jobs have finished. It has no steps and no locks, so it never delays another operation.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::Operations;
+use crate::collections::{SortedMap, SortedSet};
 use crate::event::Actor;
 use crate::id::{Generation, Label, OperationId, Revision, ServiceName};
 use crate::time::Timestamp;
@@ -67,7 +67,7 @@ pub struct SourceCommit {
 /// The rollouts and job runs that decide the result of a deploy.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeployWork {
-    pub services: BTreeMap<ServiceName, ServiceChange>,
+    pub services: SortedMap<ServiceName, ServiceChange>,
     pub jobs: Vec<AwaitedJob>,
 }
 
@@ -125,8 +125,8 @@ impl Operations {
     }
 
     /// Deletes old finished deploys. The last deploy of each existing project is kept, because a rollback needs it.
-    pub fn forget_old_deploys(&mut self, projects: &BTreeSet<&Label>) {
-        let mut last_deploys = BTreeSet::new();
+    pub fn forget_old_deploys(&mut self, projects: &SortedSet<&Label>) {
+        let mut last_deploys = SortedSet::new();
         let mut expendable = Vec::new();
         for record in self.deploys.values().rev() {
             let project = &record.start.project;

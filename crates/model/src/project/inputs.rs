@@ -1,32 +1,32 @@
 //! The variables and secrets that a project takes from its files.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::secret::OpaqueBytes;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProjectInputs {
     /// The variables that `${NAME}` referred to.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub variables: BTreeMap<String, RecordedVariable>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub variables: SortedMap<String, RecordedVariable>,
     /// The variables of each `env_file`, by its path. A placeholder replaces each password.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub env_files: BTreeMap<String, BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub env_files: SortedMap<String, SortedMap<String, String>>,
     /// By secret name. The server computes these entries, and ignores those of a request.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, RecordedSecret>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub secrets: SortedMap<String, RecordedSecret>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceInputs {
     /// The name of each secret of the service, by the origin of its value.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub secret_names: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub secret_names: SortedMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct RecordedSecret {
 #[serde(default)]
 pub struct SecretInputs {
     /// By secret name.
-    pub values: BTreeMap<String, SecretInput>,
+    pub values: SortedMap<String, SecretInput>,
     pub update: SecretUpdate,
     /// Empties the secrets whose variables are no longer set.
     pub drops_missing: bool,

@@ -1,15 +1,15 @@
 //! The files and directories of a project that its services mount.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
+
+use crate::collections::{SortedMap, SortedSet};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceMounts {
     /// By the path in the container.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub targets: BTreeMap<String, MountRecord>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub targets: SortedMap<String, MountRecord>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -31,12 +31,12 @@ pub struct MountRecord {
     pub volume: Option<String>,
     /// For merged code: the uploaded paths that Git has no copy of, each with the ID of the working directory that sent
     /// it. The ID is empty if several did.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub untracked: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub untracked: SortedMap<String, String>,
     /// For code that was deployed without a record: the digests of its files before the first edit, in the form of
     /// [`Merge::replace`](crate::spec::merge::Merge::replace).
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub baseline: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub baseline: SortedSet<String>,
 }
 
 /// What a writable mount holds, which decides whether its edits are deployed.
@@ -67,6 +67,6 @@ pub struct MountFingerprint {
     /// Covers the files that every clone has.
     pub tracked: String,
     /// The paths that Git ignores, such as `dist`. Each digest is keyed with the content of the tracked files.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub ignored: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub ignored: SortedMap<String, String>,
 }

@@ -1,9 +1,8 @@
 //! The domains of a project, and the ports that it publishes.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::Label;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -40,7 +39,7 @@ pub struct ServicePorts {
     pub publishes_by_default: bool,
     /// The entries of `ports`, as `HOST:CONTAINER`, that such a service had and that stay closed until the user asks.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub withheld_ports: Option<BTreeSet<String>>,
+    pub withheld_ports: Option<SortedSet<String>>,
     /// Its exposed ports come from `ports`, so one that is unavailable stays closed and does not fail the deploy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_optional_ports: bool,
@@ -49,8 +48,8 @@ pub struct ServicePorts {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_host: Option<String>,
     /// The node ports that a browser can open.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub http_ports: BTreeSet<u16>,
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub https_ports: BTreeSet<u16>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub http_ports: SortedSet<u16>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub https_ports: SortedSet<u16>,
 }

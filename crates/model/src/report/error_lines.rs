@@ -3,12 +3,13 @@
 
 mod classify;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use self::classify::{LineKind, classify};
+use crate::collections::SortedMap;
 use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::report::traffic::is_zero;
 use crate::time::Timestamp;
@@ -79,17 +80,17 @@ pub struct ReplicaOutput<'a> {
 /// The current series of each replica that has one.
 #[derive(Debug, Default)]
 pub struct LineSeries {
-    pub errors: BTreeMap<ReplicaId, ErrorLines>,
+    pub errors: SortedMap<ReplicaId, ErrorLines>,
     /// The same with warnings counted as errors. A replica is omitted while its series has no warning.
-    pub warnings: BTreeMap<ReplicaId, ErrorLines>,
+    pub warnings: SortedMap<ReplicaId, ErrorLines>,
     /// The time of the last line, if it is an error or a warning and no longer recent.
-    pub idle_since: BTreeMap<ReplicaId, Timestamp>,
+    pub idle_since: SortedMap<ReplicaId, Timestamp>,
 }
 
 #[derive(Debug, Default)]
 pub struct ErrorLineHistory {
-    replicas: BTreeMap<ReplicaId, ReplicaHistory>,
-    revisions: BTreeMap<ServiceName, BTreeMap<Revision, RevisionHistory>>,
+    replicas: SortedMap<ReplicaId, ReplicaHistory>,
+    revisions: SortedMap<ServiceName, SortedMap<Revision, RevisionHistory>>,
 }
 
 #[derive(Debug)]
@@ -179,7 +180,7 @@ impl ErrorLineHistory {
     }
 
     /// The error lines of each running replica since its observation started. Replicas without any are omitted.
-    pub fn totals(&self) -> BTreeMap<ReplicaId, u64> {
+    pub fn totals(&self) -> SortedMap<ReplicaId, u64> {
         let totals = self.replicas.iter().map(|(id, replica)| (*id, replica.errors.errors_total));
         totals.filter(|(_, total)| *total > 0).collect()
     }
@@ -187,7 +188,7 @@ impl ErrorLineHistory {
     /// Returns the output of the previous revision.
     fn add_to_revision(&mut self, output: &ReplicaOutput<'_>, now: Timestamp) -> Option<RevisionLines> {
         if !self.revisions.contains_key(output.service) {
-            self.revisions.insert(output.service.clone(), BTreeMap::new());
+            self.revisions.insert(output.service.clone(), SortedMap::new());
         }
         let revisions = self.revisions.get_mut(output.service)?;
 

@@ -7,7 +7,7 @@
 //! Lines are stored in batches, which are sent or dropped whole. A batch keeps its text in one allocation, so allocator
 //! overhead does not distort the memory accounting.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::backoff::Backoff;
+use crate::collections::SortedMap;
 use crate::human::format_thousands;
 use crate::id::{ReplicaId, ServiceName};
 use crate::time::Timestamp;
@@ -64,7 +65,7 @@ pub struct Batch {
     first: u64,
     text: String,
     entries: Vec<Entry>,
-    services: BTreeMap<ReplicaId, ServiceName>,
+    services: SortedMap<ReplicaId, ServiceName>,
 }
 
 impl Batch {
@@ -203,13 +204,13 @@ pub struct Outbox {
     pending_loss: Option<Loss>,
     counts: Counts,
     /// The position of each replica up to which its lines are acknowledged or lost.
-    settled: BTreeMap<ReplicaId, ExportPosition>,
+    settled: SortedMap<ReplicaId, ExportPosition>,
 }
 
 impl Outbox {
     /// Holds at most `bytes_max`, but always keeps the batch being sent and the one being filled. `settled` and
     /// `pending_loss` are the final values of a previous outbox.
-    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, pending_loss: Option<Loss>) -> Outbox {
+    pub fn new(bytes_max: usize, settled: SortedMap<ReplicaId, ExportPosition>, pending_loss: Option<Loss>) -> Outbox {
         Outbox {
             bytes_max,
             full_batches: VecDeque::new(),
@@ -234,7 +235,7 @@ impl Outbox {
         self.bytes
     }
 
-    pub fn settled(&self) -> &BTreeMap<ReplicaId, ExportPosition> {
+    pub fn settled(&self) -> &SortedMap<ReplicaId, ExportPosition> {
         &self.settled
     }
 
@@ -398,11 +399,11 @@ pub struct ExportStatus {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
     use super::*;
+    use crate::collections::SortedSet;
 
     #[derive(Debug, Clone)]
     enum Step {
@@ -433,12 +434,12 @@ mod tests {
         fn every_line_is_acknowledged_or_lost_or_queued(steps in prop::collection::vec(step(), 0..300)) {
             const MAX: usize = 1 << 20;
             let service: ServiceName = "shop/web".parse().unwrap();
-            let mut outbox = Outbox::new(MAX, BTreeMap::new(), None);
+            let mut outbox = Outbox::new(MAX, SortedMap::new(), None);
             let mut now = Timestamp(1_000);
             let mut sent = None::<ExportBatch>;
             let mut reported_lost = 0;
-            let mut delivered = BTreeSet::new();
-            let mut positions: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+            let mut delivered = SortedSet::new();
+            let mut positions: SortedMap<ReplicaId, ExportPosition> = SortedMap::new();
 
             for step in steps {
                 match step {
@@ -508,7 +509,7 @@ mod tests {
     #[test]
     fn a_loss_is_reported_after_a_restart() {
         let loss = Loss { lines: 3, is_count_incomplete: false, from: Timestamp(1), until: Timestamp(2) };
-        let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
+        let mut outbox = Outbox::new(1 << 20, SortedMap::new(), Some(loss));
         assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
         assert_eq!(outbox.unreported_loss(), Some(loss), "it may not arrive");
         outbox.handle_result(ExportResult::Accepted { rejected: 0 }, Timestamp(5));
@@ -518,7 +519,7 @@ mod tests {
     #[test]
     fn retries_back_off_unless_the_collector_requests_a_delay() {
         let service: ServiceName = "shop/web".parse().unwrap();
-        let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), None);
+        let mut outbox = Outbox::new(1 << 20, SortedMap::new(), None);
         let line =
             Line { at: Timestamp(5), service: &service, replica: ReplicaId(1), stream: LogStream::Stderr, text: "a" };
         outbox.put(line, Timestamp(0));

@@ -7,10 +7,9 @@
 //!
 //! This module only does the accounting. The agent handles waiting and timeouts.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::ServiceName;
 use crate::resource::Memory;
 use crate::time::Timestamp;
@@ -51,8 +50,8 @@ pub struct ModuleMemory {
     used: u64,
     /// The memory that services use from the common pool, beyond their guaranteed shares.
     pool_used: u64,
-    shares: BTreeMap<ShareId, Share>,
-    names: BTreeMap<ServiceName, ShareId>,
+    shares: SortedMap<ShareId, Share>,
+    names: SortedMap<ServiceName, ShareId>,
     next: u64,
 }
 
@@ -72,8 +71,8 @@ pub struct ModuleMemoryUse {
     pub total: Memory,
     pub used: Memory,
     /// Requests and runs refused for lack of memory since the process started, by service.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub refused: BTreeMap<ServiceName, RefusedMemory>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub refused: SortedMap<ServiceName, RefusedMemory>,
 }
 
 /// The requests and runs of one service that were refused for lack of memory.
@@ -87,7 +86,14 @@ pub struct RefusedMemory {
 
 impl ModuleMemory {
     pub fn new(total: Memory) -> ModuleMemory {
-        ModuleMemory { total: total.0, used: 0, pool_used: 0, shares: BTreeMap::new(), names: BTreeMap::new(), next: 0 }
+        ModuleMemory {
+            total: total.0,
+            used: 0,
+            pool_used: 0,
+            shares: SortedMap::new(),
+            names: SortedMap::new(),
+            next: 0,
+        }
     }
 
     /// Registers a replica of this service, and returns the service's share.

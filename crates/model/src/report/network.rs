@@ -1,11 +1,11 @@
 //! A node's tunnel key, its host routes, and the path that its traffic takes to each peer and on each exposed port.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::collections::{SortedMap, SortedSet};
 use crate::floating_address::FloatingReport;
 use crate::id::{NodeId, ReplicaId};
 use crate::network::overlay::WireguardKey;
@@ -24,16 +24,16 @@ pub struct NetworkReport {
     /// The IPv4 routes of the host, without default routes and Orca's own; at most [`ROUTES_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<HostRoute>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub peers: BTreeMap<NodeId, PeerPath>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub peers: SortedMap<NodeId, PeerPath>,
     /// The addresses at which the node's tables list the pinned replicas of each peer.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub pinned_addresses: BTreeMap<NodeId, BTreeMap<ReplicaId, SocketAddr>>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<ExposedPort, PortPath>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub pinned_addresses: SortedMap<NodeId, SortedMap<ReplicaId, SocketAddr>>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub ports: SortedMap<ExposedPort, PortPath>,
     /// The ports that processes of the host listen on or recently did, without exposed ones; at most [`HOST_PORTS_MAX`].
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub host_ports: BTreeSet<ExposedPort>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub host_ports: SortedSet<ExposedPort>,
     /// Why the resolver returns the addresses of replicas instead of virtual addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "unstable_names")]

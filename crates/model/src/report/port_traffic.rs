@@ -4,17 +4,17 @@
 //!
 //! In a *handover*, a new Orca process takes over the sockets of the running one.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::spec::ExposedPort;
 use crate::time::Timestamp;
 
 /// The counters of each port. Ports that have had no client are omitted.
-pub type PortsTraffic = BTreeMap<ExposedPort, PortTraffic>;
+pub type PortsTraffic = SortedMap<ExposedPort, PortTraffic>;
 
 /// The counters of one exposed port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -30,8 +30,8 @@ pub struct PortTraffic {
     /// Connections that the Orca process forwarded since it started. The other counters exclude them.
     pub forwarded: u64,
     /// Packets that were dropped or delayed, by reason.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub drops: BTreeMap<DropReason, u64>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub drops: SortedMap<DropReason, u64>,
     /// When a client last exceeded a limit of the service, by the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "limited")]

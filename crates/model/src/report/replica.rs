@@ -3,7 +3,6 @@
 
 mod changes;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::changes::ReportDelta;
+use crate::collections::{SortedMap, SortedSet};
 use crate::gpu::Gpu;
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceName};
 use crate::network::xdp::DeviceHook;
@@ -157,7 +157,7 @@ impl ReplicaReport {
             ready_after_ms: None,
             start_period_ms: None,
             is_probe_unconfirmed: false,
-            runs: BTreeMap::new(),
+            runs: SortedMap::new(),
             postgres: None,
         }
     }
@@ -278,8 +278,8 @@ pub struct HostFacts {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shutting_down: bool,
     /// The labels that `placement.labels` matches.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub labels: SortedMap<String, String>,
     /// Why the node cannot store its desired state, and therefore starts no new replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]
@@ -303,12 +303,12 @@ pub struct HostFacts {
     /// The IDs of the replicas whose containers were created while the node's DNS server was unavailable. Such a
     /// container can resolve only the names of services on the same node, until it is replaced. Absent if there are
     /// none.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[serde(rename = "nearsighted")]
-    pub local_dns_replicas: BTreeSet<ReplicaId>,
+    pub local_dns_replicas: SortedSet<ReplicaId>,
     /// Exposed ports that the node could not open, with the reasons.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub closed_ports: BTreeMap<ExposedPort, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub closed_ports: SortedMap<ExposedPort, String>,
     /// How the node forwards traffic on its open exposed ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "exposes")]
@@ -317,7 +317,7 @@ pub struct HostFacts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hooks: Vec<DeviceHook>,
     /// The traffic on each exposed port.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub ports: PortsTraffic,
     /// The export status for each log collector.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -385,8 +385,8 @@ pub struct ReplicaReport {
     #[serde(rename = "on_trial")]
     pub is_probe_unconfirmed: bool,
     /// The scheduled runs assigned to the replica, by cron expression.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub runs: BTreeMap<String, RunReport>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub runs: SortedMap<String, RunReport>,
     /// Present for a PostgreSQL server that has a role, once its node has observed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<Box<PostgresReport>>,
@@ -783,7 +783,7 @@ mod tests {
         let before = NodeReport::default();
         let mut after = NodeReport::default();
 
-        after.facts.network.pinned_addresses.insert(NodeId(2), BTreeMap::new());
+        after.facts.network.pinned_addresses.insert(NodeId(2), SortedMap::new());
         assert!(!after.differs_for_planning(&before));
 
         after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });

@@ -10,7 +10,6 @@ mod path;
 mod path_history;
 mod sample;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::history::RequestHistory;
 pub use self::path::RequestPath;
 pub use self::sample::{RequestSample, SampleSource, SampledRequests};
+use crate::collections::SortedMap;
 use crate::id::{ReplicaId, Revision};
 use crate::report::traffic::{Histogram, is_zero};
 use crate::time::Timestamp;
@@ -37,12 +37,12 @@ const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceRequests {
-    pub replicas: BTreeMap<ReplicaId, RecentRequests>,
+    pub replicas: SortedMap<ReplicaId, RecentRequests>,
     /// Requests for which no replica accepted a connection.
     #[serde(skip_serializing_if = "is_zero")]
     pub unserved: RecentRequests,
     /// All requests of the most recently used templates.
-    pub totals: BTreeMap<Revision, RequestCounts>,
+    pub totals: SortedMap<Revision, RequestCounts>,
     /// The paths with the most problems.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<PathProblems>,

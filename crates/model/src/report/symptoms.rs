@@ -5,12 +5,12 @@
 
 mod window;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::window::{Observation, Observations, Window};
+use crate::collections::SortedMap;
 use crate::id::{Label, ReplicaId, ServiceName};
 use crate::report::error_lines::ErrorLines;
 use crate::report::host_network::HostNetwork;
@@ -26,32 +26,32 @@ pub struct Symptoms {
     /// The time that the counts cover: less than five minutes only after a start.
     pub observed_secs: u64,
     /// Services without recent traffic on this node are omitted.
-    pub services: BTreeMap<ServiceName, ServiceSymptoms>,
+    pub services: SortedMap<ServiceName, ServiceSymptoms>,
     /// The latest requests of each service. Consecutive reports share the entries that did not change.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub requests: CowMap<ServiceName, Arc<ServiceRequests>>,
     /// The running replicas that have logged errors recently.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub error_lines: BTreeMap<ReplicaId, ErrorLines>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub error_lines: SortedMap<ReplicaId, ErrorLines>,
     /// All error lines of the running replicas that have logged any. Older nodes do not count them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub error_line_totals: Option<BTreeMap<ReplicaId, u64>>,
+    pub error_line_totals: Option<SortedMap<ReplicaId, u64>>,
     /// Those that have logged warnings recently. These series count warnings as errors.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub warning_lines: BTreeMap<ReplicaId, ErrorLines>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub warning_lines: SortedMap<ReplicaId, ErrorLines>,
     /// Those that have logged nothing since an error or a warning, with its time.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub idle_since: BTreeMap<ReplicaId, Timestamp>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub idle_since: SortedMap<ReplicaId, Timestamp>,
     /// The recent part of [`Traffic::refused`](crate::report::traffic::Traffic::refused).
-    pub refused: BTreeMap<String, Count>,
+    pub refused: SortedMap<String, Count>,
     /// By calling project. Projects without such calls are omitted.
-    pub callers: BTreeMap<Label, CallerSymptoms>,
+    pub callers: SortedMap<Label, CallerSymptoms>,
     /// The latest query from each project's network. A project that is absent was not checked.
-    pub resolver: BTreeMap<Label, ResolverCheck>,
+    pub resolver: SortedMap<Label, ResolverCheck>,
     /// Queries that were forwarded to the host's resolvers. Empty if there were none, which proves nothing.
-    pub upstream_dns: BTreeMap<UpstreamResult, Count>,
+    pub upstream_dns: SortedMap<UpstreamResult, Count>,
     /// Running containers. A replica that is absent was not measured.
-    pub replicas: BTreeMap<ReplicaId, ReplicaSymptoms>,
+    pub replicas: SortedMap<ReplicaId, ReplicaSymptoms>,
     pub certificate: Option<NodeCertificate>,
     pub host_network: HostNetwork,
     /// The node's wall clock minus its monotonic clock, which [`NodeReport::at`](crate::report::replica::NodeReport::at) uses.
@@ -78,14 +78,14 @@ pub struct ServiceSymptoms {
     /// Requests that ended with a 5xx status or an equivalent gRPC status, or were interrupted.
     pub failures: Count,
     /// Requests to which the proxy responded with an error of its own.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub rejections: BTreeMap<Rejection, Count>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub rejections: SortedMap<Rejection, Count>,
     /// TCP connections to the service's name, except those that the kernel connects directly.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub by_name: BTreeMap<ConnectResult, Count>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub by_name: SortedMap<ConnectResult, Count>,
     /// TCP connections to the service's exposed ports.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub by_port: BTreeMap<ConnectResult, Count>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub by_port: SortedMap<ConnectResult, Count>,
 }
 
 /// Why the proxy responded to a service's request itself.
@@ -151,9 +151,9 @@ pub enum ConnectResult {
 #[serde(default)]
 pub struct CallerSymptoms {
     /// Queries for `service` or `service.project` that did not resolve. The names are users' text.
-    pub unknown_names: BTreeMap<String, Count>,
+    pub unknown_names: SortedMap<String, Count>,
     /// Queries, connections and module requests for services of other projects that are not `internal`.
-    pub denied: BTreeMap<ServiceName, Count>,
+    pub denied: SortedMap<ServiceName, Count>,
 }
 
 /// The result of a DNS query from a container's network namespace to the node's resolver.

@@ -5,12 +5,12 @@
 //! In a *handover*, a new Orca process takes over the sockets of the running one. A *template* is the revision from
 //! which replicas are created; later revisions that need no new replicas share it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::{NodeId, ReplicaId, Revision, ServiceName};
 use crate::shared::CowMap;
 use crate::time::Timestamp;
@@ -49,15 +49,15 @@ pub struct Traffic {
     /// Consecutive reports share the entries that did not change, and the map if none did.
     pub services: CowMap<ServiceName, Arc<ServiceTraffic>>,
     /// The requests in flight to each serving or draining replica. Idle replicas are omitted.
-    pub in_flight: BTreeMap<ReplicaId, InFlight>,
+    pub in_flight: SortedMap<ReplicaId, InFlight>,
     /// The responses of each replica that could not be forwarded, or only in part.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "faults")]
-    pub defects: BTreeMap<ReplicaId, ResponseDefects>,
+    pub defects: SortedMap<ReplicaId, ResponseDefects>,
     /// Requests that were refused before their service was known, or by a rule in the service's file. The key is the
     /// reason on the error page.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub refused: BTreeMap<String, u64>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub refused: SortedMap<String, u64>,
 }
 
 /// The defect in a response that was not forwarded, or only in part.
@@ -95,7 +95,7 @@ pub enum ResponseDefect {
 /// The recent invalid responses of one replica. The count is reset after a period without any.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ResponseDefects {
-    pub counts: BTreeMap<ResponseDefect, u64>,
+    pub counts: SortedMap<ResponseDefect, u64>,
     /// The time of the latest invalid response, by the reporting node's clock.
     pub last: Timestamp,
 }
@@ -104,7 +104,7 @@ pub struct ResponseDefects {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceTraffic {
     /// Requests whose last attempt went to a replica of this revision.
-    pub revisions: BTreeMap<Revision, Counters>,
+    pub revisions: SortedMap<Revision, Counters>,
     /// The sum for revisions that have been unused for so long that they are no longer counted separately.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retired: Counters,
@@ -137,9 +137,9 @@ pub struct Counters {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unserved: u64,
     /// Responses that were not forwarded, or only in part, by defect.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "faults")]
-    pub defects: BTreeMap<ResponseDefect, u64>,
+    pub defects: SortedMap<ResponseDefect, u64>,
 }
 
 pub(crate) fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
@@ -186,7 +186,7 @@ pub struct HandoverCounters {
 /// A snapshot of every proxy's counters for one service, as the baseline of a later difference.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct TrafficBaseline(pub BTreeMap<NodeId, ProxyCount>);
+pub struct TrafficBaseline(pub SortedMap<NodeId, ProxyCount>);
 
 /// The counters of one proxy since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -361,7 +361,7 @@ impl Counters {
     }
 }
 
-fn add_counts<K: Ord + Clone>(totals: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, u64>) {
+fn add_counts<K: Ord + Clone>(totals: &mut SortedMap<K, u64>, counts: &SortedMap<K, u64>) {
     for (key, count) in counts {
         let total = totals.entry(key.clone()).or_default();
         *total = total.saturating_add(*count);
@@ -503,7 +503,7 @@ mod tests {
             latency: saturated,
             latency_total_us: 1,
             unserved: 0,
-            defects: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
+            defects: SortedMap::from([(ResponseDefect::Late, u64::MAX)]),
         };
         counters.add(&counters.clone());
         assert_eq!((counters.requests, counters.interrupted, counters.latency.total()), (u64::MAX, 2, u64::MAX));
@@ -575,7 +575,7 @@ mod tests {
 
     #[test]
     fn a_predecessor_that_exits_without_a_final_report_leaves_a_gap() {
-        let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
+        let busy = SortedMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
         for (is_final, gaps) in [(true, 0), (false, 1)] {
             let traffic = Traffic { in_flight: busy.clone(), ..Traffic::default() };
             let mut predecessor = HandoverCounters { is_routing: true, is_final, traffic };

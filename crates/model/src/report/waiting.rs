@@ -1,10 +1,9 @@
 //! The reasons why a service is waiting. They are typed values that the CLI, the API and the tests share.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedMap;
 use crate::gpu::GpuShortage;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::replica::ReplicaError;
@@ -31,7 +30,7 @@ pub enum WaitReason {
     /// No node has capacity. Each node's reason is included.
     #[serde(rename = "for_room")]
     ForCapacity {
-        refused: BTreeMap<NodeId, NodeRejection>,
+        refused: SortedMap<NodeId, NodeRejection>,
     },
     /// A replica's node is unreachable, and its resources are not reassigned.
     ForNode {

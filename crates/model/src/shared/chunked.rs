@@ -5,13 +5,14 @@
 //! must not affect the result of a command.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::Map;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::collections::SortedMap;
 
 /// The maximum number of entries in a chunk. It is near the square root of the largest maps, which makes the list of
 /// chunks and one chunk equally cheap to copy.
@@ -362,17 +363,17 @@ impl<K: Serialize, V: Serialize> Serialize for ChunkedMap<K, V> {
 
 impl<'de, K: Deserialize<'de> + Ord + Clone, V: Deserialize<'de> + Clone> Deserialize<'de> for ChunkedMap<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ChunkedMap<K, V>, D::Error> {
-        Ok(BTreeMap::<K, V>::deserialize(deserializer)?.into_iter().collect())
+        Ok(SortedMap::<K, V>::deserialize(deserializer)?.into_iter().collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
     use super::*;
+    use crate::collections::SortedSet;
     use crate::shared::changed_keys;
 
     fn numbers(count: u32) -> ChunkedMap<u32, u32> {
@@ -387,7 +388,7 @@ mod tests {
             bounds in (0..500u32, 0..200u32),
         ) {
             let mut map = ChunkedMap::<u32, u32>::default();
-            let mut model = BTreeMap::<u32, u32>::new();
+            let mut model = SortedMap::<u32, u32>::new();
             for (first, count, operation) in changes {
                 let copy = map.clone();
                 let model_before = model.clone();
@@ -409,7 +410,7 @@ mod tests {
                 prop_assert_eq!(map.has_keys_of(&copy), model.keys().eq(model_before.keys()));
                 prop_assert_eq!(map == copy, model == model_before);
 
-                let keys: BTreeSet<&u32> = model.keys().chain(model_before.keys()).collect();
+                let keys: SortedSet<&u32> = model.keys().chain(model_before.keys()).collect();
                 let changed = keys.iter().copied().filter(|key| model.get(*key) != model_before.get(*key));
                 prop_assert_eq!(changed_keys(&model_before, &model), changed.collect::<Vec<_>>());
 

@@ -1,12 +1,12 @@
 //! `[ai]` in cluster.toml: an optional language model. Without it, `orca ask` and `orca generate` use built-in rules.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::Host;
 use super::template::Template;
+use crate::collections::SortedMap;
 
 /// The connection settings of a language model.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -19,8 +19,8 @@ pub struct Ai {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Template>,
     /// Additional headers for every request, such as the ID of a workspace.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub headers: BTreeMap<String, Template>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub headers: SortedMap<String, Template>,
     /// The configured value, if any; see [`Ai::timeout`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,

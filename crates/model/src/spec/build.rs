@@ -3,12 +3,12 @@
 //! The image of such a service is named after a fingerprint of its source. A change of the source is therefore an
 //! ordinary change of the image, and a stored revision needs no source code to run.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::repo::{Branch, Repo};
+use crate::collections::{SortedMap, SortedSet};
 
 /// The placeholder image name of a service with a build, from parsing until the deploy has determined the real name.
 pub const PLACEHOLDER_IMAGE: &str = "unbuilt.orca.invalid/image";
@@ -29,11 +29,11 @@ pub struct BuildSpec {
     /// The stage of a multi-stage Dockerfile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub args: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub args: SortedMap<String, String>,
     /// The name of an Orca secret for each BuildKit secret ID.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub secrets: SortedMap<String, String>,
     pub timeout: Duration,
 }
 
@@ -59,7 +59,7 @@ impl BuildSpec {
     }
 
     /// The names of the secrets that the build and its checkout need.
-    pub fn secret_names(&self) -> BTreeSet<&str> {
+    pub fn secret_names(&self) -> SortedSet<&str> {
         self.secrets.values().map(String::as_str).chain(self.credential()).collect()
     }
 }
@@ -72,8 +72,8 @@ impl Default for BuildSpec {
             dockerfile: None,
             dockerfile_inline: None,
             target: None,
-            args: BTreeMap::new(),
-            secrets: BTreeMap::new(),
+            args: SortedMap::new(),
+            secrets: SortedMap::new(),
             timeout: BuildSpec::TIMEOUT,
         }
     }

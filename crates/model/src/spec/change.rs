@@ -9,7 +9,6 @@ mod proxy;
 mod public_dns;
 mod settings;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use super::{
     Registry, Release, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Volume, VolumeSource,
 };
 use crate::autoscale::Autoscale;
+use crate::collections::{SortedMap, SortedSet};
 use crate::human::count;
 use crate::resource::{Memory, Resources};
 
@@ -92,10 +92,10 @@ impl Change {
         &mut self,
         effect: Effect,
         name: &str,
-        old: &BTreeMap<K, V>,
-        new: &BTreeMap<K, V>,
+        old: &SortedMap<K, V>,
+        new: &SortedMap<K, V>,
     ) {
-        for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        for key in old.keys().chain(new.keys()).collect::<SortedSet<_>>() {
             let verb = match (old.get(key), new.get(key)) {
                 (None, Some(_)) => "added",
                 (Some(_), None) => "removed",
@@ -106,7 +106,7 @@ impl Change {
         }
     }
 
-    fn compare_sets<T: Ord + Display>(&mut self, effect: Effect, name: &str, old: &BTreeSet<T>, new: &BTreeSet<T>) {
+    fn compare_sets<T: Ord + Display>(&mut self, effect: Effect, name: &str, old: &SortedSet<T>, new: &SortedSet<T>) {
         self.compare_maps(effect, name, &set_as_map(old), &set_as_map(new));
     }
 }
@@ -394,8 +394,8 @@ fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
 }
 
 /// The volumes without their `backup` key, which is compared separately because it replaces no replica.
-fn volumes_by_description(volumes: &[Volume]) -> BTreeMap<String, Volume> {
-    let by_path: BTreeMap<String, Volume> =
+fn volumes_by_description(volumes: &[Volume]) -> SortedMap<String, Volume> {
+    let by_path: SortedMap<String, Volume> =
         volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect();
     by_path.into_values().map(|volume| (volume_text(&volume), volume)).collect()
 }
@@ -515,11 +515,11 @@ fn or_none<T: Display>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
 }
 
-fn cron_expressions(schedules: &[Schedule]) -> BTreeSet<String> {
+fn cron_expressions(schedules: &[Schedule]) -> SortedSet<String> {
     schedules.iter().map(|schedule| schedule.cron.clone()).collect()
 }
 
 /// A map whose keys are the elements in their text form, which determines the order of the descriptions.
-fn set_as_map<T: Display>(set: &BTreeSet<T>) -> BTreeMap<String, ()> {
+fn set_as_map<T: Display>(set: &SortedSet<T>) -> SortedMap<String, ()> {
     set.iter().map(|element| (element.to_string(), ())).collect()
 }

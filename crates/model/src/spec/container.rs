@@ -1,7 +1,6 @@
 //! Container options other than the image and command. The keys have the same meaning as in Compose. Unset options take
 //! the default of the image or the engine.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -10,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::merge::Merge;
 use super::restart::RestartPolicy;
 use super::template::{Template, argument_secrets};
+use crate::collections::{SortedMap, SortedSet};
 use crate::resource::Memory;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,48 +28,48 @@ pub struct ContainerOptions {
     /// Whether the root file system is read-only. Volumes stay writable.
     pub read_only: bool,
     /// Directories in memory, each with its mount options: `size=64m,mode=1777`.
-    pub tmpfs: BTreeMap<String, String>,
+    pub tmpfs: SortedMap<String, String>,
     /// The size of `/dev/shm`.
     pub shm_size: Option<Memory>,
     /// Resource limits, by their names in `setrlimit(2)` in lower case and without `RLIMIT_`.
-    pub ulimits: BTreeMap<String, Ulimit>,
+    pub ulimits: SortedMap<String, Ulimit>,
     /// Names of `capabilities(7)` without `CAP_`, or `ALL`.
-    pub cap_add: BTreeSet<String>,
-    pub cap_drop: BTreeSet<String>,
+    pub cap_add: SortedSet<String>,
+    pub cap_drop: SortedSet<String>,
     /// Names that the container finds in its `/etc/hosts`, each with an address or [`HOST_GATEWAY`].
-    pub extra_hosts: BTreeMap<String, String>,
+    pub extra_hosts: SortedMap<String, String>,
     /// `internet = false`: the container can open connections only to services.
     #[serde(rename = "internet_blocked", skip_serializing_if = "std::ops::Not::not")]
     pub is_internet_blocked: bool,
     /// Labels for tools that inspect containers.
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     pub pull_policy: PullPolicy,
     pub log: LogLimits,
     pub files: Vec<File>,
     /// Paths of host mounts and image volumes that several containers may write to at the same time.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub shared_paths: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub shared_paths: SortedSet<String>,
     /// Paths of host mounts and image volumes whose content is not data.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub ephemeral_paths: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub ephemeral_paths: SortedSet<String>,
     /// Paths of host mounts whose directory the node creates if it is missing.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub create_paths: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub create_paths: SortedSet<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub merges: Vec<Merge>,
     /// Files that are stored in named volumes. Each is the [`CONTENT_FILE`](super::merge::CONTENT_FILE) of the volume
     /// at the given path.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub volume_files: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub volume_files: SortedMap<String, String>,
     /// Where the socket of the node's engine is mounted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub docker_socket: Option<String>,
     /// Host devices, in the syntax of [`Device`](super::device::Device).
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub devices: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub devices: SortedSet<String>,
     /// Kernel parameters of the container's namespaces.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub sysctls: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub sysctls: SortedMap<String, String>,
     #[serde(skip_serializing_if = "RestartPolicy::is_always")]
     pub restart: RestartPolicy,
     /// Whether the container runs in the host's PID namespace.

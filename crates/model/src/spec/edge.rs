@@ -2,13 +2,13 @@
 //! deploy replaces the replicas for another reason, the old ones keep their `protocol` and the settings in
 //! [`RevisionOverrides`](crate::route::RevisionOverrides).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, ServiceName};
 use crate::resource::Memory;
 
@@ -38,11 +38,11 @@ pub struct Edge {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub basic_auth: Vec<Template>,
     /// Allowed client addresses. If empty, all that are not denied are allowed.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow: BTreeSet<IpNet>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub allow: SortedSet<IpNet>,
     /// Denied client addresses. They take precedence over `allow`.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub deny: BTreeSet<IpNet>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub deny: SortedSet<IpNet>,
     /// The maximum size of a request body. Larger requests get 413.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_body: Option<Memory>,
@@ -59,8 +59,8 @@ pub struct Edge {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forward_auth: Option<Box<ForwardAuth>>,
     /// HTML that replaces the proxy's own pages, by status code or [`Edge::MAINTENANCE_PAGE`].
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub error_pages: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub error_pages: SortedMap<String, String>,
     /// The requests that go to another port than `port`. The first match applies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub port_routes: Vec<PortRoute>,
@@ -83,8 +83,8 @@ pub struct ForwardAuth {
     /// The target of the authorization request, with an optional query.
     pub path: String,
     /// The lowercase names of the headers that are copied from its response to the request.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub copy_headers: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub copy_headers: SortedSet<String>,
 }
 
 /// Sends some of a service's requests to another port of its replicas.
@@ -161,14 +161,14 @@ pub struct Headers {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeaderRules {
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub remove: BTreeSet<String>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub remove: SortedSet<String>,
     /// Replaces any existing value.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub set: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub set: SortedMap<String, String>,
     /// Applies only if the header is absent.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub add: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub add: SortedMap<String, String>,
 }
 
 /// The session affinity mode.

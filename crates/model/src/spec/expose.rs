@@ -1,7 +1,6 @@
 //! Node ports for protocols other than HTTP. Each port is open on every node and forwards to a ready replica on any
 //! node.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZero;
@@ -10,6 +9,8 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+
+use crate::collections::SortedSet;
 
 /// A port of the nodes: `5432/tcp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -31,8 +32,8 @@ pub struct Exposure {
     /// The port on which the replicas listen.
     pub to: NonZero<u16>,
     /// The client addresses that may connect. If empty, all may.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub from: BTreeSet<IpNet>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub from: SortedSet<IpNet>,
     /// Whether each connection starts with a PROXY v2 header that has the client's address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_protocol: bool,

@@ -1,11 +1,11 @@
 //! `[gitops]` in cluster.toml: the repository to poll, and the Git hosts that webhooks may use.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::repo::{Branch, Repo, Scheme};
+use crate::collections::SortedSet;
 use crate::secret::SecretName;
 
 /// The `[gitops]` settings. An absent table is equivalent to an empty one.
@@ -28,8 +28,8 @@ pub struct GitOps {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prune: bool,
     /// Hosts that may have a private address and use plain HTTP.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow_hosts: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub allow_hosts: SortedSet<String>,
 }
 
 impl GitOps {

@@ -1,11 +1,10 @@
 //! The domains and node ports that `[project.NAME]` in `cluster.toml` grants to a project. A grant lets the project's
 //! own tokens claim a name that they could not claim otherwise, and reserves it for the projects that have the grant.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use super::{ExposedPort, Host};
+use crate::collections::SortedSet;
 
 /// The maximum number of domains and ports in all grants. The settings are stored in one log entry.
 pub const GRANTED_NAMES_MAX: usize = 4096;
@@ -15,12 +14,12 @@ pub const GRANTED_NAMES_MAX: usize = 4096;
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Grant {
     /// Lowercase host names, and wildcards such as `*.example.com`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub domains: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub domains: SortedSet<String>,
     /// Node ports, such as `5432/tcp`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
-    pub ports: BTreeSet<ExposedPort>,
+    pub ports: SortedSet<ExposedPort>,
 }
 
 impl Grant {

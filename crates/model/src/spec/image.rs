@@ -1,10 +1,9 @@
 //! Validates image references, `[registry[:port]/]path[:tag][@sha256:…]`, against the grammar of the distribution
 //! specification. An invalid reference would otherwise fail later, on every node, with a less useful message.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::time::Timestamp;
 
 /// Maximum length of the name without tag and digest (distribution specification).
@@ -48,7 +47,7 @@ pub enum ImageAccess {
     Shared,
     /// The owners, spelled as in image names. Empty if Orca added the image without recording an owner: it is a copy from
     /// another node, or it arrived before cluster version 3.
-    Restricted(BTreeSet<String>),
+    Restricted(SortedSet<String>),
 }
 
 /// The paths at which an image stores data.

@@ -3,11 +3,10 @@
 //! Each version of the files is uploaded to a read-only volume of its own, which the specification mounts like any
 //! other. It is therefore placed, moved and backed up with the service, and a rollback returns to the earlier files.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use super::{Service, Volume, VolumeSource};
+use crate::collections::SortedSet;
 use crate::id::Label;
 
 /// The name of the only file in a volume that stands for one file.
@@ -34,12 +33,12 @@ pub struct Merge {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subpath: String,
     /// Paths relative to `from` that are not deleted if it lacks them.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub keep: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub keep: SortedSet<String>,
     /// Files that are replaced although no merge has written them. Each digest has the first [`VERSION_DIGITS`] of the
     /// SHA-256 of the path relative to `from`, a zero byte, and the SHA-256 of `f` (`x` if executable) and the content.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub replace: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub replace: SortedSet<String>,
 }
 
 impl Volume {

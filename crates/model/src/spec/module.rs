@@ -1,8 +1,8 @@
 //! The origin of a Wasm component and of the files that it can read. The servers store both by digest.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
+
+use crate::collections::SortedMap;
 
 /// The prefix of a `module` that is pulled from a registry.
 pub const REGISTRY_PREFIX: &str = "oci://";
@@ -20,8 +20,8 @@ pub struct Module {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub built_from: Option<String>,
     /// The local file or directory, relative to the service file, for each path in an instance. From cluster version 3.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub files: SortedMap<String, String>,
     /// The hexadecimal SHA-256 of the tar archive of `files`, once they have been read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_digest: Option<String>,

@@ -1,18 +1,18 @@
 //! `[[notify]]` in cluster.toml: webhook and e-mail receivers of event notifications.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
+use crate::collections::SortedSet;
 use crate::event::EventKind;
 
 /// A receiver and the events of which it is notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     pub to: Receiver,
-    pub events: BTreeSet<EventKind>,
+    pub events: SortedSet<EventKind>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub enum Receiver {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Email {
-    pub to: BTreeSet<String>,
+    pub to: SortedSet<String>,
     pub from: String,
     /// `smtp://host:port` or `smtps://host:port`.
     pub smtp: String,

@@ -1,10 +1,9 @@
 //! `[observability]` in cluster.toml: export destinations for service logs and cluster events.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
+use crate::collections::SortedMap;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observability {
@@ -15,8 +14,8 @@ pub struct Observability {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loki_endpoint: Option<String>,
     /// Headers for every request to either endpoint, such as a token or a tenant ID.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub headers: BTreeMap<String, Template>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub headers: SortedMap<String, Template>,
 }
 
 /// The protocol of a log collector.

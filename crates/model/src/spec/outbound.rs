@@ -1,12 +1,13 @@
 //! The addresses to which a module's `outbound` hosts may resolve: public ones, and those in `[policy] allow_outbound`.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
+use crate::collections::SortedSet;
+
 /// Whether a module may connect to this address of a listed host.
-pub fn is_permitted(allowed: &BTreeSet<IpNet>, address: IpAddr) -> bool {
+pub fn is_permitted(allowed: &SortedSet<IpNet>, address: IpAddr) -> bool {
     let address = address.to_canonical();
     is_public(address) || (!is_always_refused(address) && allowed.iter().any(|network| network.contains(&address)))
 }
@@ -73,7 +74,7 @@ mod tests {
             ("::/0", "::ffff:169.254.1.1", false),
             ("::/0", "fe80::1", false),
         ] {
-            let allowed = BTreeSet::from([network.parse().unwrap()]);
+            let allowed = SortedSet::from([network.parse().unwrap()]);
             assert_eq!(is_permitted(&allowed, address.parse().unwrap()), expected, "{network} {address}");
         }
     }

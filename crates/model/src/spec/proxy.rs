@@ -1,23 +1,24 @@
 //! The `[proxy]` table of `cluster.toml`: the load balancers in front of the nodes, and the timeouts for clients.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
+
 /// The settings of the HTTP proxy on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProxySettings {
     /// The peers whose `X-Forwarded-*` headers are accepted.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub trusted_proxies: BTreeSet<IpNet>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub trusted_proxies: SortedSet<IpNet>,
     /// The peers whose PROXY header is accepted. This is a separate list, because a TCP load balancer passes on the
     /// `X-Forwarded-*` headers that its clients write.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub proxy_protocol: BTreeSet<IpNet>,
+    #[serde(skip_serializing_if = "SortedSet::is_empty")]
+    pub proxy_protocol: SortedSet<IpNet>,
     /// The path at which a node reports, on every host, whether it should receive traffic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_path: Option<String>,

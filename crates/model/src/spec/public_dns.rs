@@ -1,24 +1,25 @@
 //! `[public_dns]` in cluster.toml: the names whose address records follow the nodes that can serve.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::{SortedMap, SortedSet};
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicDns {
     /// Host names and wildcards, in lower case. Each is in a zone of `[[acme.dns]]`.
-    pub names: BTreeSet<String>,
+    pub names: SortedSet<String>,
     /// Records of other types are never read or changed.
-    pub types: BTreeSet<RecordType>,
+    pub types: SortedSet<RecordType>,
     pub ttl_secs: u32,
     /// Whether a private address that a node reports may be published.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
     /// Addresses by node name, which replace the reported ones. An empty set excludes the node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub addresses: SortedMap<String, SortedSet<IpAddr>>,
 }
 
 /// The type of an address record.
@@ -37,11 +38,11 @@ impl PublicDns {
 impl Default for PublicDns {
     fn default() -> PublicDns {
         PublicDns {
-            names: BTreeSet::new(),
+            names: SortedSet::new(),
             types: RecordType::ALL.into(),
             ttl_secs: PublicDns::TTL_SECS,
             allow_private: false,
-            addresses: BTreeMap::new(),
+            addresses: SortedMap::new(),
         }
     }
 }

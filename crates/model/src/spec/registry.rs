@@ -2,11 +2,11 @@
 //!
 //! They are not part of a service's specification, so adding or changing them replaces no replica.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::Label;
 use crate::secret::SecretName;
 
@@ -39,7 +39,7 @@ pub enum RegistryLogin {
 #[serde(rename_all = "snake_case")]
 pub enum RegistryProjects {
     All,
-    Only(BTreeSet<Label>),
+    Only(SortedSet<Label>),
 }
 
 impl RegistryLogin {

@@ -1,7 +1,5 @@
 //! The cluster settings of `cluster.toml`, their defaults, and the queries on their host access policy.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +12,7 @@ use super::template::Template;
 use super::{
     Allowance, BackupSettings, HostAccessRequest, Notify, Observability, ProxySettings, Service, Update, acme,
 };
+use crate::collections::{SortedMap, SortedSet};
 use crate::floating_address::FloatingSettings;
 use crate::id::Label;
 use crate::network;
@@ -50,15 +49,15 @@ pub struct Settings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_dns: Option<Box<PublicDns>>,
     /// The host access that an `admin` may grant to a service.
-    pub allow_host: BTreeSet<Allowance>,
+    pub allow_host: SortedSet<Allowance>,
     /// Private networks in which modules may reach the hosts of their `outbound`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
-    pub allow_outbound: BTreeSet<IpNet>,
+    pub allow_outbound: SortedSet<IpNet>,
     /// The domains and node ports that are reserved for each project.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "openapi", schemars(with = "BTreeMap<String, Grant>"))]
-    pub grants: BTreeMap<Label, Grant>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "SortedMap<String, Grant>"))]
+    pub grants: SortedMap<Label, Grant>,
     /// The network for the virtual addresses of services, if it is not the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Option<String>"))]
@@ -79,11 +78,11 @@ pub struct Settings {
     pub connections_per_second: Option<u32>,
     /// Trusted proxies, the PROXY protocol, the health path and the timeouts of the HTTP proxy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<SortedMap<String, serde_json::Value>>"))]
     pub proxy: Option<Box<ProxySettings>>,
     /// The address that moves to a node that can serve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<SortedMap<String, serde_json::Value>>"))]
     pub floating_address: Option<Box<FloatingSettings>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
@@ -167,7 +166,7 @@ impl Settings {
     }
 
     /// The host access that a service has under these settings and would lose under `next`.
-    pub fn revoked_access(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
+    pub fn revoked_access(&self, next: &Settings, service: &Service) -> SortedSet<Allowance> {
         let lost = next.forbidden_access(service).into_iter().filter(|request| self.allows(*request));
         lost.map(Allowance::from).collect()
     }

@@ -5,7 +5,6 @@
 //!
 //! Files and the sum of all substituted secrets have limits too, because a node keeps them in memory.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::edge::Tls;
 use super::template::Template;
 use super::{SecretsAs, Service, Source};
+use crate::collections::SortedMap;
 
 /// Maximum bytes of one variable or argument, with its NUL (`MAX_ARG_STRLEN`).
 pub const STRING_BYTES_MAX: usize = 128 << 10;
@@ -137,7 +137,7 @@ pub fn find_expanded_excesses(service: &Service, secret_size: impl Fn(&str) -> u
 }
 
 fn too_long_for_process(
-    env: &BTreeMap<String, Template>,
+    env: &SortedMap<String, Template>,
     command: &[String],
     secrets_as: SecretsAs,
     secret_size: impl Fn(&str) -> usize,
@@ -174,22 +174,22 @@ pub fn first_too_long(strings: impl Iterator<Item = (OversizedPart, usize)>) -> 
 mod tests {
     use super::*;
 
-    fn env_with_value(text: String) -> BTreeMap<String, Template> {
-        BTreeMap::from([("BIG".to_owned(), text.parse::<Template>().unwrap())])
+    fn env_with_value(text: String) -> SortedMap<String, Template> {
+        SortedMap::from([("BIG".to_owned(), text.parse::<Template>().unwrap())])
     }
 
-    fn env_with_secret(padding: usize) -> BTreeMap<String, Template> {
+    fn env_with_secret(padding: usize) -> SortedMap<String, Template> {
         env_with_value(format!("${{secrets.A}}{}", "x".repeat(padding)))
     }
 
     /// Checks an environment in which each secret has 1,000 bytes.
-    fn check_env(env: &BTreeMap<String, Template>, secrets_as: SecretsAs) -> Option<TooLong> {
+    fn check_env(env: &SortedMap<String, Template>, secrets_as: SecretsAs) -> Option<TooLong> {
         too_long_for_process(env, &[], secrets_as, |_| 1_000)
     }
 
     /// Checks arguments in which each secret has 70,000 bytes.
     fn check_arguments(arguments: &[String]) -> Option<TooLong> {
-        too_long_for_process(&BTreeMap::new(), arguments, SecretsAs::Env, |_| 70_000)
+        too_long_for_process(&SortedMap::new(), arguments, SecretsAs::Env, |_| 70_000)
     }
 
     fn text_of_length(bytes: usize) -> String {

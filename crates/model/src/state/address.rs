@@ -1,8 +1,7 @@
 //! The virtual addresses of services, stored as offsets into the [range](crate::network).
 
-use std::collections::BTreeSet;
-
 use super::State;
+use crate::collections::SortedSet;
 use crate::id::ServiceName;
 use crate::network::FIRST_SERVICE_OFFSET;
 
@@ -15,7 +14,7 @@ impl State {
             return;
         }
 
-        let taken: BTreeSet<u32> = self.services.values().filter_map(|deployed| deployed.address_index).collect();
+        let taken: SortedSet<u32> = self.services.values().filter_map(|deployed| deployed.address_index).collect();
         let mut free = (FIRST_SERVICE_OFFSET..).filter(|index| !taken.contains(index));
         for name in names {
             if let Some(deployed) = self.services.get_mut(&name) {

@@ -2,10 +2,10 @@
 //!
 //! A *drill* is a test restore of the newest backup.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::backup::{ScheduledOperation, VolumeName};
+use crate::collections::SortedSet;
 use crate::id::ServiceName;
 use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
@@ -50,11 +50,11 @@ impl State {
     }
 
     /// The volumes of a service that its file does not exclude from backups.
-    pub fn backed_up_volumes(&self, name: &ServiceName) -> BTreeSet<VolumeName> {
+    pub fn backed_up_volumes(&self, name: &ServiceName) -> SortedSet<VolumeName> {
         let deployed = self.services.get(name).filter(|deployed| !deployed.spec().has_backups_disabled());
-        let Some(deployed) = deployed else { return BTreeSet::new() };
+        let Some(deployed) = deployed else { return SortedSet::new() };
         let declared = deployed.spec().volumes.iter().filter(|volume| volume.is_backed_up());
-        let declared: BTreeSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
+        let declared: SortedSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
         self.volumes_of(name)
             .into_iter()
             .chain(self.read_only_volumes(name))

@@ -4,9 +4,8 @@
 //! A revision has *settled* once its rollout has succeeded. A *template* is the revision from which replicas are
 //! created; later revisions that need no new replicas share it.
 
-use std::collections::BTreeMap;
-
 use super::{DeployedService, RevisionRecord, State};
+use crate::collections::SortedMap;
 use crate::id::{Label, Revision, ServiceName};
 
 /// A revision of a dependency that has not settled.
@@ -25,7 +24,7 @@ impl State {
         &self,
         name: &ServiceName,
         is_listed: impl Fn(&ServiceName) -> bool,
-    ) -> BTreeMap<Label, Revision> {
+    ) -> SortedMap<Label, Revision> {
         let updated = self.services[name].spec().depends_on.iter().filter_map(|label| {
             let dependency_name = ServiceName::new(name.project.clone(), label.clone());
             let dependency = self

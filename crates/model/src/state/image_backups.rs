@@ -1,8 +1,7 @@
 //! The local images that backups include: those of the revisions that run, and of the one that a rollback returns to.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::backup::BackupFailure;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Revision, ServiceName};
 use crate::spec::Source;
 use crate::state::{DeployedService, State};
@@ -14,15 +13,15 @@ pub struct BackedUpImage {
     /// The content ID.
     pub content: String,
     pub name: String,
-    pub services: BTreeSet<ServiceName>,
+    pub services: SortedSet<ServiceName>,
     /// Whether a target revision has it. Otherwise only a rollback needs it.
     pub is_current: bool,
 }
 
 impl State {
     /// The images of one service, or of all, by content ID.
-    pub fn backed_up_images(&self, only: Option<&ServiceName>) -> BTreeMap<String, BackedUpImage> {
-        let mut images = BTreeMap::new();
+    pub fn backed_up_images(&self, only: Option<&ServiceName>) -> SortedMap<String, BackedUpImage> {
+        let mut images = SortedMap::new();
         let is_disabled = self.settings.backup.as_ref().is_some_and(|settings| settings.skips_images);
         if self.version < ClusterVersion::V3 || is_disabled {
             return images;
@@ -42,7 +41,7 @@ impl State {
                 let image = images.entry(local.content.clone()).or_insert_with(|| BackedUpImage {
                     content: local.content.clone(),
                     name: name.clone(),
-                    services: BTreeSet::new(),
+                    services: SortedSet::new(),
                     is_current: false,
                 });
                 image.services.insert(service.clone());
@@ -65,7 +64,7 @@ impl State {
     }
 
     /// The revisions that have replicas or may get some: the target, the settled one and the target of a rollback.
-    pub(super) fn revisions_in_use(&self, name: &ServiceName, deployed: &DeployedService) -> BTreeSet<Revision> {
+    pub(super) fn revisions_in_use(&self, name: &ServiceName, deployed: &DeployedService) -> SortedSet<Revision> {
         let placed = self.placements_of(name).map(|(_, placement)| placement.revision);
         placed.chain([deployed.target]).chain(deployed.settled).chain(deployed.previous_revision()).collect()
     }

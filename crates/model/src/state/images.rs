@@ -3,11 +3,11 @@
 //! A tag on a node does not show who set it, and a pull can move it. The record of a push does both: it identifies the
 //! image that an admin gave the name. It is kept while a revision runs that image.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::Label;
 use crate::image_access::canonical_name;
 use crate::state::{RevisionRecord, State};
@@ -45,7 +45,7 @@ impl State {
     }
 
     /// The digests and content IDs in the revisions of a project and of its previews.
-    pub fn image_digests_of(&self, project: &Label) -> BTreeSet<String> {
+    pub fn image_digests_of(&self, project: &Label) -> SortedSet<String> {
         let services = self.services.iter().filter(|(name, _)| self.owner(&name.project) == project);
         let records = services.flat_map(|(_, deployed)| deployed.revisions.values());
         records.filter_map(RevisionRecord::image_digest).map(str::to_owned).collect()
@@ -54,7 +54,7 @@ impl State {
 
 impl PushedImage {
     /// `needed` has the content IDs of the images that revisions run.
-    pub fn is_expired(&self, needed: &BTreeSet<String>, now: Timestamp) -> bool {
+    pub fn is_expired(&self, needed: &SortedSet<String>, now: Timestamp) -> bool {
         !needed.contains(&self.content) && now.since(self.at) >= UNUSED_IMAGE_AGE_MIN
     }
 }

@@ -3,8 +3,7 @@
 //! The *settled* revision of a service is the newest one whose rollout succeeded. A *template* is the revision from
 //! which replicas are created; later revisions that need no new replicas share it.
 
-use std::collections::BTreeSet;
-
+use crate::collections::SortedSet;
 use crate::id::NodeId;
 use crate::spec::Source;
 use crate::state::{NodeRole, RevisionRecord, State};
@@ -59,19 +58,19 @@ impl State {
     }
 
     /// The images of current revisions that no registry has.
-    pub fn local_images(&self) -> BTreeSet<String> {
+    pub fn local_images(&self) -> SortedSet<String> {
         self.local_images_where(|_| true)
     }
 
     /// Those of the [local images](State::local_images) of which no backup is recorded.
-    pub fn local_images_without_backup(&self) -> BTreeSet<String> {
+    pub fn local_images_without_backup(&self) -> SortedSet<String> {
         self.local_images_where(|record| {
             let backups = record.local_image.as_ref().and_then(|local| self.backups.images.get(&local.content));
             backups.is_none_or(|backups| backups.last.is_none())
         })
     }
 
-    fn local_images_where(&self, matches: impl Fn(&RevisionRecord) -> bool) -> BTreeSet<String> {
+    fn local_images_where(&self, matches: impl Fn(&RevisionRecord) -> bool) -> SortedSet<String> {
         let records = self.services.values().map(|deployed| deployed.target_record()).filter(|record| matches(record));
         let images = records.filter_map(|record| match &record.spec.source {
             Source::Image(image) if record.has_local_image() => Some(image.clone()),
@@ -82,8 +81,8 @@ impl State {
 
     /// The digests, content IDs and names of the images that a cleanup keeps: those of the current revisions and of their
     /// rollback targets. An image without a registry cannot be pulled again, so it is kept as long as its revision.
-    pub fn needed_images(&self) -> BTreeSet<String> {
-        let mut needed = BTreeSet::new();
+    pub fn needed_images(&self) -> SortedSet<String> {
+        let mut needed = SortedSet::new();
         for (name, deployed) in &self.services {
             let revisions = self.revisions_in_use(name, deployed);
             for (revision, record) in &deployed.revisions {
@@ -107,7 +106,7 @@ impl State {
         for name in names {
             let Some(deployed) = self.services.get_mut(&name) else { continue };
             let local = deployed.revisions.values().filter(|record| record.has_local_image());
-            let templates: BTreeSet<_> = local.map(|record| record.template).collect();
+            let templates: SortedSet<_> = local.map(|record| record.template).collect();
             for record in deployed.revisions.values_mut().filter(|record| templates.contains(&record.template)) {
                 record.built_on.clear();
                 if record.local_image.is_none() {

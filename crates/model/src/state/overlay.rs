@@ -3,12 +3,11 @@
 //! Containers and their Docker networks outlive an allocation, so a value is not given to another owner soon: blocks and
 //! indexes are allocated round-robin, and a node's blocks in earlier ranges stay reserved for it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, NodeId};
 use crate::network::overlay::{BLOCK_PREFIX, Overlay, TunnelPeer, WireguardKey};
 use crate::version::ClusterVersion;
@@ -20,15 +19,15 @@ const VNI_DIGITS: usize = 6;
 #[serde(default)]
 pub struct OverlayState {
     /// The current block of each node that has one.
-    pub blocks: BTreeMap<NodeId, Ipv4Net>,
+    pub blocks: SortedMap<NodeId, Ipv4Net>,
     /// The blocks that nodes had before `container_cidr` changed. Their containers may still use them.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub former_blocks: BTreeMap<Ipv4Net, NodeId>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub former_blocks: SortedMap<Ipv4Net, NodeId>,
     pub last_block: Option<Ipv4Net>,
     /// The index of each project that has a service or a job. At most 255 projects have one.
-    pub projects: BTreeMap<Label, u8>,
+    pub projects: SortedMap<Label, u8>,
     pub last_index: u8,
-    pub keys: BTreeMap<NodeId, WireguardKey>,
+    pub keys: SortedMap<NodeId, WireguardKey>,
 }
 
 impl OverlayState {
@@ -38,7 +37,7 @@ impl OverlayState {
 
     /// Allocates a block in the range to each of the nodes while free ones remain, and releases the blocks of other
     /// nodes.
-    pub fn allocate_blocks(&mut self, range: Option<Ipv4Net>, nodes: &BTreeSet<NodeId>) {
+    pub fn allocate_blocks(&mut self, range: Option<Ipv4Net>, nodes: &SortedSet<NodeId>) {
         self.former_blocks.retain(|_, node| nodes.contains(node));
         self.blocks.retain(|node, block| {
             let is_current = range.is_some_and(|range| range.contains(&*block));
@@ -81,7 +80,7 @@ impl OverlayState {
         }
 
         self.projects.retain(|project, _| projects.binary_search(&project).is_ok());
-        let taken: BTreeSet<u8> = self.projects.values().copied().collect();
+        let taken: SortedSet<u8> = self.projects.values().copied().collect();
         let last = self.last_index;
         let order = (1..=u8::MAX).filter(|index| *index > last).chain(1..=last);
         let mut free = order.filter(|index| !taken.contains(index));
@@ -112,7 +111,7 @@ impl State {
     }
 
     /// The nodes that can run containers.
-    pub fn workers(&self) -> BTreeSet<NodeId> {
+    pub fn workers(&self) -> SortedSet<NodeId> {
         self.nodes.iter().filter(|(_, node)| !node.witness).map(|(id, _)| *id).collect()
     }
 
@@ -182,7 +181,7 @@ mod tests {
         state.allocate_indexes(&all[1..3]);
         assert_eq!(state.projects.values().copied().collect::<Vec<_>>(), [2, 3]);
         state.allocate_indexes(&all[1..]);
-        assert_eq!(state.projects.values().copied().collect::<BTreeSet<_>>(), (1..=255).collect::<BTreeSet<u8>>());
+        assert_eq!(state.projects.values().copied().collect::<SortedSet<_>>(), (1..=255).collect::<SortedSet<u8>>());
         assert_eq!((state.projects.len(), state.projects[all[1]], state.projects[all[255]]), (255, 2, 1));
         state.allocate_indexes(&all[2..]);
         assert_eq!(state.projects[all[256]], 2, "a waiting project gets the released index");

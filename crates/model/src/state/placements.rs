@@ -4,12 +4,12 @@
 //! The type is stored and compared as a plain map, from which the index is rebuilt. Consecutive states share the
 //! placements that did not change.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Placement;
+use crate::collections::SortedMap;
 use crate::id::{ReplicaId, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Iter, Keys, Values};
 
@@ -137,7 +137,7 @@ impl Serialize for Placements {
 
 impl<'de> Deserialize<'de> for Placements {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Placements, D::Error> {
-        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
+        Ok(SortedMap::deserialize(deserializer)?.into_iter().collect())
     }
 }
 

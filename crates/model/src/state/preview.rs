@@ -6,12 +6,12 @@
 
 pub mod identity;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
 use crate::state::State;
 use crate::time::Timestamp;
@@ -65,8 +65,8 @@ pub struct PreviewParams {
     pub name: Label,
     pub lifetime: Duration,
     /// Overrides of the original's images, by service.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub images: BTreeMap<Label, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub images: SortedMap<Label, String>,
     /// Whether the schedules of jobs and modules also run in the preview.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub schedules: bool,

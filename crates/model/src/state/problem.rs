@@ -1,9 +1,8 @@
 //! A finding that the monitor has reported and that has not cleared yet.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::ServiceName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,5 +12,5 @@ pub struct Problem {
     pub service: Option<ServiceName>,
     /// The checks that failed when the problem was reported. It does not clear while the outcome of one of them is
     /// unknown.
-    pub checks: BTreeSet<String>,
+    pub checks: SortedSet<String>,
 }

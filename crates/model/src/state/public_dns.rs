@@ -1,11 +1,11 @@
 //! The address records of the names in `[public_dns]`, as the leader last read them from the DNS provider.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use crate::collections::SortedMap;
 use crate::id::NodeId;
 use crate::spec::public_dns::{PublicDns, RecordType};
 
@@ -13,7 +13,7 @@ use crate::spec::public_dns::{PublicDns, RecordType};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PublishedRecords {
     /// The node of each address. A new leader needs it for the nodes that have not reported yet.
-    pub addresses: BTreeMap<IpAddr, Option<NodeId>>,
+    pub addresses: SortedMap<IpAddr, Option<NodeId>>,
     /// Why the last attempt to read or change them failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,

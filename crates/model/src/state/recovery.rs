@@ -1,11 +1,10 @@
 //! The data that a disaster recovery needs in a backup of the state, and the [incarnations](crate::backup::incarnation)
 //! of a restored cluster.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::incarnation::{self, RestoreKind};
+use crate::collections::SortedMap;
 use crate::id::NodeId;
 use crate::state::State;
 
@@ -18,8 +17,8 @@ pub struct RecoveryRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rehearsal: bool,
     /// The last reported labels of the nodes that have any. Placement uses the reports, which are in no backup.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub node_labels: BTreeMap<NodeId, BTreeMap<String, String>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub node_labels: SortedMap<NodeId, SortedMap<String, String>>,
 }
 
 impl RecoveryRecord {
@@ -59,7 +58,7 @@ impl State {
     }
 
     /// Records the labels of a node, and deletes those of removed nodes.
-    pub fn record_node_labels(&mut self, node: NodeId, labels: BTreeMap<String, String>) {
+    pub fn record_node_labels(&mut self, node: NodeId, labels: SortedMap<String, String>) {
         self.recovery.node_labels.insert(node, labels);
         self.recovery.node_labels.retain(|node, labels| self.nodes.contains_key(node) && !labels.is_empty());
     }

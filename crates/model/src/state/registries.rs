@@ -1,8 +1,7 @@
 //! Finds the registry credentials that cluster.toml grants to a project.
 
-use std::collections::BTreeMap;
-
 use super::State;
+use crate::collections::SortedMap;
 use crate::id::Label;
 use crate::spec::registry::{RegistryLogin, find_login, registry_host};
 
@@ -14,7 +13,7 @@ impl State {
     }
 
     /// All logins of a project, by host.
-    pub fn registry_logins(&self, project: &Label) -> BTreeMap<String, RegistryLogin> {
+    pub fn registry_logins(&self, project: &Label) -> SortedMap<String, RegistryLogin> {
         let registries = &self.settings.registries;
         let owner = self.owner(project);
         let hosts = registries.iter().map(|registry| registry.host.as_str());

@@ -4,9 +4,8 @@
 //! A *pin* is `node` in `[service.placement]`. A restore *overrides* a pin to a lost node, so that the unchanged service
 //! file keeps working on the node that now has the data.
 
-use std::collections::BTreeSet;
-
 use crate::backup::{Snapshot, VolumeName};
+use crate::collections::SortedSet;
 use crate::id::{Label, ServiceName};
 use crate::spec::Service;
 use crate::state::State;
@@ -88,7 +87,7 @@ impl State {
         let id = record.id;
         let data_node = self.node_name(record.node);
 
-        let mut pins: BTreeSet<String> = self.volume_history.overridden_pins.remove(&id).unwrap_or_default();
+        let mut pins: SortedSet<String> = self.volume_history.overridden_pins.remove(&id).unwrap_or_default();
         for service in self.services_using(volume) {
             let revisions = self.services.get(&service).into_iter().flat_map(|deployed| deployed.revisions.values());
             let pinned = revisions.filter_map(|revision| revision.spec.placement.node.clone());

@@ -3,8 +3,7 @@
 //! it is requested again. The old key is kept until the last value is re-encrypted, so every value stays readable.
 //! Values that are set during a rotation use the new key, so every step makes progress.
 
-use std::collections::BTreeMap;
-
+use crate::collections::SortedMap;
 use crate::secret::{DataKeyId, Scope, SealedDataKey, SecretName};
 use crate::state::{DataKey, SecretRecord, State};
 use crate::time::Timestamp;
@@ -55,7 +54,7 @@ impl State {
 
     /// The scopes with an unfinished rotation, each with the number of secrets still sealed by an older key. The only
     /// consequence is that the old key is retained.
-    pub fn open_rotations(&self) -> BTreeMap<&Scope, usize> {
+    pub fn open_rotations(&self) -> SortedMap<&Scope, usize> {
         let open = self.data_keys.values().filter(|key| key.rotating).map(|key| &key.key.id);
         // Keys are in version order, so the later key of a scope wins.
         open.map(|id| (&id.scope, self.secrets_under_older_keys(id).count())).collect()

@@ -2,9 +2,8 @@
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
-use std::collections::BTreeSet;
-
 use super::{DeployedService, PlacementState, SecretRecord, State};
+use crate::collections::SortedSet;
 use crate::id::{Label, ServiceName};
 use crate::secret::{DataKeyId, SecretName};
 use crate::time::Timestamp;
@@ -39,11 +38,11 @@ impl State {
 
     /// The secrets that were set after a replica of this service was placed. A replica that was not yet created at that time
     /// has the new value, but is counted too.
-    pub fn outdated_secrets(&self, service: &ServiceName) -> BTreeSet<SecretName> {
-        let mut outdated = BTreeSet::new();
+    pub fn outdated_secrets(&self, service: &ServiceName) -> SortedSet<SecretName> {
+        let mut outdated = SortedSet::new();
         let Some(deployed) = self.services.get(service) else { return outdated };
         // The oldest replica of each template decides.
-        let mut templates = BTreeSet::new();
+        let mut templates = SortedSet::new();
         for (replica, placement) in self.placements_of(service) {
             let is_active = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
             if !is_active || !templates.insert(placement.revision) {

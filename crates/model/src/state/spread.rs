@@ -1,10 +1,9 @@
 //! The record of a service whose replicas were placed while a node was unavailable. Only such a service is spread again
 //! automatically, so an upgrade, a new node or the end of a drain moves nothing.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedSet;
 use crate::id::NodeId;
 use crate::time::Timestamp;
 
@@ -12,7 +11,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadRecord {
     /// The nodes that were unavailable when a replica was placed. Empty if no further attempt is due.
-    pub awaited_nodes: BTreeSet<NodeId>,
+    pub awaited_nodes: SortedSet<NodeId>,
     /// The number of attempts since that placement.
     pub attempt_count: u32,
     /// Includes successful attempts, so that a node that keeps failing must stay available for longer each time.

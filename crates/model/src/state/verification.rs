@@ -3,10 +3,9 @@
 //!
 //! The *settled* revision of a service is the newest one whose rollout succeeded.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::ReplicaId;
 use crate::report::traffic::TrafficBaseline;
 use crate::time::Timestamp;
@@ -17,7 +16,7 @@ pub struct Verification {
     pub started: Timestamp,
     /// The monitored replicas, each with its restart count at the start. Unlike the time of an exit, a count does not
     /// depend on the node's clock.
-    pub restarts: BTreeMap<ReplicaId, u32>,
+    pub restarts: SortedMap<ReplicaId, u32>,
     /// The request counters of the new revision at the start.
     pub new_traffic: TrafficBaseline,
     /// The request counters of the settled revision at the start.

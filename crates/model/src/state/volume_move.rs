@@ -3,12 +3,11 @@
 //! The record lets any leader clean up after the one that ran the move: it names the incomplete copies and the services
 //! that must be started again.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::{DeployedService, PlacementState, State};
 use crate::backup::VolumeName;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{NodeId, ServiceName};
 use crate::spec::Service;
 use crate::volume::{Location, VolumeKind, VolumeStatus};
@@ -18,11 +17,11 @@ pub struct VolumeMove {
     /// Chosen by the leader that runs it, so that a late command cannot affect another move.
     pub id: u64,
     pub to: NodeId,
-    pub destinations: BTreeMap<VolumeName, Destination>,
+    pub destinations: SortedMap<VolumeName, Destination>,
     pub phase: VolumeMovePhase,
     /// The services that the move stopped, and that it starts again when it ends.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub stopped: BTreeSet<ServiceName>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub stopped: SortedSet<ServiceName>,
     /// A service that got a container with one of the volumes during the final copy, which may therefore be incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interrupted_by: Option<ServiceName>,
@@ -50,13 +49,13 @@ pub enum VolumeMovePhase {
 /// Volumes and services that must be on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeGroup {
-    pub volumes: BTreeSet<VolumeName>,
-    pub services: BTreeSet<ServiceName>,
+    pub volumes: SortedSet<VolumeName>,
+    pub services: SortedSet<ServiceName>,
 }
 
 impl State {
     /// The services that mount a volume, also read-only, or that would mount it again if their rollout failed.
-    pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
+    pub fn services_using(&self, volume: &VolumeName) -> SortedSet<ServiceName> {
         let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
         let record = self.volumes.get(volume);
         let users = in_project.filter(|(name, deployed)| match record.map(|record| (&record.kind, &record.location)) {
@@ -77,7 +76,7 @@ impl State {
 
     /// As [`services_using`](State::services_using), but without a service in which another mount hides this image
     /// volume. Such a volume still moves with its service, but it can be deleted.
-    pub fn services_mounting(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
+    pub fn services_mounting(&self, volume: &VolumeName) -> SortedSet<ServiceName> {
         let mut services = self.services_using(volume);
         if let Some(VolumeKind::Image { path, .. }) = self.volumes.get(volume).map(|record| &record.kind) {
             services.retain(|name| {
@@ -107,7 +106,7 @@ impl State {
         let Some(project) = pending.first().map(|volume| volume.project.clone()) else { return group };
         let in_project =
             self.volumes.iter().filter(|(name, record)| name.project == project && is_current(record.status));
-        let users: BTreeMap<_, _> = in_project.map(|(volume, _)| (volume, self.services_using(volume))).collect();
+        let users: SortedMap<_, _> = in_project.map(|(volume, _)| (volume, self.services_using(volume))).collect();
 
         while let Some(volume) = pending.pop() {
             let Some(services) = users.get(&volume).filter(|_| !group.volumes.contains(&volume)) else { continue };
@@ -126,7 +125,7 @@ impl State {
 
     /// The services that an ended move has started again, and that have no new replica yet. They may return to their data
     /// on a drained node only while a move's record names them.
-    pub fn restarting_after_move(&self) -> BTreeSet<ServiceName> {
+    pub fn restarting_after_move(&self) -> SortedSet<ServiceName> {
         let ended = self.volume_move.iter().filter(|current| current.phase == VolumeMovePhase::Ended);
         ended
             .flat_map(|current| &current.stopped)

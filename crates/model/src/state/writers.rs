@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::{DeployedService, Placement, State};
 use crate::backup::VolumeName;
+use crate::collections::StableSort as _;
 use crate::id::{ReplicaId, ServiceName};
 use crate::spec::{Service, Volume, VolumeSource};
 
@@ -115,7 +116,7 @@ impl State {
             containers.extend(removed.flat_map(|(other, _)| self.placements_of(other)));
         }
 
-        containers.sort_by_key(|(id, _)| *id);
+        containers.stable_sort_by_key(|(id, _)| *id);
         containers.dedup_by_key(|(id, _)| *id);
         containers
     }

@@ -1,10 +1,9 @@
 //! The plan of a volume move, and the status of the moves of a rebalance.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedSet;
 use crate::id::{NodeId, ReplicaId, ServiceName};
 
 /// The progress of one replica's move in a rebalance.
@@ -44,8 +43,8 @@ impl MoveStatus {
 /// The volumes and services that a volume move would transfer between two nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePlan {
-    pub volumes: BTreeSet<VolumeName>,
-    pub services: BTreeSet<ServiceName>,
+    pub volumes: SortedSet<VolumeName>,
+    pub services: SortedSet<ServiceName>,
     pub from: String,
     pub to: String,
     pub from_id: NodeId,

@@ -1,10 +1,9 @@
 //! An [operation](crate::operation) as clients see it. Kinds and steps are text, because releases add to them.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedSet;
 use crate::id::{Label, OperationId, ServiceName};
 use crate::operation::deploy::{DeployOrigin, DeployStatus, SourceCommit};
 use crate::operation::{OperationError, OperationStatus};
@@ -26,7 +25,7 @@ pub struct OperationSummary {
     /// What it is doing, such as "stopping services". Absent after it has finished.
     pub step: Option<String>,
     /// The volumes of the current step.
-    pub volumes: BTreeSet<VolumeName>,
+    pub volumes: SortedSet<VolumeName>,
     pub progress: Option<OperationProgress>,
     /// The operation that holds a lock that the current step needs.
     pub waiting_for: Option<OperationId>,

@@ -1,10 +1,10 @@
 //! The plan of a rebalance.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::id::{Label, NodeId, ReplicaId, ServiceName};
 use crate::report::waiting::NodeRejection;
 
@@ -64,12 +64,12 @@ pub enum RebalanceBlocker {
     Dependency(Label),
     NodeDrained,
     /// Every other node rejects the replica. The keys are node names.
-    NoOtherNode(BTreeMap<String, NodeRejection>),
+    NoOtherNode(SortedMap<String, NodeRejection>),
 }
 
 impl Rebalance {
     /// The new node of each replica that moves.
-    pub fn targets(&self) -> BTreeMap<ReplicaId, NodeId> {
+    pub fn targets(&self) -> SortedMap<ReplicaId, NodeId> {
         self.moves.iter().map(|planned| (planned.replica, planned.to_id)).collect()
     }
 }

@@ -1,11 +1,11 @@
 //! The figures on which the verdict about a service's requests rests.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::human::{age, count, format_thousands, latency};
 
 /// The HTTP requests of a service's current replicas: those of the last minute, or the latest 20 if those are more.
@@ -17,7 +17,7 @@ pub struct RequestSummary {
     /// The age of the oldest counted request, rounded up to whole minutes or hours.
     pub period_secs: u64,
     /// The number of responses in each status class, such as `2xx`.
-    pub statuses: BTreeMap<String, u64>,
+    pub statuses: SortedMap<String, u64>,
     /// Requests whose client waited and then disconnected before the response.
     pub abandoned: u64,
     /// The 99th percentile of the time until the response started, without long polls.

@@ -3,11 +3,10 @@
 //! Services mount only the *current* copy of a volume. A *retained* copy is a former one that is kept but never
 //! mounted.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::collections::SortedSet;
 use crate::id::{NodeId, ServiceName};
 use crate::time::Timestamp;
 use crate::volume::label::CopyId;
@@ -37,7 +36,7 @@ pub struct ListedVolume {
     pub status: VolumeStatus,
     pub generation: u32,
     /// Empty for a volume that is unused.
-    pub services: BTreeSet<ServiceName>,
+    pub services: SortedSet<ServiceName>,
     pub created: Timestamp,
     /// The copy on which a PostgreSQL standby runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,11 +1,10 @@
 //! Facts about volumes that no current specification or record has: their former names, under which a repository still
 //! stores their backups, and the paths at which removed services mounted them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{Snapshot, VolumeName};
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, NodeId, ServiceName, VolumeId};
 use crate::spec::Volume;
 use crate::time::Timestamp;
@@ -21,24 +20,24 @@ const ON_REMOVED_NODES_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VolumeHistory {
     /// By project, oldest first.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub renames: BTreeMap<Label, Vec<Rename>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub renames: SortedMap<Label, Vec<Rename>>,
     /// The last mounts of services that were removed without their volumes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub removed_mounts: BTreeMap<ServiceName, Vec<Volume>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub removed_mounts: SortedMap<ServiceName, Vec<Volume>>,
     /// The deleted volumes that have backups.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub deleted: BTreeMap<VolumeName, DeletedVolume>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub deleted: SortedMap<VolumeName, DeletedVolume>,
     /// The projects that reuse the name of a removed project with backups.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub project_starts: BTreeMap<Label, ProjectStart>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub project_starts: SortedMap<Label, ProjectStart>,
     /// The names of lost nodes. A service of the volume that is pinned to one of them runs on the volume's node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub overridden_pins: BTreeMap<VolumeId, BTreeSet<String>>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub overridden_pins: SortedMap<VolumeId, SortedSet<String>>,
     /// The creation time of each volume that had a copy on a removed node. A deletion does not reach that copy, and its
     /// machine may join again.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub on_removed_nodes: BTreeMap<VolumeId, Timestamp>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub on_removed_nodes: SortedMap<VolumeId, Timestamp>,
     /// The locations of the copies of named volumes on removed nodes, oldest first. A new volume gets none of them,
     /// because it can be placed on a rejoined machine before that machine has reported its copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -2,13 +2,12 @@
 //! keep or delete. The node scans its storage and reports those copies, the paths that its containers write to, and
 //! data without a record.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::label::{CopyLabel, FoundCopy};
 use super::{Location, VolumeId};
 use crate::backup::VolumeName;
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{ReplicaId, Revision, ServiceName};
 
 /// The storage behind one path of a container.
@@ -33,7 +32,7 @@ pub struct DesiredVolumes {
     pub labels: Vec<(Location, CopyLabel)>,
     /// Replicas that are about to be replaced, with the target revision. The report repeats the entries, which proves that
     /// its scan began after the replacement was requested.
-    pub rescan: BTreeMap<ReplicaId, Revision>,
+    pub rescan: SortedMap<ReplicaId, Revision>,
 }
 
 /// A current or retained copy on the node. The report repeats it, so that a result never applies to a later copy at the
@@ -52,14 +51,14 @@ pub struct DesiredCopy {
 pub struct VolumeReport {
     pub copies: Vec<(DesiredCopy, Presence)>,
     /// By the path in the container. Replicas without such paths are omitted.
-    pub paths: BTreeMap<ReplicaId, BTreeMap<String, DataPath>>,
-    pub rescan: BTreeMap<ReplicaId, Revision>,
+    pub paths: SortedMap<ReplicaId, SortedMap<String, DataPath>>,
+    pub rescan: SortedMap<ReplicaId, Revision>,
     /// Replicas whose entries in `paths` and `leftovers` may be out of date.
-    pub unscanned: BTreeSet<ReplicaId>,
+    pub unscanned: SortedSet<ReplicaId>,
     pub leftovers: Vec<Leftover>,
     /// Named volumes that are not empty and that the desired state does not list, such as those of a service that was
     /// removed before the cluster had records.
-    pub unrecorded: BTreeSet<VolumeName>,
+    pub unrecorded: SortedSet<VolumeName>,
     /// Everything that has a label or was created as a copy, whether or not a record names it. A copy with a label
     /// is in neither `leftovers` nor `unrecorded`.
     #[serde(skip_serializing_if = "Vec::is_empty")]

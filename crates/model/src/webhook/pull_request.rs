@@ -7,13 +7,12 @@
 pub mod payload;
 pub mod selection;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::IgnoreReason;
 use super::delivery::Commit;
 use super::repo::{Branch, Repo};
+use crate::collections::SortedMap;
 use crate::id::{Label, LabelError};
 use crate::time::Timestamp;
 use crate::version::Requirement;
@@ -31,8 +30,8 @@ pub struct PreviewRules {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Label>,
     /// Images by service, in which `{number}`, `{commit}` and `{short_commit}` are replaced.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub images: BTreeMap<Label, String>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub images: SortedMap<Label, String>,
     /// Start each preview with copies of the project's volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_data: bool,
@@ -113,7 +112,7 @@ impl PreviewRules {
     }
 
     /// The images of one pull request.
-    pub fn images_for(&self, number: u64, commit: &Commit) -> BTreeMap<Label, String> {
+    pub fn images_for(&self, number: u64, commit: &Commit) -> SortedMap<Label, String> {
         self.images
             .iter()
             .map(|(service, template)| (service.clone(), expand_image(template, number, commit)))

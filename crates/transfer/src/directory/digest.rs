@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::collections::StableSort as _;
 
 use super::format::{Attributes, Checksum, Name};
 use super::inode::Inode;
@@ -20,7 +21,7 @@ pub fn add_seed_digest(file: &Inode, path: &[Name], attributes: &mut Attributes)
     let xattrs = &mut attributes.xattrs;
     xattrs.retain(|(name, _)| name != SEED_ATTRIBUTE.as_bytes() && name != DIGEST_ATTRIBUTE.as_bytes());
     xattrs.extend(digest_entry(file, path)?.map(|digest| (SEED_ATTRIBUTE.as_bytes().to_vec(), digest.to_vec())));
-    xattrs.sort();
+    xattrs.stable_sort();
     Ok(())
 }
 

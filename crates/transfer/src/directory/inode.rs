@@ -10,6 +10,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 use std::{fs, io};
 
+use orca_model::collections::StableSort as _;
 use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
 
 #[cfg(target_os = "linux")]
@@ -23,7 +24,7 @@ impl Inode {
     pub fn names(&self) -> io::Result<Vec<Name>> {
         let entries = fs::read_dir(self.path())?.map(|entry| Ok(entry?.file_name().into_vec()));
         let mut names = entries.collect::<io::Result<Vec<Name>>>()?;
-        names.sort_unstable();
+        names.stable_sort();
         names.dedup();
         Ok(names)
     }

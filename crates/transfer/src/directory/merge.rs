@@ -11,7 +11,6 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
@@ -19,6 +18,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
+use orca_model::collections::SortedSet;
 use orca_model::spec::merge::ROOT_PATH;
 use rustix::fs::{CWD, RenameFlags};
 
@@ -38,11 +38,11 @@ pub struct MergeOptions<'a> {
     /// The directory of the volume that is updated. Empty for its root.
     pub subpath: &'a str,
     /// Paths below that directory in which nothing is deleted.
-    pub keep: &'a BTreeSet<String>,
+    pub keep: &'a SortedSet<String>,
     /// Identifies the source if it never changes, so that a repeated merge reads nothing.
     pub version: Option<&'a str>,
     /// See [`Merge::replace`](orca_model::spec::merge::Merge::replace).
-    pub replace: &'a BTreeSet<String>,
+    pub replace: &'a SortedSet<String>,
 }
 
 struct MergePass<'a> {

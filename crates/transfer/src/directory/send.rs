@@ -8,13 +8,14 @@
 //!   pages, so that the next write updates the timestamps. On file systems that do not guarantee this, every pass
 //!   reads every file.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use orca_model::collections::SortedSet;
 use orca_model::spec::merge::CONTENT_FILE;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
@@ -42,7 +43,7 @@ pub trait Sink: Write {
 pub struct TreeSender {
     directory: PathBuf,
     /// Paths relative to the directory that are not sent.
-    excluded: BTreeSet<Vec<u8>>,
+    excluded: SortedSet<Vec<u8>>,
     /// The bytes of files that each pass sends with their digests.
     seed_digest_bytes: Option<u64>,
     /// The regular files that the receiver has, by the checksum of their path.
@@ -68,7 +69,7 @@ struct FileVersion {
 /// The state of one pass on the sending side.
 struct Pass<'a, S> {
     sink: &'a mut S,
-    excluded: &'a BTreeSet<Vec<u8>>,
+    excluded: &'a SortedSet<Vec<u8>>,
     remaining_digest_bytes: Option<u64>,
     /// In the final pass, any concurrent change of the tree is an error.
     is_final: bool,
@@ -85,11 +86,11 @@ struct Pass<'a, S> {
 impl TreeSender {
     /// A regular file is sent as a directory that has only the [`CONTENT_FILE`].
     pub fn new(directory: PathBuf) -> TreeSender {
-        TreeSender { directory, excluded: BTreeSet::new(), seed_digest_bytes: None, sent: HashMap::new() }
+        TreeSender { directory, excluded: SortedSet::new(), seed_digest_bytes: None, sent: HashMap::new() }
     }
 
     #[must_use]
-    pub fn without(self, excluded: &BTreeSet<String>) -> TreeSender {
+    pub fn without(self, excluded: &SortedSet<String>) -> TreeSender {
         TreeSender { excluded: excluded.iter().map(|path| path.as_bytes().to_vec()).collect(), ..self }
     }
 

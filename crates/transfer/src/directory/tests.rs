@@ -1,4 +1,3 @@
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -6,6 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use orca_model::collections::SortedMap;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, XattrFlags};
@@ -82,9 +82,9 @@ impl Trees {
 }
 
 /// Everything that a move preserves, read by path and so independently of the code under test.
-fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
-    let mut descriptions = BTreeMap::new();
-    let mut first_names = BTreeMap::new();
+fn describe(root: &Path) -> SortedMap<PathBuf, String> {
+    let mut descriptions = SortedMap::new();
+    let mut first_names = SortedMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
         let metadata = path.symlink_metadata().unwrap();
@@ -102,7 +102,7 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
         let mut buffer = [0u8; 1024];
         let length = rustix::fs::llistxattr(&path, &mut buffer[..]).unwrap();
         let names = buffer[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
-        let xattrs: BTreeMap<_, _> = names.map(|name| read_xattr(&path, name)).collect();
+        let xattrs: SortedMap<_, _> = names.map(|name| read_xattr(&path, name)).collect();
 
         let first_name = first_names.entry(metadata.ino()).or_insert(relative.clone());
         let mode = metadata.mode();

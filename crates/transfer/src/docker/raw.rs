@@ -21,7 +21,7 @@ impl DockerApi {
             let stream = UnixStream::connect(&self.socket).await?;
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             // The task exits when the sender is dropped.
-            tokio::spawn(connection);
+            orca_task::spawn(connection);
 
             let response = sender.send_request(self.request_version.apply(request)).await?;
             let status = response.status();

@@ -1,11 +1,12 @@
 //! Finds the directories of Docker volumes, and the containers that use them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use bollard::query_parameters::{ListContainersOptions, ListContainersOptionsBuilder, ListVolumesOptionsBuilder};
+use orca_model::collections::SortedSet;
 use orca_model::volume::Location;
 
 use super::{DockerApi, Error};
@@ -35,7 +36,7 @@ impl DockerApi {
     }
 
     /// The names that are Docker volumes of this engine.
-    pub async fn existing_volumes(&self, names: &BTreeSet<String>) -> Result<BTreeSet<String>, Error> {
+    pub async fn existing_volumes(&self, names: &SortedSet<String>) -> Result<SortedSet<String>, Error> {
         // Docker 20 blocks while it lists a mounted NFS volume whose server is down. The filter also matches longer names.
         let filters = HashMap::from([("name", names.iter().map(String::as_str).collect::<Vec<_>>())]);
         let options = ListVolumesOptionsBuilder::default().filters(&filters).build();

@@ -3,10 +3,9 @@
 //! An image ID is the digest of the configuration in Docker's classic store, and of the manifest in its containerd store.
 //! The *content ID* is the same in both: a SHA-256 of the platform, the uncompressed layers and the runtime configuration.
 
-use std::collections::BTreeSet;
-
 use aws_lc_rs::digest::{SHA256, digest};
 use bollard::models::ImageInspect;
+use orca_model::collections::SortedSet;
 use serde_json::{Value, json};
 
 /// [`None`] without layers: the containerd store reports none for an image whose content is incomplete. Revisions store
@@ -16,7 +15,7 @@ pub fn content_id(image: &ImageInspect) -> Option<String> {
     let config = image.config.clone().unwrap_or_default();
     let check = config.healthcheck.unwrap_or_default();
 
-    let labels: BTreeSet<(String, String)> = config.labels.into_iter().flatten().collect();
+    let labels: SortedSet<(String, String)> = config.labels.into_iter().flatten().collect();
     let limits = [check.interval, check.timeout, check.retries, check.start_period].map(Option::unwrap_or_default);
 
     // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
@@ -48,7 +47,7 @@ fn list_value(list: Option<Vec<String>>) -> Value {
 }
 
 fn set_value(list: Option<Vec<String>>) -> Value {
-    json!(list.into_iter().flatten().collect::<BTreeSet<_>>())
+    json!(list.into_iter().flatten().collect::<SortedSet<_>>())
 }
 
 /// The digests of the uncompressed layers, from the lowest.

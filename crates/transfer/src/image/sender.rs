@@ -156,7 +156,7 @@ impl ImageSender {
         stream.send(&ImageMessage::End).await?;
 
         let retained = Arc::clone(&cell);
-        tokio::spawn(async move {
+        orca_task::spawn(async move {
             sleep(SPOOL_RETENTION).await;
             drop(retained);
         });

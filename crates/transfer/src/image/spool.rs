@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use orca_model::resource::Memory;
+use orca_task::spawn_blocking;
 use orca_wire::message::image::TRANSFER_IDLE_TIMEOUT;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
-use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use super::archive::{Index, Part};

@@ -1,13 +1,13 @@
 //! Shares the state of a transfer between its concurrent users.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use orca_model::collections::SortedMap;
 use parking_lot::Mutex;
 
 /// A map that shares each value between its users, and drops it with the last one.
 #[derive(Debug)]
-pub struct WeakMap<T>(Mutex<BTreeMap<String, Weak<T>>>);
+pub struct WeakMap<T>(Mutex<SortedMap<String, Weak<T>>>);
 
 impl<T> Default for WeakMap<T> {
     fn default() -> WeakMap<T> {

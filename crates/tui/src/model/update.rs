@@ -1,5 +1,6 @@
 //! Applies updates from the cluster to the model, and requests the displayed data again when an update invalidates it.
 
+use orca_model::collections::StableSort as _;
 use orca_model::event::EventKind;
 use orca_model::status::{ServiceStatus, Status};
 
@@ -21,7 +22,7 @@ impl Model {
             ModelUpdate::Status(status) => {
                 let Status { cluster, generation, nodes, mut services, health, .. } = *status;
                 self.health = health;
-                services.sort_by(|left, right| left.name.cmp(&right.name));
+                services.stable_sort_by(|left, right| left.name.cmp(&right.name));
                 self.cluster = sanitize(&cluster);
                 self.generation = generation;
                 self.nodes = nodes;

@@ -4,8 +4,7 @@
 
 pub mod resources;
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision};
@@ -77,8 +76,8 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         replicas,
         routes: Vec::new(),
         https_routes: Vec::new(),
-        ports: BTreeMap::new(),
-        schedules: BTreeMap::new(),
+        ports: SortedMap::new(),
+        schedules: SortedMap::new(),
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
@@ -117,7 +116,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         last_contact_at: Some(seconds_ago(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         pinned_services: Vec::new(),
-        assigned_gpus: BTreeMap::new(),
+        assigned_gpus: SortedMap::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
         facts: Some(HostFacts {
@@ -128,7 +127,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
             load: Some(NodeLoad { cpu: Cpu(3_000), ..NodeLoad::default() }),
             container_engine: Engine::Ready { version: "29.1".to_owned() },
             version: "0.1.0".to_owned(),
-            labels: BTreeMap::from([("zone".to_owned(), format!("eu-{id}"))]),
+            labels: SortedMap::from([("zone".to_owned(), format!("eu-{id}"))]),
             ..HostFacts::default()
         }),
     }

@@ -1,8 +1,7 @@
 //! Sample jobs, volumes, backups, findings and metrics.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::{CopyConsistency, Record, Snapshot};
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::{NodeId, OperationId, ReplicaId, Revision, VolumeId};
 use orca_model::operation::OperationStatus;
@@ -58,7 +57,7 @@ pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
         },
         status: VolumeStatus::Ready,
         generation: 1,
-        services: BTreeSet::from([service.parse().unwrap()]),
+        services: SortedSet::from([service.parse().unwrap()]),
         created: seconds_ago(86_400),
         retained: Vec::new(),
         standby: None,
@@ -78,7 +77,7 @@ pub fn operation(id: u64, is_cancellable: bool) -> OperationRow {
         caller: "alice".to_owned(),
         status: OperationStatus::Running,
         step: None,
-        volumes: BTreeSet::new(),
+        volumes: SortedSet::new(),
         progress: None,
         waiting_for: None,
         is_cancellable,

@@ -31,11 +31,11 @@ impl Runtime for WatchedRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let task = tokio::spawn(future);
+        let task = orca_task::spawn(future);
         // The first task drives the endpoint. The others drive connections, whose owners notice when they exit.
         if !self.has_spawned.swap(true, Ordering::Relaxed) {
             let driver_exited = self.driver_exited.clone();
-            tokio::spawn(async move {
+            orca_task::spawn(async move {
                 if let Err(join_error) = task.await {
                     error!(failed = %join_error, "the QUIC endpoint failed");
                 }

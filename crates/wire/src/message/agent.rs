@@ -8,9 +8,9 @@
 #[cfg(test)]
 mod disclosure;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{NodeReport, ReportDelta};
@@ -67,7 +67,7 @@ pub enum ToAgent {
     #[serde(rename = "follows")]
     BecameFollower,
     /// All servers, by node, with the `host:port` at which each is reached.
-    Servers(BTreeMap<NodeId, String>),
+    Servers(SortedMap<NodeId, String>),
 }
 
 /// A message from an agent on the session stream.
@@ -146,7 +146,7 @@ pub enum AgentRpc {
     /// The response is a stream of [`NodeLogItem`](super::logs::NodeLogItem)s. See [`Attach::searches_logs`].
     SearchLogs(Box<NodeLogSearch>),
     /// Resolves these image names on the node. The response is an [`Images`].
-    Images(BTreeSet<String>),
+    Images(SortedSet<String>),
     /// The response is a stream of [`ExecOutput`]s that ends with the exit code. The caller sends [`ExecInput`]s.
     Exec(ExecRpc),
     /// As [`AgentRpc::Exec`], with a port of the container in place of a command.
@@ -188,7 +188,7 @@ pub struct LogsRpc {
 #[serde(rename_all = "snake_case")]
 pub enum PastLogs {
     #[serde(rename = "here")]
-    Found(BTreeSet<ReplicaId>),
+    Found(SortedSet<ReplicaId>),
     Failed {
         #[serde(rename = "failed")]
         reason: String,
@@ -200,7 +200,7 @@ pub enum PastLogs {
 #[serde(rename_all = "snake_case")]
 pub enum Images {
     #[serde(rename = "here")]
-    Found(BTreeMap<String, LocalImage>),
+    Found(SortedMap<String, LocalImage>),
     Failed {
         #[serde(rename = "failed")]
         reason: String,

@@ -3,7 +3,6 @@
 //! A *drill* is a test restore of the newest backup. A restore first writes a *staged* copy next to the volume, and
 //! replaces the volume only after verifying that copy.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::image::ImageBackup;
@@ -12,6 +11,7 @@ use orca_model::backup::repository::{BackupReference, RepositoryReport, Retentio
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::wal::{WalArchiving, WalReport, WalSource};
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::drill::Check;
 use orca_model::id::{OperationId, ReplicaId, VolumeId};
 use orca_model::secret::OpaqueBytes;
@@ -50,7 +50,7 @@ pub struct BackupRpc {
 pub enum BackupTask {
     /// Backs up the volumes. The response has a [`BackupStep::Created`] or [`BackupStep::Failed`] for each volume.
     Create {
-        volumes: BTreeSet<VolumeName>,
+        volumes: SortedSet<VolumeName>,
         /// The cluster's name.
         host: String,
         /// How the volumes are kept consistent while they are copied.
@@ -66,8 +66,8 @@ pub enum BackupTask {
         other_pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
         /// The recorded location and lineage of each volume. A volume without a record is in the Docker volume of its
         /// name.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        sources: BTreeMap<VolumeName, (Location, Lineage)>,
+        #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+        sources: SortedMap<VolumeName, (Location, Lineage)>,
         /// The longest time for which containers may be paused, if it is not the default.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pause: Option<Duration>,
@@ -85,11 +85,11 @@ pub enum BackupTask {
     List,
     /// Looks for the files of these snapshots in a repository directory, without opening it. The response is a
     /// [`BackupStep::Found`]. Requires cluster version 3.
-    Find { snapshots: BTreeSet<String> },
+    Find { snapshots: SortedSet<String> },
     /// Restores next to the volumes and reads every byte back. Returns a [`BackupStep::Staged`] for each, or discards
     /// all staged data.
     Stage {
-        volumes: BTreeSet<VolumeName>,
+        volumes: SortedSet<VolumeName>,
         /// A prefix of the snapshot ID. The default is the newest snapshot, preferably of this cluster.
         snapshot: Option<String>,
         /// The cluster's name.
@@ -97,12 +97,12 @@ pub enum BackupTask {
         host: String,
     },
     /// Replaces the volumes, which no container uses at this point, with the staged data.
-    Swap { volumes: BTreeSet<VolumeName> },
+    Swap { volumes: SortedSet<VolumeName> },
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
     /// [`BackupStep::StagedLocation`] for each. The operation's next task deletes the copies unless it is [`BackupTask::Commit`]. This task
     /// and the next two require cluster version 2.
     StageCopies {
-        copies: BTreeMap<VolumeName, StagedCopyRequest>,
+        copies: SortedMap<VolumeName, StagedCopyRequest>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replay: Option<Box<WalReplay>>,
     },
@@ -113,7 +113,7 @@ pub enum BackupTask {
     /// each.
     #[serde(rename = "drill_set")]
     DrillSnapshots {
-        snapshots: BTreeMap<VolumeName, String>,
+        snapshots: SortedMap<VolumeName, String>,
         /// Precedes the command.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replay: Option<Box<WalReplay>>,
@@ -126,7 +126,7 @@ pub enum BackupTask {
     /// Tests a restore of each volume, and responds with a [`BackupStep::Drilled`] for each. With `check`, it also
     /// reads the whole repository.
     Drill {
-        volumes: BTreeSet<VolumeName>,
+        volumes: SortedSet<VolumeName>,
         check: bool,
         /// The cluster's name.
         #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -153,8 +153,8 @@ pub enum BackupTask {
         host: String,
         at: Timestamp,
         /// The content IDs of the local images that the state needs. Retention keeps them as long as the state.
-        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        images: BTreeSet<String>,
+        #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+        images: SortedSet<String>,
         bytes: u64,
     },
     /// The response is this backup's file as raw bytes. A message follows only if the file is incomplete.
@@ -162,7 +162,7 @@ pub enum BackupTask {
     /// Looks for the backups of the images with these content IDs. With `reads_data`, each
     /// is read completely. The response has a [`BackupStep::ImageChecked`] for each backup that was found.
     /// This task and the next two require cluster version 3, and go only to servers.
-    CheckImages { host: String, contents: BTreeSet<String>, reads_data: bool },
+    CheckImages { host: String, contents: SortedSet<String>, reads_data: bool },
     /// The node is the receiver of an [image transfer](super::image), and stores the archive in the repository. A
     /// [`BackupStep::ImageCreated`] follows the transfer.
     CreateImage { host: String, at: Timestamp, image: String },
@@ -286,7 +286,7 @@ pub enum BackupStep {
     Listed(Vec<Snapshot>),
     /// The IDs of the snapshots that the node can read. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]
-    Found(BTreeSet<String>),
+    Found(SortedSet<String>),
     Staged(Snapshot),
     /// The location of a staged copy. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]

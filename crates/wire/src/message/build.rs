@@ -9,11 +9,11 @@
 //! out, and the client sends no files. The contents of the missing files are raw bytes without separators, because the
 //! manifest has their sizes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use orca_model::build::Manifest;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::image_access::ImageUser;
 use orca_model::secret::{OpaqueBytes, SecretName};
@@ -39,8 +39,8 @@ pub struct BuildRequest {
     #[serde(default)]
     pub rebuild: bool,
     /// `[gitops] allow_hosts` of the settings that are deployed with this build. Only an admin's list has an effect.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow_hosts: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub allow_hosts: SortedSet<String>,
     /// The path of a component in the last stage. The build then produces a module instead of an image. From cluster
     /// version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,13 +118,13 @@ pub struct Job {
     pub spec: BuildSpec,
     pub manifest: Manifest,
     /// Plaintext values, by BuildKit ID.
-    pub secrets: BTreeMap<String, OpaqueBytes>,
+    pub secrets: SortedMap<String, OpaqueBytes>,
     /// The logins that `[[registry]]` grants to the project, by host.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub logins: BTreeMap<String, RegistryLogin>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub logins: SortedMap<String, RegistryLogin>,
     /// The plaintext passwords of those logins.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub login_passwords: BTreeMap<SecretName, OpaqueBytes>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub login_passwords: SortedMap<SecretName, OpaqueBytes>,
     /// The caller may grant host access, so the build may use the node's registry logins and download with `ADD`.
     pub may_reach_host: bool,
     /// See [`BuildRequest::rebuild`].
@@ -169,7 +169,7 @@ pub enum NodeMessage {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BuildCleanup {
     /// The services whose contexts are kept.
-    pub keep: BTreeSet<ServiceName>,
+    pub keep: SortedSet<ServiceName>,
     /// Cache records and contexts that were used more recently are kept too.
     pub age_min: Duration,
     pub dry_run: bool,

@@ -14,9 +14,8 @@
 
 mod table_macros;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::requirement;
 use orca_model::command::volume::Deletion;
 use orca_model::diagnosis::finding::Finding;
@@ -553,7 +552,7 @@ requests! {
         routing: Routing::Leader,
         version: requirement::REBALANCE,
     }
-    Rebalance { targets: BTreeMap<ReplicaId, NodeId> } => {
+    Rebalance { targets: SortedMap<ReplicaId, NodeId> } => {
         response: Change,
         permissions: [Verb::ChangeNodes.on(Target::Cluster)],
         effect: Effect::Changes,
@@ -750,7 +749,7 @@ requests! {
         routing: Routing::Leader,
         version: requirement::VOLUME_COMMANDS,
     }
-    FindVolumes { names: BTreeSet<String> } as VolumeRequest::Find => {
+    FindVolumes { names: SortedSet<String> } as VolumeRequest::Find => {
         items: FoundVolumes,
         permissions: [Verb::Plan.on(Target::CallerScope)],
         effect: Effect::Runs,

@@ -6,8 +6,7 @@
 //! An *attempt* is one run of a job or a one-off command. A *receipt* is the record of a finished rollout. A *drill* is
 //! a test restore of the newest backup.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutOutcome;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::ask::{AskResult, Claim};
@@ -247,7 +246,7 @@ pub enum Request {
     PlanRebalance,
     /// Starts these moves. The request is refused unless they match the current plan.
     Rebalance {
-        targets: BTreeMap<ReplicaId, NodeId>,
+        targets: SortedMap<ReplicaId, NodeId>,
     },
     /// The progress of the last rebalance.
     Moves,
@@ -405,15 +404,15 @@ pub struct Deploy {
     pub settings: Option<Settings>,
     /// Entries to add to `[policy] allow_host`, which requires permission to change the settings. An older server
     /// ignores them, and refuses the services that need them.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
-    pub allow_host: std::collections::BTreeSet<orca_model::spec::Allowance>,
+    #[serde(default, skip_serializing_if = "orca_model::collections::SortedSet::is_empty")]
+    pub allow_host: orca_model::collections::SortedSet<orca_model::spec::Allowance>,
     /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
     /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits
     /// any unchanged service without listing it here, after a plan of all services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub omitted: Option<std::collections::BTreeSet<Label>>,
+    pub omitted: Option<orca_model::collections::SortedSet<Label>>,
     /// Describes the files of a converted project. It needs cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Box<orca_model::project::DeployInputs>>,
@@ -548,7 +547,7 @@ pub struct JoinResponse {
     /// The cluster's name.
     pub cluster: String,
     /// `host:port` of each server, by node.
-    pub servers: BTreeMap<NodeId, String>,
+    pub servers: SortedMap<NodeId, String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -905,7 +904,7 @@ impl Progress {
             return Progress { removed: None, ..self };
         };
 
-        let mut changed: BTreeMap<ServiceName, ServiceStatus> =
+        let mut changed: SortedMap<ServiceName, ServiceStatus> =
             self.services.into_iter().map(|service| (service.name.clone(), service)).collect();
         let remaining = previous.services.into_iter().filter(|service| !removed.contains(&service.name));
         let mut services: Vec<ServiceStatus> =
@@ -1085,8 +1084,8 @@ pub(super) mod tests {
             replicas: Vec::new(),
             routes: Vec::new(),
             https_routes: Vec::new(),
-            ports: BTreeMap::new(),
-            schedules: BTreeMap::new(),
+            ports: SortedMap::new(),
+            schedules: SortedMap::new(),
             backups: Vec::new(),
             unprotected_volumes: Vec::new(),
             rollout: None,

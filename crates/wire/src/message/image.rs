@@ -9,9 +9,9 @@
 //!
 //! The receiver requests the archive a second time, with all layers, if its engine cannot load the partial one.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::Label;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ pub struct ImageOffer {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Cleanup {
     /// The digests, content IDs and names of the images to keep.
-    pub keep: BTreeSet<String>,
+    pub keep: SortedSet<String>,
     /// Images that arrived more recently are kept too, because a deploy may be about to use them.
     pub age_min: Duration,
     pub dry_run: bool,

@@ -3,9 +3,9 @@
 
 mod resume;
 
-use std::collections::BTreeSet;
 use std::str::FromStr;
 
+use orca_model::collections::SortedSet;
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -167,9 +167,9 @@ pub enum NodeLogSource {
 pub struct ServiceScope {
     pub service: ServiceName,
     /// An empty set selects all replicas.
-    pub replicas: BTreeSet<ReplicaId>,
+    pub replicas: SortedSet<ReplicaId>,
     /// The replicas that exist when the search starts.
-    pub current: BTreeSet<ReplicaId>,
+    pub current: SortedSet<ReplicaId>,
     /// Whether the stored lines of replicas that are not current are read.
     pub includes_past: bool,
     /// Earlier lines are read only from current replicas, because they can belong to a former project with this name.

@@ -3,10 +3,10 @@
 //! A move copies volumes to another node in several passes. The services keep running until the final pass, which
 //! copies the remaining changes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::volume::Deletion;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{Generation, Label, ServiceName};
@@ -43,7 +43,7 @@ pub enum VolumeRequest {
     },
     /// Looks for Docker volumes with these names. The response is a stream of [`FoundVolumes`], one for each node.
     Find {
-        names: BTreeSet<String>,
+        names: SortedSet<String>,
     },
     /// The response is a stream of [`SeedMessage`](super::seed::SeedMessage)s.
     Seed(Box<Seed>),
@@ -53,7 +53,7 @@ pub enum VolumeRequest {
 pub struct FoundVolumes {
     pub node: String,
     /// The error is the reason why the node was not searched.
-    pub names: Result<BTreeSet<String>, String>,
+    pub names: Result<SortedSet<String>, String>,
 }
 
 /// Creates a volume with initial content.
@@ -102,11 +102,11 @@ pub enum MoveStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Moved {
-    pub volumes: BTreeSet<VolumeName>,
+    pub volumes: SortedSet<VolumeName>,
     pub from: String,
     pub to: String,
     /// The services that were stopped for the final copy, and are starting on the target.
-    pub restarted: BTreeSet<ServiceName>,
+    pub restarted: SortedSet<ServiceName>,
     /// The bytes sent over the network in all passes.
     pub bytes: u64,
     /// The time from the request to stop the services until the request to start them.
@@ -125,10 +125,10 @@ pub enum TransferRpc {
     /// Pulls the images of these replicas, checks their host paths, and finds for each volume an unused Docker name
     /// that is not among its listed locations. Creates no volume. The response is [`TransferReply::Prepared`].
     Prepare {
-        volumes: BTreeMap<VolumeName, BTreeSet<Location>>,
+        volumes: SortedMap<VolumeName, SortedSet<Location>>,
         replicas: Vec<DesiredReplica>,
         /// Registry credentials.
-        secrets: BTreeMap<SecretName, OpaqueBytes>,
+        secrets: SortedMap<SecretName, OpaqueBytes>,
     },
     /// For each [`SendPass`] that follows, the node sends the volumes in this order as raw bytes, then
     /// [`TransferReply::PassDone`].
@@ -140,7 +140,7 @@ pub enum TransferRpc {
     /// verified and on disk.
     Receive(Vec<(VolumeName, Location)>),
     /// Looks for Docker volumes with these names. The response is [`TransferReply::Found`].
-    Find(BTreeSet<String>),
+    Find(SortedSet<String>),
     /// Sends this Docker volume as the source of a [`Seed`]. The node first confirms with [`TransferReply::Progress`]
     /// that no container uses it.
     SendSeed { name: String, subpath: String },
@@ -159,7 +159,7 @@ pub enum TransferReply {
         bytes: u64,
     },
     Prepared {
-        locations: BTreeMap<VolumeName, Location>,
+        locations: SortedMap<VolumeName, Location>,
         free_bytes: u64,
     },
     /// The bytes of files that this pass has handled so far.
@@ -168,7 +168,7 @@ pub enum TransferReply {
     },
     PassDone,
     Found {
-        names: BTreeSet<String>,
+        names: SortedSet<String>,
     },
     Failed {
         #[serde(rename = "why")]

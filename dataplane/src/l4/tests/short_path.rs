@@ -1,13 +1,13 @@
 //! Compares the short path with the general one. Two copies of the programs receive the same seeded packets and changes. One
 //! of them stays in a changing [`Generation`] and keeps looking for sockets of the host, so no packet takes the short path.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use aya::maps::{Array, HashMap, MapData};
 use orca_ebpf::steady::Generation;
 use orca_ebpf::{Address, Family, Flow, FlowTuple, Port, Relay, UdpFlow, gcra, hash, relay};
+use orca_model::collections::SortedSet;
 use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 
 use super::packet::Packet;
@@ -40,7 +40,7 @@ struct Comparison {
     /// The state of the random numbers.
     seed: u64,
     /// The programs and their verdicts so far.
-    verdicts: BTreeSet<(&'static str, &'static str)>,
+    verdicts: SortedSet<(&'static str, &'static str)>,
 }
 
 impl Comparison {
@@ -219,7 +219,7 @@ fn both_paths_agree_while_limits_allow_lists_and_containers_change() {
     stay_on_this_processor();
 
     let ports = PORTS.map(|port| [Protocol::Tcp, Protocol::Udp].map(|protocol| exposed(port, protocol))).concat();
-    let mut comparison = Comparison { harnesses: [short, general], ports, seed: 0, verdicts: BTreeSet::new() };
+    let mut comparison = Comparison { harnesses: [short, general], ports, seed: 0, verdicts: SortedSet::new() };
 
     // Test packets for tc arrive on the loopback device, and XDP needs a device with routes.
     for (programs, device, client_ports) in [

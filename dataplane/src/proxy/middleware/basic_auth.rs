@@ -3,7 +3,7 @@
 //! credentials are cached as a fast hash with a per-process key, so a page with fifty images costs one verification,
 //! even if they are requested concurrently.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
+use orca_model::collections::SortedMap;
 use orca_model::spec::edge::{RateLimit, password_hash};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -33,7 +34,7 @@ const QUEUEING_LIMIT: RateLimit = RateLimit { requests_per_second: 10, burst: 12
 
 /// The users of one service.
 #[derive(Default)]
-pub struct Users(BTreeMap<String, Arc<str>>);
+pub struct Users(SortedMap<String, Arc<str>>);
 
 /// Checks the logins of all services.
 pub struct Authenticator {
@@ -58,7 +59,7 @@ pub enum AuthError {
 impl Users {
     /// Parses `name:hash` lines. Invalid lines grant no access and do not affect the others. Also returns their number.
     pub fn new(lines: impl Iterator<Item = impl AsRef<str>>) -> (Users, usize) {
-        let mut users = BTreeMap::new();
+        let mut users = SortedMap::new();
         let mut invalid = 0;
 
         for line in lines {

@@ -1,11 +1,11 @@
 //! Error responses that the proxy generates, as plain text, HTML or JSON depending on `Accept`. Each states which
 //! component failed and what the client can do. The pages are public, so details are only logged, under the request id.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Method, Response, StatusCode};
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::network::path::PathProblem;
 use orca_model::report::symptoms::Rejection;
@@ -384,7 +384,7 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
 
 /// Replaces the body of an HTML [`page`] with the service's own page for this refusal, if it has one.
 pub fn apply_custom_page(
-    pages: &BTreeMap<String, String>,
+    pages: &SortedMap<String, String>,
     refusal: &Refusal,
     method: &Method,
     page: &mut Response<Body>,

@@ -145,7 +145,8 @@ pub fn with_prefix(location: &HeaderValue, prefix: &str, host: &[u8]) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+
+    use orca_model::collections::{SortedMap, SortedSet};
 
     use super::*;
 
@@ -156,13 +157,13 @@ mod tests {
         Head::new(Uri::from_static("/api/%22?q=1"), raw_target.map(<[u8]>::to_vec), fields.into_iter().collect())
     }
 
-    fn new_field(name: &str) -> BTreeMap<String, String> {
-        BTreeMap::from([(name.to_owned(), "new".to_owned())])
+    fn new_field(name: &str) -> SortedMap<String, String> {
+        SortedMap::from([(name.to_owned(), "new".to_owned())])
     }
 
     #[test]
     fn other_rules_replace_the_first_ones_completely() {
-        let remove = BTreeSet::from(["x-debug".to_owned()]);
+        let remove = SortedSet::from(["x-debug".to_owned()]);
         let rules = HeaderRules { remove, set: new_field("x-team"), add: new_field("x-plan") };
         let first = Rewrite::new(Some("/api"), &rules).map(Rc::new);
         let second =

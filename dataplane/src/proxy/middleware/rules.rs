@@ -4,7 +4,7 @@
 //! Rules apply in this order: redirects, address filters, rate limit, basic authentication, body size, forward
 //! authentication, request buffering.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,6 +13,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response};
 use ipnet::IpNet;
 use orca_model::certificate::KeyName;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::route::{Tables, Upstream};
 use orca_model::spec::edge;
@@ -55,13 +56,13 @@ pub struct Rules {
     pub forward_auth: Option<ForwardAuth>,
     allows_preflight: bool,
     rewrites_location: bool,
-    error_pages: BTreeMap<String, String>,
+    error_pages: SortedMap<String, String>,
     /// Maximum size of a request body in bytes.
     pub body_max: Option<u64>,
     pub buffering: Option<Buffering>,
     /// The request rewrite for all revisions that have no entry in `rewrites`.
     rewrite: Option<Rewrite>,
-    revision_overrides: BTreeMap<Revision, Option<Rewrite>>,
+    revision_overrides: SortedMap<Revision, Option<Rewrite>>,
     response_headers: FieldRules,
     encoders: Option<Encoders>,
     sticky: Option<Sticky>,
@@ -399,7 +400,7 @@ impl BodyRules for Rules {
 impl Networks {
     fn new(networks: impl Iterator<Item = IpNet>) -> Networks {
         let mut all = IpNet::aggregate(&networks.collect());
-        all.sort_by_key(IpNet::network);
+        all.stable_sort_by_key(IpNet::network);
         Networks(all)
     }
 

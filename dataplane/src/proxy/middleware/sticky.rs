@@ -142,8 +142,8 @@ fn mix(value: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
+    use orca_model::collections::SortedMap;
     use proptest::prelude::*;
 
     use super::*;
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn scores_follow_weights_and_only_a_removed_replicas_clients_move() {
         let all = [(1, 40), (2, 40), (3, 20)];
-        let mut wins: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut wins: SortedMap<u64, u32> = SortedMap::new();
 
         for client in 0..20_000 {
             let first = rendezvous_winner(client, &all);

@@ -252,8 +252,8 @@ fn has_token(value: &HeaderValue, token: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
+    use orca_model::collections::SortedSet;
     use proptest::prelude::*;
 
     use super::*;
@@ -267,7 +267,7 @@ mod tests {
             .collect()
     }
 
-    fn names(headers: &HeaderMap) -> BTreeSet<&str> {
+    fn names(headers: &HeaderMap) -> SortedSet<&str> {
         headers.keys().map(HeaderName::as_str).collect()
     }
 
@@ -288,7 +288,7 @@ mod tests {
         ]);
         let hop = strip_request(&mut all, false);
         assert!(hop.trailers && hop.upgrade.is_none(), "not asked to upgrade by `Connection`");
-        assert_eq!(names(&all), BTreeSet::from(["content-length", "host"]));
+        assert_eq!(names(&all), SortedSet::from(["content-length", "host"]));
     }
 
     #[test]
@@ -355,7 +355,7 @@ mod tests {
             ] {
                 let mut all = headers(&[("accept", "x"), (name, "6.6.6.6"), ("x_api_key", "1")]);
                 strip_hop_fields(&mut all);
-                assert_eq!(names(&all), BTreeSet::from(["accept", "x_api_key"]), "{name}");
+                assert_eq!(names(&all), SortedSet::from(["accept", "x_api_key"]), "{name}");
             }
         }
 
@@ -403,7 +403,7 @@ mod tests {
 
             strip_request(&mut all, false);
 
-            assert_eq!(names(&all), BTreeSet::from([unrelated.as_str()]));
+            assert_eq!(names(&all), SortedSet::from([unrelated.as_str()]));
         }
     }
 

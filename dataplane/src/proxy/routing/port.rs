@@ -3,8 +3,8 @@
 //! ports.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::Revision;
 use orca_model::network::path::covers;
 use orca_model::route::Upstream;
@@ -25,7 +25,7 @@ impl Scope {
         let revision_routes =
             upstream.revision_overrides.values().filter_map(|rewrite| rewrite.port_routes.as_ref()).flatten();
         let routes: Vec<&PortRoute> = upstream.edge.port_routes.iter().chain(revision_routes).collect();
-        let mut scopes = BTreeSet::new();
+        let mut scopes = SortedSet::new();
 
         for domain_route in &routes {
             // Combine this route's domain with the path of every route nested in it, including itself.
@@ -40,7 +40,7 @@ impl Scope {
         }
 
         let mut scopes: Vec<Scope> = scopes.into_iter().collect();
-        scopes.sort_by_key(|scope| (scope.domain.is_none(), Reverse(scope.path.len())));
+        scopes.stable_sort_by_key(|scope| (scope.domain.is_none(), Reverse(scope.path.len())));
         scopes
     }
 

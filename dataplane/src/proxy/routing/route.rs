@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use orca_model::collections::StableSort as _;
 use orca_model::network::path::{covers, resolve};
 use orca_model::route::RouteKey;
 use orca_model::spec::Host;
@@ -52,7 +53,7 @@ impl<T> Routes<T> {
         let hosts = all.exact.values_mut().chain(all.wildcard.values_mut());
 
         for paths in hosts.chain(std::iter::once(&mut all.any_host)) {
-            paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
+            paths.0.stable_sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         }
         all
     }

@@ -8,6 +8,8 @@
 //! Requests take no lock below the limits. A connection enters the idle list once and then only updates a timestamp. The
 //! search for an idle connection corrects the outdated entries that it encounters.
 
+#![expect(clippy::disallowed_types, reason = "the maps have an entry for each idle connection")]
+
 #[cfg(test)]
 mod tests;
 

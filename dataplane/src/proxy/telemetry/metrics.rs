@@ -6,11 +6,11 @@
 //! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight,
 //! each worker alone would see only idle replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{RequestRecord, RequestSample, SampleSource, SampledRequests};
 use orca_model::report::symptoms::{Observation, Observations, Rejection};
@@ -43,11 +43,11 @@ struct CounterValues {
     terminated: u64,
     latency: [u64; HISTOGRAM_BUCKETS],
     latency_total_us: u64,
-    defects: BTreeMap<ResponseDefect, u64>,
+    defects: SortedMap<ResponseDefect, u64>,
     /// Rejections since they were last collected.
-    rejections: BTreeMap<Rejection, u64>,
+    rejections: SortedMap<Rejection, u64>,
     /// The requests to each replica since they were last collected. The key is `None` in a service's unserved set.
-    samples: BTreeMap<Option<ReplicaId>, RequestSample>,
+    samples: SortedMap<Option<ReplicaId>, RequestSample>,
     /// The counters have changed since they were last read.
     is_changed: bool,
     /// The service and its registry's list. `None` for counters that are not reported.
@@ -55,7 +55,7 @@ struct CounterValues {
 }
 
 /// The services whose counters in one registry have changed since the last snapshot.
-type ChangedServices = Arc<Mutex<BTreeSet<ServiceName>>>;
+type ChangedServices = Arc<Mutex<SortedSet<ServiceName>>>;
 
 impl CounterValues {
     fn mark_changed(&mut self) {
@@ -77,9 +77,9 @@ impl Default for CounterValues {
             terminated: 0,
             latency: [0; HISTOGRAM_BUCKETS],
             latency_total_us: 0,
-            defects: BTreeMap::new(),
-            rejections: BTreeMap::new(),
-            samples: BTreeMap::new(),
+            defects: SortedMap::new(),
+            rejections: SortedMap::new(),
+            samples: SortedMap::new(),
             is_changed: false,
             owner: None,
         }
@@ -284,10 +284,10 @@ pub struct MetricsRegistry {
     held: AtomicUsize,
     held_bytes: AtomicUsize,
     /// Requests refused before routing, by a service's rules or at a limit, by reason. All reasons are fixed strings.
-    refused: Mutex<BTreeMap<&'static str, u64>>,
+    refused: Mutex<SortedMap<&'static str, u64>>,
     request_sources: AtomicUsize,
     /// Each replica's load counter, shared by the registries of one node. Locked when tables change.
-    loads: Arc<Mutex<BTreeMap<ReplicaId, Arc<AtomicU32>>>>,
+    loads: Arc<Mutex<SortedMap<ReplicaId, Arc<AtomicU32>>>>,
 }
 
 /// A slot for a request that waits for a replica.
@@ -317,15 +317,15 @@ impl Drop for RequestSource {
 
 #[derive(Debug, Default)]
 struct RegistryState {
-    services: BTreeMap<ServiceName, ServiceCounters>,
-    replicas: BTreeMap<ReplicaId, Arc<ReplicaTraffic>>,
+    services: SortedMap<ServiceName, ServiceCounters>,
+    replicas: SortedMap<ReplicaId, Arc<ReplicaTraffic>>,
     /// The number of prunes so far.
     prunes: u64,
 }
 
 #[derive(Debug)]
 struct ServiceCounters {
-    revisions: BTreeMap<Revision, Arc<CounterSet>>,
+    revisions: SortedMap<Revision, Arc<CounterSet>>,
     /// All other revisions together.
     retired: Counters,
     /// Requests that reached no replica.
@@ -337,7 +337,7 @@ struct ServiceCounters {
 impl ServiceCounters {
     fn new(service: &ServiceName, changed: &ChangedServices) -> ServiceCounters {
         let unserved = CounterSet::for_service(service, changed);
-        ServiceCounters { revisions: BTreeMap::new(), retired: Counters::default(), unserved, idle: None }
+        ServiceCounters { revisions: SortedMap::new(), retired: Counters::default(), unserved, idle: None }
     }
 
     fn read(&self) -> ServiceTraffic {
@@ -445,7 +445,7 @@ impl MetricsRegistry {
             removed.extend(service_counters.idle.map(|since| (since, name.clone())));
         }
 
-        removed.sort();
+        removed.stable_sort();
 
         for (_, name) in removed.iter().rev().skip(REMOVED_SERVICES_MAX) {
             services.remove(name);
@@ -525,7 +525,7 @@ impl TrafficSnapshot {
     pub fn read(&self, registries: &[&MetricsRegistry], traffic: &mut Traffic) {
         let mut services = self.0.lock();
         // The lists are taken first. A later count is either read below, or lists its service again.
-        let mut changed = BTreeSet::new();
+        let mut changed = SortedSet::new();
         for registry in registries {
             changed.append(&mut registry.changed.lock());
         }

@@ -1,6 +1,5 @@
 //! Tests that containers connecting to a service's virtual address are connected directly to each other.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
@@ -8,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use orca_dataplane::l4::direct::{Direct, Service};
+use orca_model::collections::SortedSet;
 
 use crate::topology::*;
 
@@ -76,7 +76,7 @@ fn a_connection_to_a_service_address_reaches_a_replica() {
     assert!(direct.admit(File::open("/proc/self/ns/net").unwrap(), NETWORK).is_err(), "this is the host's own");
 
     for service_address in [format!("{SERVICE}:{DECLARED_PORT}"), format!("[::ffff:{SERVICE}]:{DECLARED_PORT}")] {
-        let mut reached = BTreeSet::new();
+        let mut reached = SortedSet::new();
         for _ in 0..64 {
             let (name, observed_client, peer) = connect_and_greet(&a.host, &service_address);
             assert_eq!((observed_client, peer), (a.address, service_address.parse().unwrap()));

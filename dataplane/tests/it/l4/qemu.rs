@@ -8,7 +8,6 @@
 mod guest;
 mod wireguard;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsFd as _;
@@ -17,6 +16,7 @@ use guest::{Guest, step};
 use orca_dataplane::l4::direct::{Direct, Service};
 use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
 use orca_dataplane::l4::{Config, EbpfBalancer, ExposedPortConfig, Protocol, Reason, TcAttachment, XdpMode};
+use orca_model::collections::SortedSet;
 
 use crate::skip;
 use crate::topology::*;
@@ -42,6 +42,7 @@ fn linux_6_1_balances_and_limits_under_clsact() {
     if guest::is_guest() {
         return run_node();
     }
+
     match std::env::var(SKIP_VARIABLE) {
         Ok(reason) => skip::record(&reason),
         Err(_) if skip::should_skip_without_root() => {}
@@ -66,7 +67,7 @@ fn run_client() {
     };
 
     // Nothing listens on the node's port, so only the programs can deliver these.
-    let (names, mut open): (BTreeSet<_>, Vec<_>) = guest.at_step("balancing", || (0..32).map(|_| connect()).unzip());
+    let (names, mut open): (SortedSet<_>, Vec<_>) = guest.at_step("balancing", || (0..32).map(|_| connect()).unzip());
     assert_eq!(names.len(), 2, "{names:?}");
     open.truncate(4);
     // The flooding socket stays open: the guest would also count the ICMP errors of a closed socket.

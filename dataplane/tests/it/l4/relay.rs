@@ -1,11 +1,11 @@
 //! Tests clients that reach a node without a matching container: `client` - `ingress` - `node` with its containers.
 //! Nothing listens at the ingress node unless a test specifies it, so all delivered traffic went through the kernel.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use orca_dataplane::l4::{Config, EbpfBalancer, ExposedPortConfig, Node, PathKind, Protocol, XdpMode};
+use orca_model::collections::SortedSet;
 
 use crate::topology::*;
 
@@ -49,7 +49,7 @@ impl Ingress {
             }
         }
 
-        topology.nodes = BTreeSet::from([INGRESS_INTERNAL, INGRESS_INTERNAL_V6]);
+        topology.nodes = SortedSet::from([INGRESS_INTERNAL, INGRESS_INTERNAL_V6]);
         topology.config.addresses = vec![TARGET_NODE, TARGET_NODE_V6];
         let config = Config {
             pins,
@@ -65,7 +65,7 @@ impl Ingress {
     }
 
     fn apply(&self, balancer: &mut EbpfBalancer, exposed: &[ExposedPortConfig]) {
-        let nodes = BTreeSet::from([TARGET_NODE, TARGET_NODE_V6]);
+        let nodes = SortedSet::from([TARGET_NODE, TARGET_NODE_V6]);
         assert_eq!(self.host.run_in_namespace(|| balancer.apply(exposed, &nodes)).unwrap(), []);
     }
 
@@ -99,7 +99,7 @@ fn clients_are_relayed_to_a_node_that_has_a_container() {
     for (client, to, observed_client) in
         [(EXTERNAL_CLIENT, INGRESS, INGRESS_INTERNAL), (EXTERNAL_CLIENT_V6, INGRESS_V6, INGRESS_INTERNAL_V6)]
     {
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for _ in 0..32 {
             let (name, from) = topology.connect(client, to).read_greeting();
             assert_eq!(from, observed_client);

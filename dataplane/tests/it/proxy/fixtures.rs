@@ -1,6 +1,5 @@
 //! Test fixtures: real backend servers, a real proxy and a byte-level HTTP client.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -15,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::traffic::{HandoverCounters, Traffic};
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
@@ -51,7 +51,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         secrets: Default::default(),
         module: false,
         hold: None,
-        leaving: BTreeMap::new(),
+        leaving: SortedMap::new(),
         endpoint: Default::default(),
     }
 }
@@ -69,8 +69,8 @@ fn local_backend(&(number, address): &(u64, SocketAddr)) -> Backend {
 
 pub fn tables_with_upstream(upstream: Upstream) -> Tables {
     Tables {
-        routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).unwrap(), test_service_name())]).into(),
-        services: BTreeMap::from([(test_service_name(), Arc::new(upstream))]),
+        routes: SortedMap::from([(RouteKey::try_from("*/".to_owned()).unwrap(), test_service_name())]).into(),
+        services: SortedMap::from([(test_service_name(), Arc::new(upstream))]),
         ..Tables::default()
     }
 }

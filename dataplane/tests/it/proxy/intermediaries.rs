@@ -1,6 +1,5 @@
 //! Tests the proxy behind load balancers, and in front of authorization services, other ports and HTTPS replicas.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
 use orca_dataplane::DataPlane;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, Revision};
 use orca_model::route::{Ingress, NoBackendReason, RevisionOverrides, Tables, Upstream};
 use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
@@ -114,7 +114,7 @@ async fn the_health_path_fails_while_the_node_drains_or_is_isolated_and_requests
 #[tokio::test]
 async fn browsers_get_the_custom_pages_and_other_clients_the_reason() {
     let pages = [("maintenance", "back soon {{request_id}}"), ("403", "denied")];
-    let error_pages = BTreeMap::from(pages.map(|(key, html)| (key.to_owned(), html.to_owned())));
+    let error_pages = SortedMap::from(pages.map(|(key, html)| (key.to_owned(), html.to_owned())));
     let deny = ["127.0.0.1/32".parse().unwrap()].into();
     let tables = with_edge(spawn_named_server("web").await, Edge { error_pages, deny, ..Edge::default() });
     let ingress = Some(Arc::new(Ingress { maintenance: [test_service_name()].into(), ..Ingress::default() }));
@@ -469,7 +469,7 @@ async fn a_replica_receives_requests_on_the_ports_of_its_own_revision() {
     let old_revision_rules =
         RevisionOverrides { port_routes: Some(vec![port_route(None, "/ws/v1", old)]), ..RevisionOverrides::default() };
     for (revision, expected) in [(1, ["main", "old", "main", "main"]), (2, ["new", "new", "new", "main"])] {
-        let revision_overrides = BTreeMap::from([(Revision(1), old_revision_rules.clone())]);
+        let revision_overrides = SortedMap::from([(Revision(1), old_revision_rules.clone())]);
         let web = Upstream { edge: edge.clone(), revision_overrides, ..upstream(&[(revision, main)]) };
         let dataplane = proxy_with(tables_with_upstream(web)).await;
         for (line, expected) in ["GET /ws", "GET /ws/v1/x", "GET /new", "GET /"].into_iter().zip(expected) {

@@ -1,13 +1,13 @@
 //! Tests calls from one service to another's DNS name. The proxy counts them while a canary rollout measures error
 //! rates.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
 use orca_dataplane::DataPlane;
+use orca_model::collections::SortedSet;
 use orca_model::id::Revision;
 use orca_model::route::Upstream;
 use orca_model::spec::Edge;
@@ -20,12 +20,12 @@ use super::fixtures::*;
 /// and header names.
 async fn failing_service(measured: bool) -> DataPlane {
     let replica = spawn_http_server(|request| async move {
-        let names: BTreeSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
+        let names: SortedSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
         let text = format!("{} {names:?}", request.uri());
         Response::builder().status(500).body(Full::new(Bytes::from(text))).unwrap()
     })
     .await;
-    let deny = BTreeSet::from(["0.0.0.0/0".parse().unwrap()]);
+    let deny = SortedSet::from(["0.0.0.0/0".parse().unwrap()]);
     let edge = Edge { strip_prefix: Some("/api".to_owned()), deny, ..Edge::default() };
     let dataplane = start_dataplane(2, test_limits());
     dataplane

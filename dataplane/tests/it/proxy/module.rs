@@ -1,12 +1,12 @@
 //! Tests Wasm module replicas, which run in the proxy's process.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http_body_util::BodyExt;
 use orca_dataplane::{Body, CallResult, Config, DataPlane, ModuleError, Modules, WhenBusy};
+use orca_model::collections::SortedSet;
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::route::{Backend, BackendLocation, Upstream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -57,7 +57,7 @@ impl Modules for Loading {
 
 /// Behaves like `Echo`, but these replicas are busy.
 #[derive(Default)]
-struct PartlyBusy(Mutex<BTreeSet<u64>>);
+struct PartlyBusy(Mutex<SortedSet<u64>>);
 
 impl Modules for PartlyBusy {
     fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {

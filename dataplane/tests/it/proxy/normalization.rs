@@ -1,11 +1,11 @@
 //! Tests that paths and headers are unambiguous: the matched value is the forwarded value, and a client's claims about
 //! itself are removed.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use orca_dataplane::{AccessLog, Config, DataPlane, NoModules};
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::route::{RouteKey, Tables};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -32,8 +32,8 @@ async fn dumping_replica(name: &'static str) -> SocketAddr {
 
 /// A proxy with one service for each route, named as the route specifies.
 async fn proxy_with_routes(routes: &[(&str, &'static str)]) -> DataPlane {
-    let mut keys = BTreeMap::new();
-    let mut services = BTreeMap::new();
+    let mut keys = SortedMap::new();
+    let mut services = SortedMap::new();
     for (number, (route, name)) in (1..).zip(routes) {
         let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(name).unwrap());
         keys.insert(RouteKey::try_from((*route).to_owned()).unwrap(), service.clone());
@@ -202,7 +202,7 @@ async fn every_refusal_has_an_error_page_a_log_line_and_a_counter() {
 
     let file = tempfile::NamedTempFile::new().unwrap();
     let dataplane = proxy_with_log(file.path(), &[(1, dumping_replica("web").await)]).await;
-    let mut counts = BTreeMap::new();
+    let mut counts = SortedMap::new();
     for (request, status, reason) in cases {
         let mut client = Client::connect(&dataplane).await;
         client.send(request).await;

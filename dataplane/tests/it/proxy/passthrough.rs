@@ -1,10 +1,10 @@
 //! Tests `tls_passthrough`: connections reach a replica undecrypted, by their server name.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use orca_dataplane::DataPlane;
+use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::route::{RouteKey, Tables};
 use orca_model::spec::edge::{Edge, Tls};
@@ -27,7 +27,7 @@ async fn passthrough_tables(tls_server: SocketAddr, edge: Edge) -> Tables {
 
     let routes = [("*/", test_service_name()), ("a/", name.clone())];
     let routes = routes.map(|(route, service)| (RouteKey::try_from(route.to_owned()).unwrap(), service));
-    tables.routes = BTreeMap::from(routes).into();
+    tables.routes = SortedMap::from(routes).into();
     tables.services.insert(name, Arc::new(proxy));
     tables
 }

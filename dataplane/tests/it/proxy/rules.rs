@@ -1,6 +1,5 @@
 //! Tests the request rules in a service's file, other than routing.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use http::Response;
 use http_body_util::Full;
 use orca_dataplane::{Config, DataPlane, DecryptedSecrets, NoModules};
 use orca_model::certificate::KeyName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Revision;
 use orca_model::resource::Memory;
 use orca_model::route::{RevisionOverrides, Tables, Upstream};
@@ -24,13 +24,13 @@ const KEY: &[u8] = b"the same on every node";
 fn secrets() -> Arc<DecryptedSecrets> {
     let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap().to_string();
     Arc::new(DecryptedSecrets {
-        keys: BTreeMap::from([(KeyName::Edge, KEY.to_vec().into())]),
-        secrets: BTreeMap::from([(SecretName::new(None, "ANN_HASH").unwrap(), hash.into())]),
+        keys: SortedMap::from([(KeyName::Edge, KEY.to_vec().into())]),
+        secrets: SortedMap::from([(SecretName::new(None, "ANN_HASH").unwrap(), hash.into())]),
     })
 }
 
 fn tables_with_rules(backends: &[(u64, SocketAddr)], edge: &Edge) -> Arc<Tables> {
-    let secrets = BTreeMap::from([("ANN_HASH".to_owned(), SecretName::new(None, "ANN_HASH").unwrap())]);
+    let secrets = SortedMap::from([("ANN_HASH".to_owned(), SecretName::new(None, "ANN_HASH").unwrap())]);
     Arc::new(tables_with_upstream(Upstream { edge: edge.clone(), secrets, ..upstream(backends) }))
 }
 
@@ -51,7 +51,7 @@ async fn spawn_mirror_server() -> SocketAddr {
     .await
 }
 
-fn fields(all: &[(&str, &str)]) -> BTreeMap<String, String> {
+fn fields(all: &[(&str, &str)]) -> SortedMap<String, String> {
     all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
@@ -62,12 +62,12 @@ fn two_revisions(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
     let edge = Edge { strip_prefix: Some("/api".to_owned()), headers, ..Edge::default() };
     let old = HeaderRules { add: fields(&[("x-old", "1")]), ..HeaderRules::default() };
     let revision_overrides =
-        BTreeMap::from([(Revision(1), RevisionOverrides { headers: old, ..RevisionOverrides::default() })]);
+        SortedMap::from([(Revision(1), RevisionOverrides { headers: old, ..RevisionOverrides::default() })]);
     Arc::new(tables_with_upstream(Upstream { edge, revision_overrides, ..upstream(backends) }))
 }
 
 /// The path and the rewritten header fields in a response of [`spawn_mirror_server`].
-fn rewritten_lines(reply: &Reply) -> BTreeSet<&str> {
+fn rewritten_lines(reply: &Reply) -> SortedSet<&str> {
     reply.text().lines().filter(is_rewritten).collect()
 }
 
@@ -86,7 +86,7 @@ async fn a_request_is_rewritten_by_the_rules_of_its_replicas_revision() {
         dataplane.apply(two_revisions(&[(revision, spawn_mirror_server().await)])).await;
         let mut client = Client::connect(&dataplane).await;
         client.send(REQUEST).await;
-        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), SortedSet::from(expected));
     }
 }
 
@@ -107,7 +107,7 @@ async fn a_retried_request_is_rewritten_for_the_second_replica() {
         read_head(&mut connection).await.unwrap();
         dataplane.apply(two_revisions(&[(second, spawn_mirror_server().await)])).await;
         drop(connection);
-        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), SortedSet::from(expected));
     }
 }
 
@@ -122,7 +122,7 @@ async fn a_redirect_precedes_all_other_rules() {
             permanent_redirect(RedirectFrom::Host("www.a.test".to_owned()), "https://a.test"),
             permanent_redirect(RedirectFrom::Prefix("/old".to_owned()), "/*"),
         ],
-        deny: BTreeSet::from(["0.0.0.0/0".parse().unwrap()]),
+        deny: SortedSet::from(["0.0.0.0/0".parse().unwrap()]),
         ..Edge::default()
     };
 
@@ -141,12 +141,12 @@ async fn a_redirect_precedes_all_other_rules() {
 #[tokio::test]
 async fn path_and_header_rules_are_applied() {
     let request = HeaderRules {
-        remove: BTreeSet::from(["x-debug".to_owned()]),
+        remove: SortedSet::from(["x-debug".to_owned()]),
         set: fields(&[("x-team", "a"), ("host", "evil")]),
         add: fields(&[("x-plan", "free")]),
     };
     let response = HeaderRules {
-        remove: BTreeSet::from(["server".to_owned()]),
+        remove: SortedSet::from(["server".to_owned()]),
         set: fields(&[("access-control-allow-origin", "*")]),
         add: fields(&[("x-frame-options", "DENY")]),
     };
@@ -159,7 +159,7 @@ async fn path_and_header_rules_are_applied() {
     client.send(format!("GET /api/v1?x=1 HTTP/1.1\r\nHost: a\r\n{forged_fields}\r\n")).await;
     let reply = client.read_reply().await.unwrap();
     let (path, rest) = reply.text().split_once('\n').unwrap();
-    let seen: BTreeSet<&str> = rest.lines().filter(|line| !line.starts_with("x-request-id")).collect();
+    let seen: SortedSet<&str> = rest.lines().filter(|line| !line.starts_with("x-request-id")).collect();
 
     let expected = [
         "host: a",
@@ -170,7 +170,7 @@ async fn path_and_header_rules_are_applied() {
         "x-plan: free",
         "x-team: a",
     ];
-    assert_eq!((path, seen), ("/v1?x=1", BTreeSet::from(expected)));
+    assert_eq!((path, seen), ("/v1?x=1", SortedSet::from(expected)));
 
     let field = |name| reply.header(name);
     assert_eq!([field("server"), field("x-frame-options")], [None, Some("SAMEORIGIN")]);
@@ -185,8 +185,8 @@ async fn path_and_header_rules_are_applied() {
     }
 }
 
-fn parse_networks(all: &[&str]) -> BTreeSet<ipnet::IpNet> {
-    all.iter().map(|network| network.parse().unwrap()).collect::<BTreeSet<_>>()
+fn parse_networks(all: &[&str]) -> SortedSet<ipnet::IpNet> {
+    all.iter().map(|network| network.parse().unwrap()).collect::<SortedSet<_>>()
 }
 
 #[tokio::test]
@@ -492,9 +492,9 @@ async fn requests_from_one_address_go_to_one_replica() {
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     dataplane.apply(tables_with_rules(&all, &Edge { sticky: Sticky::SourceIp, ..Edge::default() })).await;
 
-    let mut chosen = BTreeSet::new();
+    let mut chosen = SortedSet::new();
     for client_number in 0..20 {
-        let mut replicas = BTreeSet::new();
+        let mut replicas = SortedSet::new();
         for _ in 0..4 {
             let mut client = Client::connect(&dataplane).await;
             client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.{client_number}\r\n\r\n")).await;

@@ -57,7 +57,7 @@ async fn an_avoided_or_ejected_replica_is_not_selected() {
     .await;
 
     refused.record_success();
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = orca_model::collections::SortedSet::new();
     wait_until("both get requests", || {
         seen.insert(chosen(&[]));
         seen.len() == 2

@@ -12,6 +12,7 @@ use orca_client::host::{ServerArgs, UninstallArgs};
 use orca_client::output::Output;
 use orca_client::shell;
 use orca_control::{Layout, UnsealSource};
+use orca_model::collections::StableSort as _;
 use orca_model::network::SERVICE_CIDR;
 use orca_model::time::Timestamp;
 use orca_wire::identity::{Identity, SealingKey};
@@ -162,7 +163,7 @@ fn purge(server: &ServerArgs, data_dir: &Path, cluster: &str) -> Result<Option<P
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>());
     let mut entries = entries.map_err(|error| removal_failure(data_dir, error))?;
     // The identity is removed last, so that a repeated run still recognizes the directory.
-    entries.sort_by_key(|entry| *entry == node);
+    entries.stable_sort_by_key(|entry| *entry == node);
     for entry in entries {
         let removed = if entry.is_dir() { fs::remove_dir_all(&entry) } else { fs::remove_file(&entry) };
         removed.map_err(|error| removal_failure(&entry, error))?;

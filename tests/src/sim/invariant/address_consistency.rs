@@ -1,8 +1,8 @@
 //! Simulator invariant: addresses of the overlay network are allocated and routed consistently.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use orca_model::collections::SortedSet;
 use orca_model::network::overlay::subnet;
 use orca_model::route::BackendLocation;
 use orca_model::state::overlay::OverlayState;
@@ -13,10 +13,10 @@ use crate::sim::World;
 /// is in the subnet of its replica's node and project.
 pub fn check(world: &World) {
     let OverlayState { blocks, projects, .. } = &world.state.overlay;
-    if blocks.values().collect::<BTreeSet<_>>().len() < blocks.len() {
+    if blocks.values().collect::<SortedSet<_>>().len() < blocks.len() {
         world.fail(&format!("two nodes have the same block: {blocks:?}"));
     }
-    if projects.values().filter(|index| **index > 0).collect::<BTreeSet<_>>().len() < projects.len() {
+    if projects.values().filter(|index| **index > 0).collect::<SortedSet<_>>().len() < projects.len() {
         world.fail(&format!("project indexes are zero or not unique: {projects:?}"));
     }
 

@@ -6,10 +6,9 @@
 //!   shared, or the service has several replicas.
 //! - (20) Rows are deleted only by a command that names them, or after an announced expiry.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_cluster::reconciler::Task;
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ReplicaId, ServiceName, VolumeId};
@@ -28,17 +27,17 @@ pub struct Tracker {
     pub is_enforced: bool,
     rows_written: u64,
     /// The service that wrote each row.
-    writers: BTreeMap<u64, ServiceName>,
+    writers: SortedMap<u64, ServiceName>,
     /// The volume of each row, which keeps its identity when it or its service is renamed.
-    volumes: BTreeMap<u64, VolumeId>,
+    volumes: SortedMap<u64, VolumeId>,
     /// The services of each deploy.
-    deployed_together: BTreeSet<BTreeSet<ServiceName>>,
+    deployed_together: SortedSet<SortedSet<ServiceName>>,
     /// The rows that the next replica of each service must see.
-    required_rows: BTreeMap<ServiceName, BTreeSet<u64>>,
+    required_rows: SortedMap<ServiceName, SortedSet<u64>>,
     /// Rows that a user has allowed to be deleted.
-    deletable_rows: BTreeSet<u64>,
+    deletable_rows: SortedSet<u64>,
     /// The announced expiry of each retained copy.
-    expiries: BTreeMap<(NodeId, Location), Timestamp>,
+    expiries: SortedMap<(NodeId, Location), Timestamp>,
 }
 
 impl Tracker {
@@ -53,7 +52,7 @@ impl Tracker {
     }
 
     /// The rows that this service, or another one on the same volume, must see.
-    fn expected_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> BTreeSet<u64> {
+    fn expected_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> SortedSet<u64> {
         let own_rows = self.required_rows.get(service).into_iter().flatten();
         let inherited_rows = self.required_rows.values().flatten().filter(|row| self.is_in_volume(**row, volume));
         own_rows.chain(inherited_rows).copied().collect()

@@ -1,13 +1,13 @@
 //! Simulator invariant: a GPU is assigned to one container at a time.
 
-use std::collections::BTreeMap;
+use orca_model::collections::SortedMap;
 
 use crate::sim::World;
 
 /// Two running containers of one node never have the same GPU, and a container has only GPUs of its node.
 pub fn check(world: &World) {
     for (id, node) in &world.nodes {
-        let mut replica_by_gpu = BTreeMap::new();
+        let mut replica_by_gpu = SortedMap::new();
         for (replica, container) in
             node.runtime.containers.iter().filter(|(_, container)| container.running_since.is_some())
         {

@@ -1,6 +1,6 @@
 //! Simulator invariant: an exclusive volume has one user at a time.
 
-use std::collections::BTreeMap;
+use orca_model::collections::SortedMap;
 
 use crate::sim::World;
 
@@ -9,9 +9,9 @@ use crate::sim::World;
 /// A database with a standby has two copies, which `acknowledged_commits` checks.
 /// Volumes that two different services share are checked in `data_safety`.
 pub fn check(world: &World) {
-    let mut node_by_volume = BTreeMap::new();
+    let mut node_by_volume = SortedMap::new();
     for (id, node) in &world.nodes {
-        let mut replica_by_volume = BTreeMap::new();
+        let mut replica_by_volume = SortedMap::new();
         for (replica, container) in
             node.runtime.containers.iter().filter(|(_, container)| container.running_since.is_some())
         {

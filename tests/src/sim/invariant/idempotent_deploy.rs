@@ -1,10 +1,10 @@
 //! Simulator invariant: operations that change no specification leave running replicas alone.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::attempts::awaits_release;
 use orca_cluster::inventory::DEAD_AFTER;
+use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, CommandResult, Refusal};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
@@ -19,7 +19,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 struct Baseline {
     placements: Placements,
     /// The number of actions on each ready replica.
-    action_counts: BTreeMap<ReplicaId, u64>,
+    action_counts: SortedMap<ReplicaId, u64>,
 }
 
 impl Baseline {
@@ -116,8 +116,8 @@ fn settle(world: &mut World) {
 }
 
 /// Every ready replica, with the number of actions performed on it.
-fn action_counts_of_ready_replicas(world: &World) -> BTreeMap<ReplicaId, u64> {
-    let Some(leader) = &world.leader else { return BTreeMap::new() };
+fn action_counts_of_ready_replicas(world: &World) -> SortedMap<ReplicaId, u64> {
+    let Some(leader) = &world.leader else { return SortedMap::new() };
     let ready = world.state.placements.iter().filter(|(id, placement)| {
         leader.inventory().replica(placement.node, **id).is_some_and(|report| report.phase == Phase::Ready)
     });

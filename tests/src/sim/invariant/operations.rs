@@ -5,8 +5,7 @@
 //! - (33) The services that an operation has stopped start again.
 //! - (34) An incomplete copy never becomes current, and is deleted, as is staged data.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, OperationId};
 use orca_model::operation::{Operation, OperationStep, Operations};
 use orca_model::volume::Location;
@@ -29,7 +28,7 @@ pub fn check_locks(world: &World, operations: &Operations) {
     }
 }
 
-pub fn check_current_copies(world: &World, incomplete_copies: &BTreeSet<(NodeId, Location)>) {
+pub fn check_current_copies(world: &World, incomplete_copies: &SortedSet<(NodeId, Location)>) {
     for volume in world.state.volumes.keys() {
         if let Some(record) = world.state.current_volume(volume)
             && incomplete_copies.contains(&(record.node, record.location.clone()))
@@ -39,7 +38,11 @@ pub fn check_current_copies(world: &World, incomplete_copies: &BTreeSet<(NodeId,
     }
 }
 
-pub fn check_settled(world: &World, incomplete_copies: &BTreeSet<(NodeId, Location)>, staged: &BTreeSet<OperationId>) {
+pub fn check_settled(
+    world: &World,
+    incomplete_copies: &SortedSet<(NodeId, Location)>,
+    staged: &SortedSet<OperationId>,
+) {
     if let Some((name, _)) = world.state.services.iter().find(|(_, deployed)| deployed.stopped) {
         world.fail(&format!("{name} was not started again"));
     }

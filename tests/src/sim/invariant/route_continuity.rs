@@ -1,7 +1,6 @@
 //! Simulator invariant: a route stays served during deploys, and while it moves between services.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
@@ -16,7 +15,7 @@ use crate::sim::World;
 pub fn check(world: &mut World) {
     let Some(tables) = newest_tables(world) else { return };
 
-    let served: BTreeMap<RouteKey, ServiceName> = tables
+    let served: SortedMap<RouteKey, ServiceName> = tables
         .routes
         .iter()
         .filter(|(_, service)| tables.services.get(*service).is_some_and(|upstream| !upstream.backends.is_empty()))

@@ -1,7 +1,6 @@
 //! Simulator invariant: one-off runs start once and do not overlap.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::state::attempt::AttemptPurpose;
 
@@ -10,7 +9,7 @@ use crate::sim::World;
 /// A one-off run starts only once, despite any crash. No two attempts of one job, or of one service's release
 /// command, run concurrently anywhere.
 pub fn check(world: &World) {
-    let mut running: BTreeMap<_, ReplicaId> = BTreeMap::new();
+    let mut running: SortedMap<_, ReplicaId> = SortedMap::new();
     for (id, node) in &world.nodes {
         for (replica, container) in
             node.runtime.containers.iter().filter(|(_, container)| container.one_off_exit_code.is_some())

@@ -8,9 +8,9 @@
 //!
 //! A configuration is identified by its image, so these are checked only where every change deploys a new image.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ServiceName};
@@ -26,7 +26,7 @@ pub const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub struct Tracker {
     pub is_enforced: bool,
-    services: BTreeMap<ServiceName, Intent>,
+    services: SortedMap<ServiceName, Intent>,
     start_orders: Vec<StartOrder>,
 }
 
@@ -36,7 +36,7 @@ struct Intent {
     /// The images that have settled, oldest first.
     settled_images: Vec<String>,
     /// The images whose canary was promoted.
-    promoted: BTreeSet<String>,
+    promoted: SortedSet<String>,
     /// The count of the last `scale` since the last deploy.
     scaled_count: Option<u32>,
     /// A command of the current rollout found the service without replicas, so its release command runs alone.

@@ -3,10 +3,9 @@
 //! A new copy gets its rows when it becomes current, so that deleting an incomplete one does not count as data loss. A
 //! restore keeps the volume's rows, and has no effect besides stopping and starting its service.
 
-use std::collections::BTreeSet;
-
 use orca_cluster::operation::StepOutcome;
 use orca_model::backup::{BackupUpdate, VolumeName};
+use orca_model::collections::SortedSet;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{NodeId, ServiceName};
@@ -47,7 +46,7 @@ impl Driver {
         match operation.step {
             OperationStep::Stage => self.staged.extend(Some(operation.id).filter(|_| is_stored(world))),
             OperationStep::StopServices if !world.state.services[service].stopped => {
-                let services = BTreeSet::from([service.clone()]);
+                let services = SortedSet::from([service.clone()]);
                 self.store(world, Operation { stopped_services: services.clone(), ..operation.clone() });
                 record_stopped(world, &world.state.backups.stopped | &services);
                 world.command(Command::Stop { service: service.clone() });
@@ -124,7 +123,7 @@ impl Driver {
             if is_stored(world) {
                 self.create_copy(world, node, location.clone());
             } else {
-                storage(world, node).create(location.clone(), BTreeSet::new());
+                storage(world, node).create(location.clone(), SortedSet::new());
             }
             let new_copies = vec![PendingCopy { volume, node, location }];
             self.store(world, Operation { new_copies, ..operation.clone() });
@@ -139,7 +138,7 @@ impl Driver {
     }
 
     fn create_copy(&mut self, world: &mut World, node: NodeId, location: Location) {
-        storage(world, node).create(location.clone(), BTreeSet::new());
+        storage(world, node).create(location.clone(), SortedSet::new());
         self.incomplete_copies.insert((node, location));
     }
 }
@@ -152,7 +151,7 @@ fn storage(world: &mut World, node: NodeId) -> &mut Storage {
     &mut world.nodes.get_mut(&node).expect("no node is removed").runtime.storage
 }
 
-fn record_stopped(world: &mut World, services: BTreeSet<ServiceName>) {
+fn record_stopped(world: &mut World, services: SortedSet<ServiceName>) {
     world.command(Command::Backup(Box::new(BackupUpdate::Stopping(services))));
 }
 

@@ -1,13 +1,13 @@
 //! Counts the connections that bypass this process as requests in flight, so that a draining replica is not stopped
 //! before they close. They are found in the replica's network namespace, whichever node and port they come from.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::{InFlightGuard, Services};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::route::Tables;
 use tokio::time::{Instant, timeout};
@@ -27,11 +27,11 @@ const REMOTE_HOLD_DURATION: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Drains {
     /// The local replicas that may have direct connections, with their service and declared port.
-    pub serving_replicas: BTreeMap<ReplicaId, (ServiceName, u16)>,
+    pub serving_replicas: SortedMap<ReplicaId, (ServiceName, u16)>,
     /// The local replicas that receive no new connections but may still have open ones.
-    draining: BTreeMap<ReplicaId, DrainingReplica>,
+    draining: SortedMap<ReplicaId, DrainingReplica>,
     /// The remote replicas that this node's eBPF connect hooks currently select.
-    remote: BTreeSet<ReplicaId>,
+    remote: SortedSet<ReplicaId>,
     /// Guards of remote replicas, each with its expiry.
     remote_guards: Vec<(Instant, InFlightGuard)>,
     /// The addresses of all nodes' containers.
@@ -58,13 +58,13 @@ impl Drains {
     pub async fn update(
         &mut self,
         tables: &Tables,
-        local: BTreeMap<ReplicaId, (ServiceName, u16)>,
-        remote: BTreeSet<ReplicaId>,
+        local: SortedMap<ReplicaId, (ServiceName, u16)>,
+        remote: SortedSet<ReplicaId>,
         docker: &Docker,
         services: &Services,
     ) {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-        let ready: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
+        let ready: SortedSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         self.container_range = tables.overlay.as_ref().map(|overlay| overlay.range);
 
         for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
@@ -119,7 +119,7 @@ fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>
     let tables = [read_network_table(pid, "tcp").ok()?, read_network_table(pid, "tcp6").unwrap_or_default()];
     let listeners = tables.iter().flat_map(|table| listening::parse_listening_addresses(table));
     let listeners = listeners.filter(|address| !address.ip().to_canonical().is_loopback());
-    let ports: BTreeSet<u16> =
+    let ports: SortedSet<u16> =
         listeners.map(|address| address.port()).chain([declared_port]).filter(|port| *port != 0).collect();
 
     let is_direct = |(local, remote): &(SocketAddr, SocketAddr)| {
@@ -150,10 +150,10 @@ mod tests {
         let db = upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2))]);
         let tables = Tables { services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() };
 
-        drains.update(&tables, BTreeMap::new(), [ReplicaId(1)].into(), &docker, &services).await;
+        drains.update(&tables, SortedMap::new(), [ReplicaId(1)].into(), &docker, &services).await;
         assert!(!drains.needs_count());
 
-        drains.update(&Tables::default(), BTreeMap::new(), BTreeSet::new(), &docker, &services).await;
+        drains.update(&Tables::default(), SortedMap::new(), SortedSet::new(), &docker, &services).await;
         assert!(drains.needs_count());
 
         tokio::time::advance(REMOTE_HOLD_DURATION).await;

@@ -2,7 +2,6 @@
 //! and a client such as nginx uses them until it restarts. When such a container is replaced, the eBPF connect hooks
 //! redirect its address to the service's virtual address, until another container receives it.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -10,11 +9,12 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::l4::direct::Service;
+use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::route::Tables;
+use orca_task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
@@ -32,7 +32,7 @@ pub struct LegacyAddresses {
     _listing: AbortOnDropHandle<()>,
 }
 
-type Containers = BTreeMap<Ipv4Addr, Container>;
+type Containers = SortedMap<Ipv4Addr, Container>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Container {
@@ -49,7 +49,7 @@ impl LegacyAddresses {
         let stored = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
 
         let (sender, listed_containers) = oneshot::channel();
-        let listing = tokio::spawn(async move {
+        let listing = orca_task::spawn(async move {
             // Without a receiver, another process has taken over.
             let _ = sender.send(list_legacy_containers(&docker).await);
         });
@@ -133,7 +133,7 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
     }
 
     let replicas = tables.services.values().flat_map(|upstream| upstream.replicas());
-    let owners: BTreeMap<_, _> =
+    let owners: SortedMap<_, _> =
         replicas.filter_map(|backend| Some((backend.location.address()?.ip(), backend.replica))).collect();
 
     containers.retain(|address, container| {

@@ -9,18 +9,18 @@
 //!
 //! All act on a duplicate of the application's descriptor, so they need no kernel option.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
 use std::os::fd::{OwnedFd, RawFd};
 use std::{fs, io};
 
 use ipnet::Ipv4Net;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::Transport;
+use orca_task::spawn_blocking;
 use rustix::net::connect_unspec;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use socket2::Socket;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
 use crate::docker::listening::{connections, parse_connected_sockets, parse_listening_addresses};
@@ -30,13 +30,13 @@ use crate::network::namespace::Namespace;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Destinations {
     /// The network namespaces of the client containers.
-    pub callers: BTreeSet<Namespace>,
+    pub callers: SortedSet<Namespace>,
     /// The networks that contain the addresses of replicas.
     pub networks: Vec<Ipv4Net>,
     /// The replicas that the connect hooks select.
-    pub replicas: BTreeSet<Ipv4Addr>,
+    pub replicas: SortedSet<Ipv4Addr>,
     /// The container address ranges of the nodes that are lost.
-    pub lost_node_ranges: BTreeSet<Ipv4Net>,
+    pub lost_node_ranges: SortedSet<Ipv4Net>,
 }
 
 impl Destinations {
@@ -80,7 +80,7 @@ fn repair_all(destinations: &Destinations) {
     let tables = &tables[..if destinations.lost_node_ranges.is_empty() { 2 } else { 4 }];
 
     for caller in destinations.callers.iter().filter(|caller| caller.is_alive()) {
-        let mut stale = BTreeMap::new();
+        let mut stale = SortedMap::new();
         for &(table, transport) in tables {
             let text = read_socket_table(caller.pid, table);
             let sockets =
@@ -92,7 +92,7 @@ fn repair_all(destinations: &Destinations) {
 }
 
 /// Resets the TCP connections that containers, the proxy and the forwarder have opened to these addresses.
-pub fn reset_outgoing(callers: &BTreeSet<Namespace>, addresses: &BTreeSet<IpAddr>) {
+pub fn reset_outgoing(callers: &SortedSet<Namespace>, addresses: &SortedSet<IpAddr>) {
     for caller in callers.iter().filter(|caller| caller.is_alive()) {
         repair_sockets(caller.processes(), find_outgoing(caller.pid, addresses));
     }
@@ -103,13 +103,13 @@ pub fn reset_outgoing(callers: &BTreeSet<Namespace>, addresses: &BTreeSet<IpAddr
 
 /// The TCP connections to these addresses in a process's network namespace, by inode. Accepted connections are omitted: a
 /// replica that has lost a name may still be a client, such as a database that replicates from its successor.
-fn find_outgoing(pid: u32, addresses: &BTreeSet<IpAddr>) -> BTreeMap<u64, (Transport, SocketAddr)> {
+fn find_outgoing(pid: u32, addresses: &SortedSet<IpAddr>) -> SortedMap<u64, (Transport, SocketAddr)> {
     let tables = ["tcp", "tcp6"].map(|table| read_socket_table(pid, table));
     let listeners = tables.iter().flat_map(|table| parse_listening_addresses(table));
-    let listening_ports: BTreeSet<u16> = listeners.map(|address| address.port()).collect();
+    let listening_ports: SortedSet<u16> = listeners.map(|address| address.port()).collect();
 
     let open = tables.iter().flat_map(|table| connections(table));
-    let clients: BTreeSet<SocketAddr> =
+    let clients: SortedSet<SocketAddr> =
         open.filter_map(|(local, remote)| listening_ports.contains(&local.port()).then_some(remote)).collect();
 
     let sockets = tables.iter().flat_map(|table| parse_connected_sockets(table));
@@ -125,7 +125,7 @@ fn read_socket_table(pid: u32, table: &str) -> String {
 }
 
 /// The keys of `stale` are the inodes of the sockets.
-fn repair_sockets(processes: impl Iterator<Item = u32>, mut stale: BTreeMap<u64, (Transport, SocketAddr)>) {
+fn repair_sockets(processes: impl Iterator<Item = u32>, mut stale: SortedMap<u64, (Transport, SocketAddr)>) {
     if stale.is_empty() {
         return;
     }
@@ -248,7 +248,7 @@ mod tests {
         let (mut closed_by_peer, _) = connected_pair("127.228.0.2");
         assert_eq!(closed_by_peer.read(&mut [0]).unwrap(), 0);
 
-        reset_outgoing(&BTreeSet::new(), &[IpAddr::from([127, 228, 0, 2])].into());
+        reset_outgoing(&SortedSet::new(), &[IpAddr::from([127, 228, 0, 2])].into());
 
         for mut client in [open, closed_by_peer] {
             assert_eq!(client.write(b"x").unwrap_err().kind(), io::ErrorKind::ConnectionReset);
@@ -267,7 +267,7 @@ mod tests {
         client.connect(&listener.local_addr().unwrap().into()).unwrap();
         let mut accepted = listener.accept().unwrap().0;
 
-        reset_outgoing(&BTreeSet::new(), &[IpAddr::from([127, 227, 0, 2])].into());
+        reset_outgoing(&SortedSet::new(), &[IpAddr::from([127, 227, 0, 2])].into());
 
         outgoing.set_nonblocking(true).unwrap();
         assert_eq!(outgoing.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);

@@ -1,13 +1,13 @@
 //! Uploads the WAL spools of this node. The leader provides the repository's credentials, which stay in memory only. The
 //! uploads continue without a leader, and end when the leader requests none and no spool is left.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use orca_backup::wal::{ArchiveTail, SpooledFile, UploadRequest, list_spool};
 use orca_backup::{Access, Job, Outcome, RunningJob, Task, WorkerMessage};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::VolumeId;
 use orca_wire::cause::error_chain;
 use parking_lot::Mutex;
@@ -46,14 +46,14 @@ pub struct WalUploads {
 pub struct UploadTarget {
     pub access: Access,
     pub host: String,
-    pub volumes: BTreeSet<VolumeId>,
+    pub volumes: SortedSet<VolumeId>,
 }
 
 #[derive(Debug, Default)]
 struct UploadState {
     target: Option<UploadTarget>,
     is_running: bool,
-    spools: BTreeMap<VolumeId, SpoolState>,
+    spools: SortedMap<VolumeId, SpoolState>,
 }
 
 /// The results of the uploads from one spool.
@@ -76,7 +76,7 @@ impl WalUploads {
         state.target = Some(target);
 
         if !std::mem::replace(&mut state.is_running, true) {
-            tokio::spawn(self.clone().run(docker.clone()));
+            orca_task::spawn(self.clone().run(docker.clone()));
         }
     }
 

@@ -1,12 +1,12 @@
 //! Runs an update of the cluster. [`orca_cluster::update`] makes the decisions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
 use orca_cluster::update::{NODE_UPDATE_TIMEOUT, Step, Update, unavailability};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::human::count;
 use orca_model::release::installation::{InstallPhase, NodeUpdate};
 use orca_model::release::{self, Release};
@@ -75,7 +75,7 @@ pub async fn update(
 
     let list = source.list().await?;
     let work = async {
-        let mut statuses = BTreeMap::new();
+        let mut statuses = SortedMap::new();
         for node in nodes.names() {
             let status = nodes.acquire(node).await.map_err(|error| error.into_failure(node))?;
             if let Some(problem) = &status.replication_error {
@@ -188,7 +188,7 @@ fn not_ready_failure(node: &str, problem: &str) -> Failure {
 fn select_releases<'a>(
     source: &Source,
     list: &'a SignedList,
-    statuses: &BTreeMap<&str, NodeUpdate>,
+    statuses: &SortedMap<&str, NodeUpdate>,
 ) -> Result<(String, Vec<&'a Release>), Failure> {
     let targets: Vec<&str> = statuses.values().map(|status| status.target.as_str()).collect();
     let version = release::version_for(&list.releases, &targets, source.file.as_deref())
@@ -215,11 +215,11 @@ async fn stage_all(
     nodes: &Nodes<'_>,
     source: &Source,
     list: &SignedList,
-    statuses: &BTreeMap<&str, NodeUpdate>,
+    statuses: &SortedMap<&str, NodeUpdate>,
     releases: Vec<&Release>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut archives: BTreeMap<&str, Bytes> = BTreeMap::new();
+    let mut archives: SortedMap<&str, Bytes> = SortedMap::new();
     for ((node, status), release) in statuses.iter().zip(releases) {
         let installed = status.installation.as_ref().filter(|installation| installation.phase.is_reversible());
         if installed.is_some_and(|installation| installation.archive == release.sha256) {
@@ -283,7 +283,7 @@ async fn install(nodes: &Nodes<'_>, version: &str, output: &Output) -> Result<Ex
 /// Performs steps until all nodes are updated or a rollback has finished. Returns the rollback, if there was one.
 async fn run_steps(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result<Option<Rollback>, Failure> {
     let started = Instant::now();
-    let mut shown = BTreeSet::new();
+    let mut shown = SortedSet::new();
     let mut is_failure_shown = update.failure().is_some();
 
     loop {
@@ -386,7 +386,7 @@ mod tests {
             text.push_str(&format!("{version} {arch}-linux {} orca-{version}-{arch}.tar.gz\n", "0".repeat(64)));
         }
         let list = SignedList { releases: release::read(&text).unwrap(), text, signature: String::new() };
-        let statuses = BTreeMap::from([("n1", status("aarch64-linux")), ("n2", status("x86_64-linux"))]);
+        let statuses = SortedMap::from([("n1", status("aarch64-linux")), ("n2", status("x86_64-linux"))]);
         let (_, releases) = select_releases(&Source::new(Some(from), None, None).unwrap(), &list, &statuses).ok()?;
         Some(releases.iter().map(|release| release.file.clone()).collect())
     }

@@ -2,7 +2,6 @@
 //! access through `ssh` adds that key to each node until the release is staged. The rest is an ordinary update, so an API
 //! token alone still installs only what a node's own keys have signed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::env::consts::ARCH;
 use std::io;
 
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use minisign::KeyPair;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::release::Version;
 use orca_model::status::NodeStatus;
@@ -48,7 +48,7 @@ pub async fn prepare(
     let (hosts, connections) = Box::pin(add::connect(&args.ssh_hosts, &args.ssh, output)).await?;
     check_hosts(&hosts, &cluster, &nodes)?;
 
-    let architectures: BTreeSet<&str> = hosts.iter().map(|host| host.facts.architecture.as_str()).collect();
+    let architectures: SortedSet<&str> = hosts.iter().map(|host| host.facts.architecture.as_str()).collect();
     binaries.retain(|architecture, _| architectures.contains(architecture.as_str()));
     for architecture in architectures {
         if binaries.contains_key(architecture) {
@@ -69,7 +69,7 @@ pub async fn prepare(
 
     let version = common_version(&binaries)?;
     // The connection to the cluster needs this thread.
-    let signing = tokio::task::spawn_blocking(move || sign_release(&version, &binaries));
+    let signing = orca_task::spawn_blocking(move || sign_release(&version, &binaries));
     let signed = signing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     let (files, key) =
         signed.map_err(|error| Failure::general("cannot sign the binary").with_cause(error.to_string()))?;
@@ -97,7 +97,7 @@ fn node_id(host: &Host, cluster: &str) -> Option<NodeId> {
 }
 
 fn common_version(binaries: &Payloads) -> Result<Version, Failure> {
-    let mut versions = BTreeSet::new();
+    let mut versions = SortedSet::new();
     for (architecture, binary) in binaries {
         versions.insert(build_marker::version(&binary.bytes).ok_or_else(|| {
             Failure::invalid_input(format!("the binary for {architecture} is not Orca 0.2 or later"))
@@ -113,8 +113,8 @@ fn common_version(binaries: &Payloads) -> Result<Version, Failure> {
 }
 
 /// Returns the files of the release, and the public key.
-fn sign_release(version: &Version, binaries: &Payloads) -> io::Result<(BTreeMap<String, Bytes>, String)> {
-    let mut files = BTreeMap::new();
+fn sign_release(version: &Version, binaries: &Payloads) -> io::Result<(SortedMap<String, Bytes>, String)> {
+    let mut files = SortedMap::new();
     let mut list = "orca-releases 1\n".to_owned();
     for (architecture, binary) in binaries {
         let name = format!("orca-{version}-{architecture}-linux");

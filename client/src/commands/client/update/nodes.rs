@@ -1,11 +1,11 @@
 //! The requests of one run of `orca update`. Servers restart during an update, so a lost connection is not an error. A
 //! run holds a lease on each node, which excludes other runs.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_cluster::update::{LEASE_DURATION, NodeView, Rank, unavailability};
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::release::installation::NodeUpdate;
 use orca_model::status::Status;
 use orca_wire::message::client::{Request, Response};
@@ -60,7 +60,7 @@ impl<'a> Nodes<'a> {
     /// The order is the same for every run, so that two concurrent runs conflict at the first node's lease.
     pub fn names(&self) -> Vec<&str> {
         let mut names: Vec<&str> = self.initial_status.nodes.iter().map(|node| node.name.as_str()).collect();
-        names.sort_unstable();
+        names.stable_sort();
         names
     }
 
@@ -127,7 +127,7 @@ impl<'a> Nodes<'a> {
 
     /// The current status of the nodes that were members at the start and still are. This run may not hold the lease
     /// of a `skipped` node, so those are not queried.
-    pub async fn observe(&self, skipped: &BTreeSet<String>) -> Result<Vec<NodeView>, Failure> {
+    pub async fn observe(&self, skipped: &SortedSet<String>) -> Result<Vec<NodeView>, Failure> {
         let status = match self.session.status(None).await.map_err(|failure| self.classify_failure(failure)) {
             Ok(status) => status,
             Err(NodeError::Fatal(failure)) => return Err(failure),

@@ -1,9 +1,9 @@
 //! The output of `ask`: the language model's text if there is any, the causes with their fixes, and the numbered
 //! evidence.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::ask::{AskResult, Cause, Claim, Confidence, Evidence, Kind};
 use orca_wire::message::client::AskResponse;
 
@@ -50,7 +50,7 @@ fn without_repeated_evidence(mut answer: AskResult) -> AskResult {
         item.at.is_some() || item.kind == Kind::Log || !causes.iter().any(is_repeated)
     });
 
-    let new_numbers: BTreeMap<u32, u32> = evidence.iter().map(|item| item.number).zip(1..).collect();
+    let new_numbers: SortedMap<u32, u32> = evidence.iter().map(|item| item.number).zip(1..).collect();
     for item in evidence {
         item.number = new_numbers[&item.number];
     }

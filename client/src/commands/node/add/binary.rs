@@ -1,12 +1,12 @@
 //! Selects the binary for each architecture: a file that the user named, this binary, or a signed release. New nodes
 //! get the version that the cluster runs, so that adding a node never starts an upgrade.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::env::consts::{ARCH, OS};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::release::Release;
 use orca_model::spec::Update;
 
@@ -37,12 +37,12 @@ impl Payload {
 /// The payload for each of these architectures. `configured` are the `[update]` settings of the cluster. This binary is
 /// a candidate only if it `contains_server`.
 pub async fn load(
-    architectures: BTreeSet<&str>,
+    architectures: SortedSet<&str>,
     version: &str,
     args: &SetupArgs,
     configured: Option<Update>,
     contains_server: bool,
-) -> Result<BTreeMap<String, Payload>, Failure> {
+) -> Result<SortedMap<String, Payload>, Failure> {
     let mut payloads = read_files(&args.binaries).await?;
     for architecture in architectures {
         if payloads.contains_key(architecture) {
@@ -66,8 +66,8 @@ pub async fn load(
 }
 
 /// The binaries that the user named, by architecture.
-pub async fn read_files(files: &[PathBuf]) -> Result<BTreeMap<String, Payload>, Failure> {
-    let mut payloads = BTreeMap::new();
+pub async fn read_files(files: &[PathBuf]) -> Result<SortedMap<String, Payload>, Failure> {
+    let mut payloads = SortedMap::new();
     for file in files {
         let payload = read(file).await?;
         let architecture = node_architecture(&payload.bytes).map_err(|cause| {

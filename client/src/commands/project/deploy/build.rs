@@ -2,12 +2,12 @@
 //! plan needs, and builds nothing. The second runs once the plan is accepted and before the deploy is sent, so a failed
 //! build creates no revision.
 
-use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use orca_model::build::Entry;
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::spec::{BuildSpec, Placement};
 use orca_source::{Context, SourceError};
@@ -43,7 +43,7 @@ struct Build {
     context: Option<Context>,
     rebuild: bool,
     /// The Git hosts that the settings of this deploy allow.
-    allow_hosts: BTreeSet<String>,
+    allow_hosts: SortedSet<String>,
 }
 
 #[derive(Serialize)]
@@ -112,7 +112,7 @@ impl Builds {
     }
 
     /// The warnings about the sources. Services with the same source have the same ones.
-    pub fn warnings(&self) -> BTreeSet<String> {
+    pub fn warnings(&self) -> SortedSet<String> {
         let lists = self.0.iter().map(|(build, planned)| match &build.context {
             Some(context) => &context.warnings,
             None => &planned.warnings,
@@ -293,7 +293,7 @@ impl Build {
 
 /// Hashes on another thread, so that a large context does not stall the connection.
 async fn read_context(service: ServiceName, build: BuildSpec, directory: PathBuf) -> Result<Context, Failure> {
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = orca_task::spawn_blocking(move || {
         let request =
             orca_source::Request { service: &service, build: &build, directory: &directory, checkout_root: None };
         orca_source::read(request).map_err(|SourceError { message, why, fix }| {

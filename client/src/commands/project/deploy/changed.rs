@@ -2,8 +2,7 @@
 //! the services of a deploy, which is most of the cost of changing one service in a large project. A service is
 //! settled if it is unchanged, has become ready, and has no rollout in progress.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::Label;
 use orca_model::spec::Project;
@@ -47,8 +46,8 @@ pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Opt
 }
 
 /// These services and all that they refer to, without which the project would be invalid.
-fn with_references(project: &Project, services: &[Label]) -> BTreeSet<Label> {
-    let mut found = BTreeSet::new();
+fn with_references(project: &Project, services: &[Label]) -> SortedSet<Label> {
+    let mut found = SortedSet::new();
     let mut pending = services.to_vec();
     while let Some(label) = pending.pop() {
         let Some(service) = project.services.get(&label) else { continue };
@@ -87,7 +86,7 @@ mod tests {
             replace: false,
             if_generation: None,
             settings: None,
-            allow_host: BTreeSet::new(),
+            allow_host: SortedSet::new(),
             allow_empty_volumes: false,
             context: Box::default(),
             omitted: None,

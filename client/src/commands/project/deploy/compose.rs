@@ -8,10 +8,10 @@
 
 pub mod seed;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_compose::{Note, NoteSeverity};
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutOutcome;
 use orca_model::id::Generation;
@@ -35,7 +35,7 @@ pub struct Preparation {
     /// The version of the cluster state that the plan is based on.
     pub index: Generation,
     pub outcome: PutOutcome,
-    allow_host: BTreeSet<Allowance>,
+    allow_host: SortedSet<Allowance>,
     secrets: Vec<SetSecret>,
     /// The new volumes that are filled with the existing data of the Compose project.
     seeds: Vec<PlannedSeed>,
@@ -83,8 +83,8 @@ pub async fn plan(
     show_notes(output, &imported.notes, converted.deployed.supports_records());
 
     let mut target = DeployTarget::of(files, options)?;
-    let mut allow_host = BTreeSet::new();
-    let mut missing = BTreeSet::new();
+    let mut allow_host = SortedSet::new();
+    let mut missing = SortedSet::new();
     let first_plan = target.plan(session).await;
     for refusal in first_plan.as_ref().err().iter().flat_map(|failure| failure.conflicts.iter()) {
         if let Refusal::SecretsMissing { missing: missing_secrets } = refusal {
@@ -119,7 +119,7 @@ pub async fn plan(
         let project = Some(deploy.project.name.clone());
         let services = deploy.project.services.iter();
         let selected = services.filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
-        let mut used = BTreeSet::new();
+        let mut used = SortedSet::new();
         for (_, service) in selected {
             used.extend(service.build_secrets());
             if deploy.inputs.is_none() {
@@ -214,7 +214,7 @@ impl Preparation {
 }
 
 /// `-y` is no confirmation here: a database keeps the password that it was created with.
-fn confirms_secret_update(output: &Output, changed: &BTreeSet<String>) -> bool {
+fn confirms_secret_update(output: &Output, changed: &SortedSet<String>) -> bool {
     let names: Vec<&str> = changed.iter().map(String::as_str).collect();
     let question = format!(
         "The passwords of these secrets changed in the files: {}. A database may still need the stored one. Replace the \
@@ -224,7 +224,7 @@ fn confirms_secret_update(output: &Output, changed: &BTreeSet<String>) -> bool {
     !changed.is_empty() && output.is_interactive && !output.assume_yes && output.confirm(&question).is_ok()
 }
 
-fn host_access_question(allow_host: &BTreeSet<Allowance>) -> String {
+fn host_access_question(allow_host: &SortedSet<Allowance>) -> String {
     let entries: Vec<&str> = allow_host.iter().map(Allowance::as_str).collect();
     let is_root = allow_host.iter().any(Allowance::is_root_access);
     let warning = if is_root { " This gives a container root access to its node." } else { "" };

@@ -1,9 +1,9 @@
 //! Waits for the job runs that a deploy starts, so that a failed run fails the deploy.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::deploy::jobs::{self, REQUEST_WAIT_MAX, RunState, missing_run_warning, run_state};
+use orca_model::collections::SortedMap;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::id::ServiceName;
 use orca_model::operation::deploy::AwaitedJob;
@@ -26,8 +26,8 @@ const BLOCKING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const JOB_CONTINUES: &str = "the job continues in the background";
 
 /// The jobs of these projects that a deploy with these outcomes waits for.
-pub fn awaited_jobs(projects: &[Project], outcomes: &BTreeMap<ServiceName, ServiceOutcome>) -> Vec<AwaitedJob> {
-    let mut specs = BTreeMap::new();
+pub fn awaited_jobs(projects: &[Project], outcomes: &SortedMap<ServiceName, ServiceOutcome>) -> Vec<AwaitedJob> {
+    let mut specs = SortedMap::new();
     for project in projects {
         specs.extend(project.services.iter().map(|(label, spec)| (project.service_name(label), spec)));
     }

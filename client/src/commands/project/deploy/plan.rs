@@ -1,8 +1,7 @@
 //! The table of changes that a deploy would apply.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::certificate::UntrustedReason;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::ServiceOutcome;
 use orca_model::human::{count, short_source};
 use orca_model::id::{Generation, Label, ServiceName};
@@ -14,7 +13,7 @@ use crate::output::table::{Table, left};
 use crate::output::text::{Text, TextStyle};
 
 /// The planned outcome of each service and its specification, which is `None` if it is being removed.
-pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
+pub type Changes<'a> = SortedMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
 
 /// Renders the plan, including changes to the cluster's settings.
 pub fn render_plan(screen: &Screen, generation: Generation, changes: &Changes<'_>, settings: &[String]) -> Vec<Text> {
@@ -61,7 +60,7 @@ fn count_outcomes(changes: &Changes<'_>, predicate: fn(&ServiceOutcome) -> bool)
 }
 
 /// A notice about services that remain although they are not in the files, if any.
-pub fn unlisted_services_notice(names: &BTreeSet<ServiceName>) -> Option<Text> {
+pub fn unlisted_services_notice(names: &SortedSet<ServiceName>) -> Option<Text> {
     let pronoun = if names.len() == 1 { "it" } else { "them" };
     let list = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let text = format!("not in the files, left unchanged: {list} (`orca deploy --prune` removes {pronoun})");
@@ -69,7 +68,7 @@ pub fn unlisted_services_notice(names: &BTreeSet<ServiceName>) -> Option<Text> {
 }
 
 /// A notice about the host access (allowances) that services lose under the new settings, if any.
-pub fn revoked_host_access_notice(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
+pub fn revoked_host_access_notice(lost: &SortedMap<ServiceName, SortedSet<Allowance>>) -> Option<String> {
     if lost.is_empty() {
         return None;
     }
@@ -85,13 +84,13 @@ pub fn revoked_host_access_notice(lost: &BTreeMap<ServiceName, BTreeSet<Allowanc
     ))
 }
 
-fn join_allowances(allowances: &BTreeSet<Allowance>) -> String {
+fn join_allowances(allowances: &SortedSet<Allowance>) -> String {
     allowances.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Notices about hosts that clients will not trust, with the fix: one line for each reason.
-pub fn untrusted_host_notices(hosts: &BTreeMap<String, UntrustedReason>) -> Vec<Text> {
-    let mut by_reason: BTreeMap<UntrustedReason, Vec<&str>> = BTreeMap::new();
+pub fn untrusted_host_notices(hosts: &SortedMap<String, UntrustedReason>) -> Vec<Text> {
+    let mut by_reason: SortedMap<UntrustedReason, Vec<&str>> = SortedMap::new();
     for (host, reason) in hosts {
         by_reason.entry(*reason).or_default().push(host);
     }
@@ -121,7 +120,7 @@ fn untrusted_notice(reason: UntrustedReason, hosts: &[&str]) -> Text {
 }
 
 /// The ports that will be opened on every node, with their allowed clients.
-pub fn opened_port_notices(changes: &Changes<'_>, opened: &BTreeMap<ServiceName, Vec<ExposedPort>>) -> Vec<Text> {
+pub fn opened_port_notices(changes: &Changes<'_>, opened: &SortedMap<ServiceName, Vec<ExposedPort>>) -> Vec<Text> {
     let mut lines = Vec::new();
     for (name, ports) in opened {
         let Some((_, Some(spec))) = changes.get(name) else { continue };
@@ -141,7 +140,7 @@ pub fn opened_port_notices(changes: &Changes<'_>, opened: &BTreeMap<ServiceName,
 
 /// The volumes that several services share. Volumes with the same name are the same volume, even if that is accidental.
 fn shared_volume_notices(changes: &Changes<'_>) -> Vec<Text> {
-    let mut users: BTreeMap<(&Label, &Label), Vec<(&ServiceName, bool)>> = BTreeMap::new();
+    let mut users: SortedMap<(&Label, &Label), Vec<(&ServiceName, bool)>> = SortedMap::new();
     for (name, (outcome, spec)) in changes {
         for volume in spec.iter().flat_map(|spec| spec.named_volumes()) {
             users.entry((&name.project, volume)).or_default().push((name, changes_volumes(outcome)));
@@ -169,7 +168,7 @@ fn changes_volumes(outcome: &ServiceOutcome) -> bool {
 }
 
 /// Notices about services with too few eligible nodes, and the reason each node is excluded.
-pub fn unplaced_service_notices(services: &BTreeMap<ServiceName, RolloutFailure>) -> Vec<Text> {
+pub fn unplaced_service_notices(services: &SortedMap<ServiceName, RolloutFailure>) -> Vec<Text> {
     let lines = services.iter().flat_map(|(name, reason)| {
         let evidence = reason.evidence.iter().map(|item| format!("  {item}"));
         let fix = reason.fix.iter().map(|fix| format!("  fix: {fix}"));
@@ -364,7 +363,7 @@ mod tests {
         let unchanged =
             ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: true };
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
-        let changes: Changes<'_> = BTreeMap::from([
+        let changes: Changes<'_> = SortedMap::from([
             (&api, (&changed, spec("api"))),
             (&cron, (&unchanged, None)),
             (&db, (&created, spec("db"))),
@@ -387,7 +386,7 @@ mod tests {
             downtime_ms: None,
             pinned: false,
         };
-        let changes: Changes<'_> = BTreeMap::from([(&api, (&stopped, spec("api")))]);
+        let changes: Changes<'_> = SortedMap::from([(&api, (&stopped, spec("api")))]);
         expect![[r#"
             Plan (index 4182): 1 service, 0 created, 0 removed
               ~ shop/api  replicas 1 -> 2  stopped; `orca start` runs it
@@ -401,7 +400,7 @@ mod tests {
         "#]]
         .assert_eq(&to_plain_text(&render_plan(&screen(), Generation(4182), &Changes::new(), &widened)));
 
-        let nothing: Changes<'_> = BTreeMap::from([(&cron, (&unchanged, None))]);
+        let nothing: Changes<'_> = SortedMap::from([(&cron, (&unchanged, None))]);
         expect![[r#"
             Nothing to change (index 4182)
         "#]]
@@ -429,7 +428,7 @@ mod tests {
             pinned: false,
         };
         let db = service_name("shop/db");
-        let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
+        let changes: Changes<'_> = SortedMap::from([(&db, (&outcome, project.services.values().next()))]);
         to_plain_text(&render_plan(&screen(), Generation(4), &changes, &[]).split_off(1))
     }
 
@@ -472,7 +471,7 @@ mod tests {
             pinned: true,
         };
         let db = service_name("shop/db");
-        let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
+        let changes: Changes<'_> = SortedMap::from([(&db, (&outcome, project.services.values().next()))]);
         let shown = to_plain_text(&render_plan(&screen(), Generation(4), &changes, &[]));
         assert!(shown.contains("stop old, then start new"), "{shown}");
     }
@@ -521,10 +520,10 @@ mod tests {
 
     #[test]
     fn revoked_allowances_are_listed_with_their_services() {
-        assert_eq!(revoked_host_access_notice(&BTreeMap::new()), None);
-        let lost = BTreeMap::from([
-            (service_name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
-            (service_name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
+        assert_eq!(revoked_host_access_notice(&SortedMap::new()), None);
+        let lost = SortedMap::from([
+            (service_name("pola/w"), SortedSet::from([allowance("/srv/share")])),
+            (service_name("shop/db"), SortedSet::from([allowance("/srv/db"), allowance("network")])),
         ]);
         expect![[r#"cluster.toml no longer allows host access that services use: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
             .assert_eq(&revoked_host_access_notice(&lost).unwrap());
@@ -533,7 +532,7 @@ mod tests {
     #[test]
     fn long_cluster_settings_do_not_widen_the_rows_of_services() {
         let db = service_name("shop/db");
-        let changes: Changes<'_> = BTreeMap::from([(&db, (&ServiceOutcome::Removed, None))]);
+        let changes: Changes<'_> = SortedMap::from([(&db, (&ServiceOutcome::Removed, None))]);
         let lines = render_plan(&screen(), Generation(4), &changes, &["x".repeat(200)]);
         assert_eq!(lines[2].render(false), "  - shop/db  no longer in the files  drain and stop; volumes are kept");
     }

@@ -1,9 +1,9 @@
 //! The URLs that a deploy prints. Each must open from the user's machine, so a service without a domain is shown at the
 //! public address of a node, and a local name only if the cluster is on this machine.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::project::ports::ServicePorts;
 use orca_model::spec::Transport;
@@ -25,13 +25,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const LISTED_SITES_MAX: usize = 20;
 
 /// The services of a deploy that a browser may be able to open, with their web ports.
-pub struct Sites(BTreeMap<ServiceName, ServicePorts>);
+pub struct Sites(SortedMap<ServiceName, ServicePorts>);
 
 impl Sites {
     /// An empty `selection` selects all services.
     pub fn of(files: &ProjectFiles, selection: &[ServiceArg]) -> Sites {
         let record = files.converted.as_ref().map(|converted| &converted.imported.record);
-        let mut sites = BTreeMap::new();
+        let mut sites = SortedMap::new();
         for project in &files.projects {
             for (label, spec) in &project.services {
                 let name = project.service_name(label);
@@ -47,7 +47,7 @@ impl Sites {
     }
 
     /// Omits the unchanged sites of a large project, whose status would take longer to fetch than the deploy.
-    fn retain_listed(&mut self, rolled_out: &BTreeSet<&ServiceName>) {
+    fn retain_listed(&mut self, rolled_out: &SortedSet<&ServiceName>) {
         if self.0.len() > LISTED_SITES_MAX {
             self.0.retain(|name, _| rolled_out.contains(name));
         }
@@ -124,7 +124,7 @@ mod tests {
         let name = |index: usize| format!("shop/s{index}").parse::<ServiceName>().unwrap();
         for (count, listed) in [(LISTED_SITES_MAX, LISTED_SITES_MAX), (LISTED_SITES_MAX + 1, 1)] {
             let mut sites = Sites((0..count).map(|index| (name(index), ServicePorts::default())).collect());
-            sites.retain_listed(&BTreeSet::from([&name(3)]));
+            sites.retain_listed(&SortedSet::from([&name(3)]));
             assert_eq!(sites.0.len(), listed);
             assert!(sites.0.contains_key(&name(3)));
         }

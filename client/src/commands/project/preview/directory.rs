@@ -1,8 +1,7 @@
 //! The project in the current directory, for `orca env create` without `--from`. A preview copies the deployed project, so
 //! the files provide only its name and the source code of its local builds.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::spec::{Project, Service, Source};
 use orca_model::status::ServiceState;
@@ -49,7 +48,7 @@ impl LocalProject {
         mut self,
         session: &Session,
         output: &Output,
-        images: &mut BTreeMap<Label, String>,
+        images: &mut SortedMap<Label, String>,
     ) -> Result<(), Failure> {
         let project = self.project().clone();
         let status = session.status(None).await?;

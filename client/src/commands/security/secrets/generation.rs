@@ -3,9 +3,8 @@
 //! An existing value is never replaced: a database reads its password only when it is created, and data that was
 //! encrypted with a key cannot be read with another.
 
-use std::collections::BTreeSet;
-
 use orca_config::generate::secrets::{jwt, random_text};
+use orca_model::collections::SortedSet;
 use orca_model::secret::SecretName;
 use orca_model::time::Timestamp;
 use orca_wire::message::client::{SecretInfo, SetSecret};
@@ -36,7 +35,7 @@ impl SecretGeneration {
         }
 
         let generation = SecretGeneration { names, tokens, length };
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let repeated = generation.all().find(|name| !seen.insert(*name)).cloned();
         match repeated {
             Some(name) => Err(Failure::invalid_input(format!("{name} is specified more than once"))),

@@ -1,10 +1,10 @@
 //! Reads the result of a log search, and reconnects while it follows. A server of an older release cannot search, but
 //! returns the output of one service with a literal filter, so the client merges those.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
@@ -86,7 +86,7 @@ fn queries_for_older_server(search: &LogSearch, services: &[ServiceName]) -> Opt
             LogTarget::Replica(service, replica) => sources.push((service, Some(*replica))),
         }
     }
-    sources.sort();
+    sources.stable_sort();
     sources.dedup();
 
     let grep = pattern.map(|pattern| pattern.text);
@@ -103,7 +103,7 @@ fn queries_for_older_server(search: &LogSearch, services: &[ServiceName]) -> Opt
 
 async fn show_in_time_order(mut readers: Vec<Reader<'_>>, show: &impl Fn(LogRecord)) -> Vec<Failure> {
     let mut failures = Vec::new();
-    let mut heads = BTreeMap::new();
+    let mut heads = SortedMap::new();
     let mut without_head: Vec<usize> = (0..readers.len()).collect();
     loop {
         for index in without_head.drain(..) {

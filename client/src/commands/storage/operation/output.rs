@@ -84,9 +84,9 @@ fn render_warning_count(operation: &OperationSummary) -> Text {
 
 #[cfg(test)]
 pub mod tests {
-    use std::collections::BTreeSet;
 
     use expect_test::expect;
+    use orca_model::collections::SortedSet;
     use orca_model::id::OperationId;
     use orca_model::operation::OperationError;
     use orca_model::status::operation::OperationProgress;
@@ -103,7 +103,7 @@ pub mod tests {
             caller: "alice".to_owned(),
             status: OperationStatus::Running,
             step: Some("copying data".to_owned()),
-            volumes: BTreeSet::new(),
+            volumes: SortedSet::new(),
             progress: Some(OperationProgress { done_bytes: 1 << 20, total_bytes: 4 << 20 }),
             waiting_for: None,
             is_cancellable: true,

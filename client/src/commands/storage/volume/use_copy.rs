@@ -1,11 +1,11 @@
 //! `volume use`: makes other copies of volumes current, and waits until their services run on them.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use orca_cluster::verdict::AwaitedChange;
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::VolumeStatus;
@@ -58,7 +58,7 @@ pub async fn run(args: &VolumeUseArgs, global: &GlobalOptions, output: &Output) 
 
     let replaced: Vec<&ListedVolume> =
         copies.iter().filter(|copy| !copy.is_current()).map(|copy| copy.volume).collect();
-    let services: BTreeSet<ServiceName> = replaced.iter().flat_map(|volume| volume.services.clone()).collect();
+    let services: SortedSet<ServiceName> = replaced.iter().flat_map(|volume| volume.services.clone()).collect();
     let described = copies.iter().map(NamedCopy::describe).collect::<Vec<_>>().join(", and ");
     let restart_notice = match services.is_empty() {
         true => String::new(),

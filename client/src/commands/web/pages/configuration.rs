@@ -5,9 +5,8 @@
 
 mod diff;
 
-use std::collections::BTreeMap;
-
 use orca_config::export::Export;
+use orca_model::collections::SortedMap;
 use orca_model::id::Revision;
 use orca_model::spec::change::change;
 use orca_model::spec::template::Template;
@@ -54,7 +53,7 @@ fn displayed_toml(revision: &Spec) -> String {
     let mut service = Service::clone(&revision.spec);
     hide_values(&mut service);
 
-    let services = BTreeMap::from([(service.name.clone(), service)]);
+    let services = SortedMap::from([(service.name.clone(), service)]);
     let text = Export::new(&Project { name: revision.service.project.clone(), services }, "").text;
     // The warning concerns a deploy of this text, which lacks the hidden values and the other services.
     text.lines().skip_while(|line| line.starts_with("# Warning")).flat_map(|line| [line, "\n"]).collect()
@@ -74,7 +73,7 @@ fn hide_values(service: &mut Service) {
     let headers = &mut service.edge.headers.request;
     let mut maps = vec![&mut headers.set, &mut headers.add, &mut service.container.labels];
     maps.extend(service.build.as_mut().map(|build| &mut build.args));
-    for value in maps.into_iter().flat_map(BTreeMap::values_mut) {
+    for value in maps.into_iter().flat_map(SortedMap::values_mut) {
         HIDDEN.clone_into(value);
     }
 }

@@ -1,7 +1,6 @@
 //! The table of nodes with their network links to other nodes, and the page of one node.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::human::format_thousands;
 use orca_model::report::network::PeerPathKind;
 use orca_model::report::replica::HostFacts;
@@ -54,8 +53,8 @@ fn memory_text(facts: &HostFacts) -> Text {
 
 /// The peers of a node by kind of path, and one line for each reason why a path is not the fastest.
 fn render_links(node: &NodeStatus) -> (Text, Vec<Text>) {
-    let mut by_kind: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut by_kind: SortedMap<&str, Vec<&str>> = SortedMap::new();
+    let mut by_reason: SortedMap<&str, Vec<&str>> = SortedMap::new();
     for (peer, path) in &node.paths.peers {
         let kind = match path.kind {
             PeerPathKind::Wireguard => "WireGuard",

@@ -1,5 +1,6 @@
 //! The overview: health findings, services, nodes and checks.
 
+use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{Health, HealthSeverity};
 use orca_model::human::{count, format_thousands, latency, short_source};
@@ -26,7 +27,7 @@ pub struct Overview {
 pub fn page(screen: &Screen, cluster: &Status) -> Overview {
     let mut services: Vec<&ServiceStatus> = cluster.services.iter().collect();
     // The most severe come first, because the page initially shows only the first rows.
-    services.sort_by_key(|service| (!service.is_unhealthy(), severity(service)));
+    services.stable_sort_by_key(|service| (!service.is_unhealthy(), severity(service)));
 
     let mut sections = vec![nodes::table_section(screen, &cluster.nodes)];
     if let Some(health) = &cluster.health {

@@ -4,9 +4,9 @@
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
 //! counts the connections that closed before their response ended.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::human::{count, format_thousands, latency, short_source};
@@ -89,7 +89,7 @@ fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
 
 fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
     let rollout = service.rollout.as_ref()?;
-    let mut ready: BTreeMap<Revision, usize> = BTreeMap::new();
+    let mut ready: SortedMap<Revision, usize> = SortedMap::new();
     for replica in service.replicas.iter().filter(|replica| !replica.is_one_off && !replica.is_standby()) {
         *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);
     }

@@ -14,8 +14,8 @@ use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::spec::image::is_sha256;
 use orca_model::spec::registry::{DOCKER_HUB, is_host_component, registry_host};
 use orca_outbound::{Client, DownloadError, Limits, RequestError};
+use orca_task::spawn_blocking;
 use serde::Deserialize;
-use tokio::task::spawn_blocking;
 
 use super::super::sha256_hex;
 

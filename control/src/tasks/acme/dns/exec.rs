@@ -1,11 +1,11 @@
 //! Runs the operator's program to read or change records. For TXT records, the arguments are those of lego's `exec`
 //! provider, so that existing scripts work.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use orca_cluster::public_dns::{RecordSet, Target};
+use orca_model::collections::SortedSet;
 use orca_model::spec::public_dns::RecordType;
 
 use crate::program;
@@ -26,7 +26,7 @@ pub async fn read_addresses(program: &str, target: &Target) -> Result<RecordSet,
         .map_err(|line| DnsError::ProgramOutput { program: program.to_owned(), line: program::printable_line(line) })
 }
 
-pub async fn replace_addresses(program: &str, target: &Target, desired: &BTreeSet<IpAddr>) -> Result<(), DnsError> {
+pub async fn replace_addresses(program: &str, target: &Target, desired: &SortedSet<IpAddr>) -> Result<(), DnsError> {
     let name = format!("{}.", target.name);
     let ttl = target.ttl_secs.to_string();
     let addresses: Vec<String> = desired.iter().map(ToString::to_string).collect();
@@ -93,7 +93,7 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
 
         let target = Target { name: "a.test".to_owned(), record_type: RecordType::A, ttl_secs: 30 };
-        let addresses = BTreeSet::from([IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])]);
+        let addresses = SortedSet::from([IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])]);
         replace_addresses(program, &target, &addresses).await.unwrap();
         assert_eq!(read_addresses(program, &target).await.unwrap(), RecordSet { addresses, ttl_secs: Some(30) });
 
@@ -109,7 +109,7 @@ mod tests {
 
         #[test]
         fn addresses_are_read_as_they_were_printed(numbers: Vec<u128>) {
-            let addresses: BTreeSet<IpAddr> = numbers.iter().map(|number| IpAddr::from(number.to_be_bytes())).collect();
+            let addresses: SortedSet<IpAddr> = numbers.iter().map(|number| IpAddr::from(number.to_be_bytes())).collect();
             let lines: Vec<String> = addresses.iter().map(|address| format!(" {address}\r\n\n")).collect();
             let output = lines.concat();
             prop_assert_eq!(parse_addresses(&output, RecordType::Aaaa), Ok(RecordSet { addresses, ttl_secs: None }));

@@ -1,7 +1,6 @@
 //! Dynamic DNS updates (RFC 2136), signed with TSIG (RFC 8945). The signature of a response is not verified: a forged
 //! success changes no record.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use aws_lc_rs::hmac;
@@ -12,6 +11,7 @@ use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError, make_tsig_record,
 use hickory_proto::rr::rdata::{TSIG, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use orca_cluster::public_dns::{RecordSet, Target};
+use orca_model::collections::SortedSet;
 use orca_model::spec::acme::KeyAlgorithm;
 use orca_model::spec::public_dns;
 use zeroize::Zeroizing;
@@ -103,7 +103,7 @@ impl Rfc2136 {
         &self,
         target: &Target,
         current: &RecordSet,
-        desired: &BTreeSet<IpAddr>,
+        desired: &SortedSet<IpAddr>,
     ) -> Result<(), DnsError> {
         let name = fully_qualified_name(&target.name)?;
         let record_type = address_type(target);
@@ -185,7 +185,7 @@ fn address_type(target: &Target) -> RecordType {
     }
 }
 
-fn address_records(name: &Name, addresses: &BTreeSet<IpAddr>, ttl: u32) -> Vec<Record> {
+fn address_records(name: &Name, addresses: &SortedSet<IpAddr>, ttl: u32) -> Vec<Record> {
     addresses.iter().map(|address| Record::from_rdata(name.clone(), ttl, RData::from(*address))).collect()
 }
 

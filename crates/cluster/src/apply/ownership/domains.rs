@@ -5,8 +5,7 @@
 //! The most specific grant or route decides, and a grant has precedence over a route of the same name. Grants bind every
 //! caller. The other rules bind only a limited caller, since any other may deploy the owning project too.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::command::claim::{ClaimConflict, SharedName};
 use orca_model::id::{Label, ServiceName};
@@ -27,17 +26,17 @@ const SHARED_SUFFIXES: [&str; 4] = ["duckdns.org", "home.arpa", "nip.io", "sslip
 #[derive(Debug)]
 pub struct DomainOwners<'a> {
     claimant: Claimant<'a>,
-    own_routes: BTreeSet<&'a Route>,
-    own_hosts: BTreeSet<&'a Host>,
+    own_routes: SortedSet<&'a Route>,
+    own_hosts: SortedSet<&'a Host>,
     /// A service of another project for each host that one serves.
-    foreign_hosts: BTreeMap<&'a Host, &'a ServiceName>,
+    foreign_hosts: SortedMap<&'a Host, &'a ServiceName>,
     /// A project for each granted host. It is the claimant's if that has the grant.
-    grants: BTreeMap<Host, &'a Label>,
+    grants: SortedMap<Host, &'a Label>,
 }
 
 impl<'a> DomainOwners<'a> {
     pub fn new(claimant: Claimant<'a>) -> DomainOwners<'a> {
-        let mut grants = BTreeMap::new();
+        let mut grants = SortedMap::new();
         for (project, grant) in &claimant.settings.grants {
             for host in grant.hosts() {
                 if project == claimant.owner() || !grants.contains_key(&host) {
@@ -46,8 +45,8 @@ impl<'a> DomainOwners<'a> {
             }
         }
 
-        let mut own_routes = BTreeSet::new();
-        let mut foreign_hosts = BTreeMap::new();
+        let mut own_routes = SortedSet::new();
+        let mut foreign_hosts = SortedMap::new();
         // Nothing else restricts an admin, so the index would be unused.
         if !claimant.rights.is_cluster_admin() || !grants.is_empty() {
             for (name, spec) in claimant.active_specs() {
@@ -66,7 +65,7 @@ impl<'a> DomainOwners<'a> {
     /// Checks the routes that the project does not have yet.
     pub fn check(&self, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
         let new_routes = spec.routes.iter().filter(|route| !self.own_routes.contains(route));
-        let new_hosts: BTreeSet<&Host> = new_routes.map(|route| &route.host).collect();
+        let new_hosts: SortedSet<&Host> = new_routes.map(|route| &route.host).collect();
 
         let mut blocked = Vec::new();
         for host in new_hosts {

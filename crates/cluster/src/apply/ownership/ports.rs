@@ -4,8 +4,7 @@
 //! Only a cluster admin or a grant can take a port of a host. An admin gets a warning instead of a refusal, because the
 //! process may be about to be replaced by the service.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
 use orca_model::id::ServiceName;
@@ -23,7 +22,7 @@ const PROXY_PORTS: [u16; 2] = [80, 443];
 pub struct PortOwners<'a> {
     claimant: Claimant<'a>,
     inventory: &'a Inventory,
-    own_ports: BTreeSet<ExposedPort>,
+    own_ports: SortedSet<ExposedPort>,
 }
 
 impl<'a> PortOwners<'a> {

@@ -1,8 +1,7 @@
 //! Finds the hosts that cannot get a trusted certificate after a deploy or a change of settings.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_model::certificate::UntrustedReason;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::spec::edge::Tls;
@@ -18,10 +17,10 @@ pub(super) fn uncertified_wildcards(
     put: &PutServices,
     name: &ServiceName,
     spec: &Service,
-) -> BTreeSet<Box<Host>> {
+) -> SortedSet<Box<Host>> {
     let settings = put.settings.as_deref().unwrap_or(&state.settings);
     if settings.acme_email.is_none() || spec.edge.tls != Tls::Auto {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
 
     let served = state.services.get(name).map(DeployedService::spec);
@@ -38,16 +37,17 @@ pub fn find_untrusted_hosts(
     state: &State,
     settings: Option<&Settings>,
     put: Option<&PutServices>,
-) -> BTreeMap<String, UntrustedReason> {
+) -> SortedMap<String, UntrustedReason> {
     let affects_all = settings.is_some_and(|settings| !has_same_ca_settings(&state.settings, settings));
     let settings = settings.unwrap_or(&state.settings);
 
     let proposed = put.iter().flat_map(|put| {
         put.services.iter().map(|(label, spec)| (ServiceName::new(put.project.clone(), label.clone()), spec))
     });
-    let proposed: BTreeMap<ServiceName, &Service> = proposed.collect();
+    let proposed: SortedMap<ServiceName, &Service> = proposed.collect();
     let existing = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let existing: BTreeMap<&ServiceName, &Service> = existing.map(|(name, deployed)| (name, deployed.spec())).collect();
+    let existing: SortedMap<&ServiceName, &Service> =
+        existing.map(|(name, deployed)| (name, deployed.spec())).collect();
     let untouched = existing.iter().filter(|(name, _)| !proposed.contains_key(**name)).map(|(_, spec)| *spec);
 
     let custom_certificate_hosts =

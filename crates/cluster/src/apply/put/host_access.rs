@@ -1,7 +1,6 @@
 //! Compares the host access that services request with the access that `allow_host` grants.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::command::put::{PutServices, ServiceOutcome};
 use orca_model::id::ServiceName;
@@ -38,8 +37,8 @@ pub fn revoked_host_access(
     state: &State,
     settings: &Settings,
     put: Option<&PutServices>,
-) -> BTreeMap<ServiceName, BTreeSet<Allowance>> {
-    let mut revoked = BTreeMap::new();
+) -> SortedMap<ServiceName, SortedSet<Allowance>> {
+    let mut revoked = SortedMap::new();
     for (name, deployed) in state.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
         let project_put = put.filter(|put| put.project == name.project);
         let spec = match project_put.map(|put| (put.services.get(&name.service), put.prune)) {

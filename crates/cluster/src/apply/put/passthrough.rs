@@ -1,8 +1,7 @@
 //! Keeps a domain with `tls_passthrough` exclusive. Its TLS connections are routed before any path is known, so another
 //! service on the same host would be unreachable, and its requests would go to the wrong service.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::Refusal;
 use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
 use orca_model::command::put::PutServices;
@@ -16,7 +15,7 @@ pub(super) fn find_shared_hosts(state: &State, put: &PutServices) -> Vec<Refusal
         return Vec::new();
     }
 
-    let mut specs: BTreeMap<ServiceName, &Service> = BTreeMap::new();
+    let mut specs: SortedMap<ServiceName, &Service> = SortedMap::new();
     for (name, deployed) in &state.services {
         let is_pruned = put.prune && name.project == put.project;
         if deployed.removal.is_none() && !is_pruned {
@@ -53,7 +52,7 @@ pub(super) fn find_shared_hosts(state: &State, put: &PutServices) -> Vec<Refusal
 
 /// An identical route is not reported, because it is refused regardless of passthrough.
 fn find_other_service(
-    specs: &BTreeMap<ServiceName, &Service>,
+    specs: &SortedMap<ServiceName, &Service>,
     service: &ServiceName,
     route: &Route,
 ) -> Option<ClaimConflict> {

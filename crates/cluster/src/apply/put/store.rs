@@ -4,8 +4,7 @@
 //! A *template* is the revision from which containers are created; later revisions that need no new containers share
 //! it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -137,7 +136,7 @@ impl StateChange<'_> {
         }
     }
 
-    fn create(&mut self, name: &ServiceName, revision: Revision, spec: Service, built_on: BTreeSet<NodeId>) {
+    fn create(&mut self, name: &ServiceName, revision: Revision, spec: Service, built_on: SortedSet<NodeId>) {
         let awaits_release_command = spec.release.is_some();
         let record = RevisionRecord {
             spec,
@@ -153,7 +152,7 @@ impl StateChange<'_> {
             scaled: false,
             promoted: false,
             commit: None,
-            awaited_dependencies: BTreeMap::new(),
+            awaited_dependencies: SortedMap::new(),
         };
 
         let deployed = DeployedService {
@@ -166,12 +165,12 @@ impl StateChange<'_> {
             receipts: Default::default(),
             data_node: None,
             address_index: None,
-            schedules: BTreeMap::new(),
+            schedules: SortedMap::new(),
             attempts: Default::default(),
             is_down: false,
             maintenance: false,
             autoscaled: None,
-            finished: BTreeMap::new(),
+            finished: SortedMap::new(),
             withdrawn: None,
         };
 
@@ -185,7 +184,7 @@ impl StateChange<'_> {
         revision: Revision,
         replaces: bool,
         spec: Service,
-        built_on: BTreeSet<NodeId>,
+        built_on: SortedSet<NodeId>,
     ) {
         let at = self.wall_time();
         let deployed = self.state.services.get_mut(name).expect("previewed from this state");
@@ -210,7 +209,7 @@ impl StateChange<'_> {
             promoted: false,
             commit: None,
             awaited_dependencies: if replaces || deployed.target_uses_settled_template() {
-                BTreeMap::new()
+                SortedMap::new()
             } else {
                 previous.awaited_dependencies.clone()
             },
@@ -221,7 +220,7 @@ impl StateChange<'_> {
 }
 
 /// The entry for the service's image. A Wasm module has none.
-fn for_image<T: Clone>(by_image: &BTreeMap<String, T>, spec: &Service) -> Option<T> {
+fn for_image<T: Clone>(by_image: &SortedMap<String, T>, spec: &Service) -> Option<T> {
     match &spec.source {
         Source::Image(image) => by_image.get(image).cloned(),
         Source::Module(_) => None,

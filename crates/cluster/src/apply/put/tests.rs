@@ -1,7 +1,6 @@
-use std::collections::{BTreeMap, BTreeSet};
-
 use orca_config::toml::{SourceFile, project};
 use orca_model::certificate::UntrustedReason;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandDetail, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
@@ -28,9 +27,9 @@ pub(crate) fn put(name: &str, text: &str) -> PutServices {
         allocates_addresses: true,
         record: None,
         secrets: None,
-        images: BTreeMap::new(),
-        built_images: BTreeMap::new(),
-        resolved_images: BTreeMap::new(),
+        images: SortedMap::new(),
+        built_images: SortedMap::new(),
+        resolved_images: SortedMap::new(),
     }
 }
 
@@ -161,7 +160,7 @@ fn untrusted_hosts_are_reported_when_their_service_changes() {
         find_untrusted_hosts(&state, Some(&settings), None).into_iter().collect::<Vec<_>>(),
         single_host("*.example.com", Wildcard)
     );
-    assert_eq!(find_untrusted_hosts(&state, Some(&Settings::default()), None), BTreeMap::new());
+    assert_eq!(find_untrusted_hosts(&state, Some(&Settings::default()), None), SortedMap::new());
 }
 
 #[test]
@@ -178,7 +177,7 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
     let served = state_with(Some("ops@example.com"), "shop", &wildcard);
     let other = put("shop", &wildcard.replace("port = 1", "port = 2"));
     let outcome = dry_run(&served, &other, &Rights::CLUSTER_ADMIN).unwrap();
-    assert_eq!(outcome.untrusted, BTreeMap::from([("*.example.com".to_owned(), UntrustedReason::Wildcard)]));
+    assert_eq!(outcome.untrusted, SortedMap::from([("*.example.com".to_owned(), UntrustedReason::Wildcard)]));
 }
 
 fn first_error(state: &State, text: &str) -> Option<String> {
@@ -261,7 +260,7 @@ fn unlisted_services_are_pruned_or_reported() {
     apply_put(&mut state, put("shop", &services(&["api", "old", "older"])));
     let without_pruning = put("shop", &services(&["api"]));
     let with_pruning = PutServices { prune: true, ..without_pruning.clone() };
-    let names: BTreeSet<ServiceName> = ["shop/old", "shop/older"].map(|name| name.parse().unwrap()).into();
+    let names: SortedSet<ServiceName> = ["shop/old", "shop/older"].map(|name| name.parse().unwrap()).into();
 
     let outcome = dry_run(&state, &without_pruning, &Rights::CLUSTER_ADMIN).unwrap();
     assert_eq!((&outcome.unlisted, outcome.services.len(), outcome.changes_anything()), (&names, 1, false));
@@ -286,8 +285,8 @@ fn first_outcome(state: &State, put: &PutServices) -> ServiceOutcome {
 fn put_with_local_image(text: &str, id: &str, digests: &[&str]) -> PutServices {
     let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
     let image = LocalImage { id: id.to_owned(), digests, ..LocalImage::default() };
-    let images = BTreeMap::from([("web:latest".to_owned(), image)]);
-    PutServices { images: BTreeMap::from([(NodeId(1), images)]), ..put("shop", text) }
+    let images = SortedMap::from([("web:latest".to_owned(), image)]);
+    PutServices { images: SortedMap::from([(NodeId(1), images)]), ..put("shop", text) }
 }
 
 #[test]
@@ -369,7 +368,8 @@ fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
         ..put("blog", &service_with_host_mount("/opt"))
     };
     let outcome = dry_run(&state, &narrower, &Rights::CLUSTER_ADMIN).unwrap();
-    let revoked = BTreeMap::from([(crate::apply::service::tests::web(), BTreeSet::from(["/srv/a".to_owned().into()]))]);
+    let revoked =
+        SortedMap::from([(crate::apply::service::tests::web(), SortedSet::from(["/srv/a".to_owned().into()]))]);
     assert_eq!(outcome.revoked_host_access, revoked);
     assert_eq!(revoked_host_access(&state, &settings_allowing(&[]), None), revoked);
     assert!(revoked_host_access(&state, &settings_allowing(&["/srv/a"]), None).is_empty());

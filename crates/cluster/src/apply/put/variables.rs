@@ -1,8 +1,7 @@
 //! Detects a service.toml that was read without its `.env`. Most keys refuse an undefined `${NAME}`, but commands, labels
 //! and build arguments accept any text, so the reference would replace the deployed value.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Check, Service};
@@ -38,7 +37,7 @@ pub fn find_undefined_variable(state: &State, put: &PutServices) -> Option<Undef
 /// The texts of one key, by their index or name.
 struct KeyTexts<'a> {
     key: &'static str,
-    texts: BTreeMap<String, &'a str>,
+    texts: SortedMap<String, &'a str>,
 }
 
 impl<'a> KeyTexts<'a> {

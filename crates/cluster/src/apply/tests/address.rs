@@ -1,7 +1,6 @@
 //! Allocation of virtual addresses.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::SortedSet;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
@@ -14,7 +13,7 @@ use proptest::prelude::*;
 use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
 
-fn deploy(state: &mut State, index: u64, names: &BTreeSet<u8>, addresses: bool) {
+fn deploy(state: &mut State, index: u64, names: &SortedSet<u8>, addresses: bool) {
     let services = names.iter().map(|name| format!("[[service]]\nname = \"s{name}\"\nimage = \"a\"\nreplicas = 0\n"));
     let put = PutServices { prune: true, allocates_addresses: addresses, ..put("shop", &services.collect::<String>()) };
     state
@@ -32,15 +31,15 @@ fn address_indices(state: &State) -> Vec<(String, Option<u32>)> {
 
 proptest! {
     #[test]
-    fn addresses_are_unique_compact_and_stable(deploys in vec(prop::collection::btree_set(0..20u8, 1..10), 1..10)) {
+    fn addresses_are_unique_compact_and_stable(deploys in vec(prop::collection::btree_set(0..20u8, 1..10).prop_map(SortedSet::from_iter), 1..10)) {
         let mut state = State::default();
         for (index, names) in (1..).zip(&deploys) {
             let before = address_indices(&state);
             deploy(&mut state, index, names, true);
             let after = address_indices(&state);
-            let allocated: BTreeSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
+            let allocated: SortedSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
             prop_assert_eq!(allocated.len(), names.len());
-            let services_max = deploys.iter().map(BTreeSet::len).max().unwrap_or_default();
+            let services_max = deploys.iter().map(SortedSet::len).max().unwrap_or_default();
             // Services being removed keep their addresses until they are deleted.
             prop_assert!(allocated.iter().all(|index| (FIRST_SERVICE_OFFSET..FIRST_SERVICE_OFFSET + 2 * services_max as u32).contains(index)), "{:?}", allocated);
             let keeps_address = |(name, index): &(String, Option<u32>)| {

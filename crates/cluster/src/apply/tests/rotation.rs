@@ -1,7 +1,6 @@
 //! Rotation of data keys.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry, Refusal};
 use orca_model::event::{Actor, EventKind};
 use orca_model::secret::{
@@ -191,7 +190,7 @@ fn an_expired_key_is_used_for_neither_sealing_nor_rotation() {
 fn an_open_rotation_is_listed_once_per_scope_until_it_finishes() {
     let (mut fixture, _) = with_secrets();
     let global = &Scope::Global;
-    assert_eq!(fixture.state.open_rotations(), BTreeMap::new());
+    assert_eq!(fixture.state.open_rotations(), SortedMap::new());
 
     fixture.step();
     assert_eq!(fixture.state.open_rotations(), [(global, 10)].into());
@@ -204,5 +203,5 @@ fn an_open_rotation_is_listed_once_per_scope_until_it_finishes() {
     assert_eq!(fixture.state.open_rotations(), [(global, 10)].into());
 
     while !fixture.step() {}
-    assert_eq!(fixture.state.open_rotations(), BTreeMap::new());
+    assert_eq!(fixture.state.open_rotations(), SortedMap::new());
 }

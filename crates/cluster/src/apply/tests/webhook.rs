@@ -1,5 +1,4 @@
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Revision, ServiceName};
@@ -481,7 +480,7 @@ fn pruning_is_refused_when_it_is_probably_a_mistake() {
     assert_eq!(may_prune(&state, &project(&["a", "b"])), Ok(true));
     assert!(may_prune(&state, &project(&["a"])).unwrap_err().contains("3 of 4 services of shop"));
 
-    let empty_project = Project { services: BTreeMap::new(), ..project(&["a"]) };
+    let empty_project = Project { services: SortedMap::new(), ..project(&["a"]) };
     assert!(may_prune(&state, &empty_project).is_err());
     let stop = Command::Stop { service: "shop/d".parse().unwrap() };
     state.apply(2, Entry { at: Timestamp(2), actor: Actor::Orca, source: None, command: stop });

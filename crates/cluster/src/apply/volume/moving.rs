@@ -1,8 +1,7 @@
 //! The steps of a volume move. Each one checks, when it is applied, that no other change has invalidated the copy.
 
-use std::collections::BTreeMap;
-
 use orca_model::backup::{FAILURE_MESSAGE_LENGTH_MAX, VolumeName};
+use orca_model::collections::SortedMap;
 use orca_model::command::volume::{NewCopy, VolumeRefusal};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -18,7 +17,7 @@ impl StateChange<'_> {
         &mut self,
         id: u64,
         to: NodeId,
-        destinations: BTreeMap<VolumeName, Destination>,
+        destinations: SortedMap<VolumeName, Destination>,
     ) -> Result<(), Refusal> {
         if self.state.active_move().is_some() {
             return Err(VolumeRefusal::MoveInProgress.into());
@@ -61,7 +60,7 @@ impl StateChange<'_> {
             return Err(VolumeRefusal::Interrupted(service).into());
         }
 
-        let mut copies = BTreeMap::new();
+        let mut copies = SortedMap::new();
         for (volume, Destination { generation, location }) in volume_move.destinations {
             if let Some(service) = self
                 .state

@@ -198,7 +198,7 @@ fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_mov
     fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "the leader was lost".to_owned() }).unwrap();
     let report: ServiceName = "shop/report".parse().unwrap();
     fixture.step(Step::Place { service: report.clone(), node: fixture.from });
-    assert_eq!(fixture.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
+    assert_eq!(fixture.state.restarting_after_move(), SortedSet::from([db()]), "its old replica is still stopping");
 
     let destinations =
         [(data_volume(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();

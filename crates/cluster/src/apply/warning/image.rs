@@ -4,9 +4,9 @@
 //! An image is unknown until a node has pulled or built it. A service that is already deployed is therefore compared with
 //! its previous revision, and the CLI and webhooks request the warnings again after the pull.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::id::{NodeId, ServiceName};
@@ -16,7 +16,7 @@ use orca_model::state::{DeployedService, State};
 
 const PGDATA: &str = "PGDATA";
 
-type NodeImages = BTreeMap<NodeId, BTreeMap<String, LocalImage>>;
+type NodeImages = SortedMap<NodeId, SortedMap<String, LocalImage>>;
 
 /// A change of the image or of `PGDATA` in a service with writable mounts.
 #[derive(Debug)]

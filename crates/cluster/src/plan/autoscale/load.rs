@@ -3,10 +3,11 @@
 //! A proxy or a replica that has not been measured must neither add replicas nor allow their removal. The result is
 //! therefore a range: the count that the measured load needs, and the count if the unmeasured part is busy too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use orca_model::autoscale::{ReplicaLoad, ScalingMetric};
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::resource::Cpu;
@@ -48,7 +49,7 @@ pub(super) struct Demand {
 
 /// A service's request counter on each reachable proxy.
 #[derive(Debug)]
-pub(super) struct RequestCounts(BTreeMap<NodeId, RequestCount>);
+pub(super) struct RequestCounts(SortedMap<NodeId, RequestCount>);
 
 #[derive(Debug, Clone, Copy)]
 struct RequestCount {
@@ -62,7 +63,7 @@ struct RequestCount {
 #[derive(Debug, Default)]
 pub(super) struct CpuHistory {
     /// The replicas that have warmed up, each with its restart count at that time.
-    warm: BTreeMap<ReplicaId, u32>,
+    warm: SortedMap<ReplicaId, u32>,
     /// The last totals that were measured without saturation, oldest first.
     unsaturated_totals: VecDeque<u64>,
 }

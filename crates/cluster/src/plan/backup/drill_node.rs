@@ -1,9 +1,8 @@
 //! Selects the node of a drill (a test restore). A drill on another node than the volumes' own shows that the backup
 //! survives the loss of that node.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::spec::backup::Repository;
 use orca_model::state::{Availability, NodeRole, State};
@@ -15,7 +14,12 @@ use crate::view::View;
 ///
 /// The node receives the data and the repository's credentials. Servers come first, because they have access to both
 /// anyway. An agent is a candidate only if the placement rules allow the volumes to move there.
-pub fn candidates(view: View<'_>, repository: &Repository, volumes: &BTreeSet<VolumeName>, own: NodeId) -> Vec<NodeId> {
+pub fn candidates(
+    view: View<'_>,
+    repository: &Repository,
+    volumes: &SortedSet<VolumeName>,
+    own: NodeId,
+) -> Vec<NodeId> {
     let state = view.state;
     let group = state.volume_group(volumes);
     if group.volumes.is_empty() {
@@ -41,7 +45,7 @@ pub fn candidates(view: View<'_>, repository: &Repository, volumes: &BTreeSet<Vo
     servers
 }
 
-fn can_read(state: &State, repository: &Repository, volumes: &BTreeSet<VolumeName>, node: NodeId) -> bool {
+fn can_read(state: &State, repository: &Repository, volumes: &SortedSet<VolumeName>, node: NodeId) -> bool {
     if !repository.is_directory() {
         return !repository.is_loopback();
     }

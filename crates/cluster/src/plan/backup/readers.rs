@@ -1,6 +1,7 @@
 //! Selects the nodes that read the backup repository for a listing or a key check. Each receives the repository's
 //! credentials, so an agent that has no data to back up is avoided.
 
+use orca_model::collections::StableSort as _;
 use orca_model::id::NodeId;
 use orca_model::spec::backup::Repository;
 use orca_model::state::{NodeRole, State};
@@ -9,7 +10,7 @@ use orca_model::volume::VolumeStatus;
 /// The connected nodes to query, in order. Servers come first, because they can decrypt the credentials anyway.
 pub fn repository_readers(state: &State, repository: &Repository, connected: &[NodeId]) -> Vec<NodeId> {
     let mut readers = connected.to_vec();
-    readers.sort_by_key(|node| !is_server(state, *node));
+    readers.stable_sort_by_key(|node| !is_server(state, *node));
 
     let has_regular_reader = readers.iter().any(|node| is_regular_reader(state, *node));
     let must_search = repository.is_directory() && is_location_unknown(state);

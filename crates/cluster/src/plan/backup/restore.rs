@@ -8,11 +8,11 @@ mod removal_tests;
 pub mod selection;
 pub mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_model::backup::set::{SnapshotQuery, Unavailable};
 use orca_model::backup::{Snapshot, VolumeName, set};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::Workload;
 use orca_model::desired::drill::Check;
 use orca_model::id::{NodeId, ServiceName};
@@ -31,9 +31,9 @@ pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
     pub node: NodeId,
-    pub volumes: BTreeSet<VolumeName>,
+    pub volumes: SortedSet<VolumeName>,
     /// The volumes that have no data on `node`.
-    pub required: BTreeSet<VolumeName>,
+    pub required: SortedSet<VolumeName>,
 }
 
 /// Plans the restore of a service on `node`. The default is the node of its volumes. If that node was removed,
@@ -93,7 +93,7 @@ fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool 
 }
 
 /// Whether a volume would remain on another node after the volumes in `restored` were restored on `target`.
-fn stays_on_other_node(state: &State, volume: &VolumeName, restored: &BTreeSet<VolumeName>, target: NodeId) -> bool {
+fn stays_on_other_node(state: &State, volume: &VolumeName, restored: &SortedSet<VolumeName>, target: NodeId) -> bool {
     let is_movable = restored.contains(volume) && state.volumes.contains_key(volume);
     // A volume that is lost anyway does not prevent the restore of the others.
     is_on_other_node(state, volume, target) && !is_movable && state.backup_skip_reason(volume).is_none()
@@ -228,11 +228,11 @@ pub fn recreated_volume_warning(selected: &Snapshot, snapshots: &[Snapshot]) -> 
 pub fn drill_snapshots(
     state: &State,
     mut snapshots: Vec<Snapshot>,
-    volumes: &BTreeSet<VolumeName>,
+    volumes: &SortedSet<VolumeName>,
     cluster: &str,
-) -> Result<BTreeMap<VolumeName, String>, Unavailable> {
+) -> Result<SortedMap<VolumeName, String>, Unavailable> {
     snapshots.retain(|snapshot| !state.is_backup_of_earlier_project(snapshot));
-    let required: BTreeSet<_> =
+    let required: SortedSet<_> =
         snapshots.iter().map(|snapshot| &snapshot.volume).filter(|volume| volumes.contains(*volume)).cloned().collect();
     let selection = set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
     Ok(selection.snapshots.into_iter().map(|snapshot| (snapshot.volume, snapshot.id)).collect())
@@ -393,20 +393,20 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     #[test]
     fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
         let mut state = two_nodes();
-        assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
+        assert_eq!(plan(&state, &db(), None).unwrap().required, SortedSet::new());
         assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupBlocker::SharedVolume(volume("out"))));
         state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
         let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
-        assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));
+        assert_eq!((restore.node, restore.required), (NodeId(2), SortedSet::from([volume("data")])));
     }
 
     #[test]
     fn a_drill_does_not_restore_the_backups_of_an_earlier_project_of_the_same_name() {
-        let volumes = BTreeSet::from([volume("data")]);
+        let volumes = SortedSet::from([volume("data")]);
         let mut state = State::default();
         assert_eq!(
             drill_snapshots(&state, vec![snapshot("data", 1)], &volumes, "prod"),
-            Ok(BTreeMap::from([(volume("data"), "data1".to_owned())]))
+            Ok(SortedMap::from([(volume("data"), "data1".to_owned())]))
         );
         state.ended_previews.insert(volume("data").project, Timestamp(2));
         assert_eq!(

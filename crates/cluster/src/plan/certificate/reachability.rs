@@ -1,11 +1,11 @@
 //! Decides when to check that a host reaches this cluster after a failed validation, and when to order again early.
 //! A check only shortens the backoff: with split DNS or without hairpin NAT it fails although the CA would succeed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use orca_model::certificate::{Challenge, HostCertificate, Problem};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_model::network::nat::host_of;
 use orca_model::state::{Node, State};
@@ -25,8 +25,8 @@ const CONCURRENT_CHECKS: usize = 8;
 /// The checks of one term of leadership. Times are monotonic.
 #[derive(Debug, Default)]
 pub struct Reachability {
-    checks: BTreeMap<String, Check>,
-    dead_nodes: BTreeSet<NodeId>,
+    checks: SortedMap<String, Check>,
+    dead_nodes: SortedSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -42,8 +42,8 @@ struct Check {
 impl Reachability {
     /// Updates the checks from the state. `needed_hosts` has the hosts that need a certificate. Returns those to order
     /// again because a node has returned.
-    pub fn handle_state(&mut self, state: &State, needed_hosts: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        let hosts: BTreeSet<&String> = failing_hosts(state).filter(|host| needed_hosts.contains(*host)).collect();
+    pub fn handle_state(&mut self, state: &State, needed_hosts: &SortedSet<String>, now: Timestamp) -> Vec<String> {
+        let hosts: SortedSet<&String> = failing_hosts(state).filter(|host| needed_hosts.contains(*host)).collect();
         self.checks.retain(|host, _| hosts.contains(host));
         for host in hosts {
             let check = Check { failing_since: now, next_at: Some(now + INTERVAL), passed: false, second_order: None };
@@ -134,7 +134,7 @@ pub fn dead_nodes(state: &State, resolved: &[IpAddr], detail: &str) -> Vec<Strin
         word.parse::<IpAddr>().ok().or_else(|| word.parse::<SocketAddr>().ok().map(|address| address.ip()))
     });
 
-    let addresses: BTreeSet<IpAddr> = mentioned.chain(resolved.iter().copied()).collect();
+    let addresses: SortedSet<IpAddr> = mentioned.chain(resolved.iter().copied()).collect();
     let matching = state.nodes.values().filter(|node| node.dead).filter_map(|node| {
         let address = address(node).filter(|address| addresses.contains(address))?;
         Some(format!("{} ({address})", node.name))
@@ -176,8 +176,8 @@ mod tests {
         state.nodes.insert(NodeId(2), node);
     }
 
-    fn needed_hosts() -> BTreeSet<String> {
-        BTreeSet::from([HOST.to_owned()])
+    fn needed_hosts() -> SortedSet<String> {
+        SortedSet::from([HOST.to_owned()])
     }
 
     /// Runs the next check, and returns whether it starts an order.
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn other_failures_and_unused_hosts_are_not_checked() {
-        for (problem, needed_hosts) in [(Problem::RateLimited, needed_hosts()), (Problem::Dns, BTreeSet::new())] {
+        for (problem, needed_hosts) in [(Problem::RateLimited, needed_hosts()), (Problem::Dns, SortedSet::new())] {
             let mut checks = Reachability::default();
             checks.handle_state(&state_with_failure(problem), &needed_hosts, Timestamp(0));
             assert_eq!(checks.poll_timeout(), None);

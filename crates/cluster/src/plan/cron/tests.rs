@@ -1,7 +1,7 @@
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use orca_config::toml::{SourceFile, project};
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::{Actor, EventKind};
@@ -83,9 +83,9 @@ impl TestCluster {
             allocates_addresses: false,
             record: None,
             secrets: None,
-            images: BTreeMap::new(),
-            built_images: BTreeMap::new(),
-            resolved_images: BTreeMap::new(),
+            images: SortedMap::new(),
+            built_images: SortedMap::new(),
+            resolved_images: SortedMap::new(),
         }));
     }
 
@@ -138,7 +138,7 @@ impl TestCluster {
         let sent = self.state.nodes.keys().map(|node| (*node, Default::default())).collect();
         let state = &self.state;
         let inventory = &self.inventory;
-        let recent = &BTreeMap::new();
+        let recent = &SortedMap::new();
         read(View { state, inventory, sent_versions: &sent, recent_traffic: recent, now: self.now })
     }
 

@@ -1,7 +1,7 @@
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::backup::incarnation::RestoreKind;
+use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::{Actor, EventKind};
 use orca_model::floating_address::FloatingRole;
@@ -42,7 +42,7 @@ enum Disturbance {
 struct TestCluster {
     state: State,
     inventory: Inventory,
-    conditions: BTreeMap<NodeId, Condition>,
+    conditions: SortedMap<NodeId, Condition>,
     now: Timestamp,
 }
 
@@ -120,8 +120,8 @@ impl TestCluster {
                 }
             }
 
-            let recent_traffic = BTreeMap::new();
-            let sent_versions = BTreeMap::new();
+            let recent_traffic = SortedMap::new();
+            let sent_versions = SortedMap::new();
             let view = View {
                 state: &self.state,
                 inventory: &self.inventory,

@@ -3,6 +3,7 @@
 //! replaced, it follows `orca scale`, and it leaves drained nodes. A canary is maintained in the same way, with a count
 //! that matches its share of the requests.
 
+use orca_model::collections::StableSort as _;
 use orca_model::command::step::Step;
 use orca_model::report::waiting::WaitReason;
 use orca_model::state::RevisionRecord;
@@ -113,7 +114,7 @@ impl<'a> RolloutPass<'a> {
     ) -> usize {
         let mut ready = retained.iter().chain(&obsolete).filter(|replica| replica.is_ready()).count();
         let settled = self.settled_template();
-        retained.sort_by_key(|replica| (!replica.is_ready(), replica.placement.revision != settled, replica.id));
+        retained.stable_sort_by_key(|replica| (!replica.is_ready(), replica.placement.revision != settled, replica.id));
         let excess = retained.split_off(desired.min(retained.len()));
         let guaranteed =
             if self.is_stop_first() { 0 } else { self.min_available(self.deployed.desired_replicas() as usize) };

@@ -6,8 +6,7 @@
 //! A serving replica releases its GPUs only while every new replica is ready. A revision that fails therefore costs one
 //! exchange, which the rollback reverses.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::command::step::Step;
 use orca_model::id::NodeId;
 use orca_model::report::waiting::{NodeRejection, WaitReason};
@@ -46,7 +45,7 @@ impl<'a> RolloutPass<'a> {
 
         let Some(WaitReason::ForCapacity { refused }) = self.plan.waiting.last() else { return };
         let mut outdated = self.outdated.clone();
-        outdated.sort_by_key(|replica| (replica.is_ready(), replica.id));
+        outdated.stable_sort_by_key(|replica| (replica.is_ready(), replica.id));
         let after_terminating = self.place_successor(&self.terminating, refused, capacity);
         let replaces_terminating = after_terminating.is_some();
         let Some((node, simulated)) = after_terminating.or_else(|| self.place_successor(&outdated, refused, capacity))
@@ -72,7 +71,7 @@ impl<'a> RolloutPass<'a> {
     fn place_successor(
         &self,
         holders: &[PlacedReplica<'a>],
-        refused: &BTreeMap<NodeId, NodeRejection>,
+        refused: &SortedMap<NodeId, NodeRejection>,
         capacity: &Capacity<'a>,
     ) -> Option<(NodeId, Capacity<'a>)> {
         holders.iter().enumerate().find_map(|(index, first)| {

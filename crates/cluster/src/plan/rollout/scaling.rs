@@ -4,6 +4,7 @@
 
 use std::cmp::Reverse;
 
+use orca_model::collections::StableSort as _;
 use orca_model::command::step::Step;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::PlacementStrategy;
@@ -108,7 +109,7 @@ impl<'a> RolloutPass<'a> {
     pub(super) fn retire_outdated_safely(&mut self, desired: usize, min_ready: usize, limit: usize) {
         let mut ready = self.updated.iter().chain(&self.outdated).filter(|replica| replica.is_ready()).count();
         let mut outdated = self.outdated.clone();
-        outdated.sort_by_key(|replica| (replica.is_ready(), replica.id));
+        outdated.stable_sort_by_key(|replica| (replica.is_ready(), replica.id));
 
         // An unready old replica may be the only one and about to recover. It is retired only when a new one is ready
         // or no replicas are desired.
@@ -152,7 +153,7 @@ impl<'a> RolloutPass<'a> {
         let mut updated = self.updated.clone();
 
         if self.spec.placement.strategy == PlacementStrategy::Binpack && self.spec.placement.spread.is_none() {
-            updated.sort_by_key(|replica| {
+            updated.stable_sort_by_key(|replica| {
                 (
                     replica.is_ready(),
                     !replica.is_node_drained,
@@ -161,7 +162,7 @@ impl<'a> RolloutPass<'a> {
                 )
             });
         } else {
-            updated.sort_by_key(|replica| {
+            updated.stable_sort_by_key(|replica| {
                 (replica.is_ready(), Reverse((replica.is_node_drained, self.older_on_same_node(replica), replica.id)))
             });
         }

@@ -3,8 +3,7 @@
 //!
 //! Nothing is stored: the shutdown is a fact in the node's reports, and ends with the first report of its next process.
 
-use std::collections::BTreeMap;
-
+use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredState, ShutdownStep};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
@@ -47,9 +46,9 @@ impl<'a> RolloutPass<'a> {
 pub fn steps(
     view: View<'_>,
     tables: &Tables,
-    sent: &BTreeMap<NodeId, DesiredState>,
-) -> BTreeMap<ReplicaId, ShutdownStep> {
-    let mut steps = BTreeMap::new();
+    sent: &SortedMap<NodeId, DesiredState>,
+) -> SortedMap<ReplicaId, ShutdownStep> {
+    let mut steps = SortedMap::new();
     if !view.state.nodes.keys().any(|node| view.inventory.is_shutting_down(*node)) {
         return steps;
     }
@@ -81,7 +80,7 @@ fn is_drained(
     id: ReplicaId,
     placement: &Placement,
     tables: &Tables,
-    sent: &BTreeMap<NodeId, DesiredState>,
+    sent: &SortedMap<NodeId, DesiredState>,
 ) -> bool {
     // The step itself is a new desired state, which the node has yet to acknowledge.
     let previous = sent.get(&placement.node).and_then(|desired| desired.replicas.get(&id));
@@ -145,7 +144,7 @@ fn is_successor_starting(view: View<'_>, name: &ServiceName) -> bool {
 }
 
 /// The service's replicas on the reachable nodes that are not shutting down.
-fn remaining_replicas(view: View<'_>, name: &ServiceName) -> BTreeMap<ReplicaId, NodeId> {
+fn remaining_replicas(view: View<'_>, name: &ServiceName) -> SortedMap<ReplicaId, NodeId> {
     let remaining = view.state.placements_of(name).filter(|(_, placement)| {
         placement.state == PlacementState::Serve
             && !view.inventory.is_shutting_down(placement.node)

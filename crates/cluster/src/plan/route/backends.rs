@@ -3,9 +3,9 @@
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
 //! containers are created; later revisions that need no new containers share it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network;
 use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, RevisionOverrides, Upstream};
@@ -135,7 +135,7 @@ pub(super) fn upstream(
     let edge = spec.edge.clone();
     // An older node would ignore these fields, and nodes would disagree.
     let is_v2 = view.state.version >= ClusterVersion::V2;
-    let revision_overrides = if is_v2 { revision_overrides(deployed, &backends) } else { BTreeMap::new() };
+    let revision_overrides = if is_v2 { revision_overrides(deployed, &backends) } else { SortedMap::new() };
     let measured = is_v2 && is_measured(deployed);
     let secrets = edge
         .secrets()
@@ -237,7 +237,7 @@ fn lists_portless_replicas(state: &State, name: &ServiceName, deployed: &Deploye
 }
 
 /// For each old revision among the backends, the request settings in which it differs from the target.
-fn revision_overrides(deployed: &DeployedService, backends: &[Backend]) -> BTreeMap<Revision, RevisionOverrides> {
+fn revision_overrides(deployed: &DeployedService, backends: &[Backend]) -> SortedMap<Revision, RevisionOverrides> {
     let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
     others
         .filter_map(|revision| {

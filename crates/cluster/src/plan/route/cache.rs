@@ -1,11 +1,11 @@
 //! Updates the routing tables incrementally. The leader needs them for every step of a rollout, and a step changes only
 //! one of possibly hundreds of services. An unchanged entry keeps its pointer, so it is also cheap to compare.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
 use orca_model::certificate::HostCertificate;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::route::Tables;
 use orca_model::shared::CowMap;
@@ -19,8 +19,8 @@ use crate::view::View;
 pub struct TableCache {
     tables: Tables,
     /// The services that appear outside their own entries and routes.
-    in_cluster_fields: BTreeSet<ServiceName>,
-    uncontested: BTreeMap<ServiceName, UncontestedRoutes>,
+    in_cluster_fields: SortedSet<ServiceName>,
+    uncontested: SortedMap<ServiceName, UncontestedRoutes>,
     /// The records from which the certificate chains in the tables were copied.
     certificate_hosts: CowMap<String, HostCertificate>,
 }

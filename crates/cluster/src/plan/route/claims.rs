@@ -5,9 +5,9 @@
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
 //! containers are created; later revisions that need no new containers share it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use orca_model::collections::SortedMap;
 use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
 use orca_model::route::{Backend, RouteKey, Tables, Upstream};
@@ -105,7 +105,7 @@ impl UncontestedRoutes {
 /// The services with a claim on each route.
 pub(super) struct Claims<'a> {
     view: View<'a>,
-    routes: BTreeMap<&'a Route, Claim<'a>>,
+    routes: SortedMap<&'a Route, Claim<'a>>,
 }
 
 #[derive(Default)]
@@ -125,7 +125,7 @@ impl<'a> Claims<'a> {
             (&route.0, Claim { holder, ..Claim::default() })
         });
 
-        let mut routes: BTreeMap<&'a Route, Claim<'a>> = held.collect();
+        let mut routes: SortedMap<&'a Route, Claim<'a>> = held.collect();
         for (name, deployed) in &view.state.services {
             let settled = deployed.settled_record();
             let current_routes = &deployed.spec().routes;
@@ -163,7 +163,7 @@ impl<'a> Claims<'a> {
     }
 
     /// The service for each route. Routes that no service serves are omitted.
-    pub(super) fn resolve(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> CowMap<RouteKey, ServiceName> {
+    pub(super) fn resolve(&self, services: &SortedMap<ServiceName, Arc<Upstream>>) -> CowMap<RouteKey, ServiceName> {
         let mut held = Vec::with_capacity(self.routes.len());
         for (route, claim) in &self.routes {
             if let Some(holder) = claim.holder
@@ -181,8 +181,8 @@ impl<'a> Claims<'a> {
         }
 
         // Collecting sorted entries is faster than inserting them.
-        let mut serving: BTreeMap<&Route, &ServiceName> = held.into_iter().collect();
-        let mut new = BTreeMap::new();
+        let mut serving: SortedMap<&Route, &ServiceName> = held.into_iter().collect();
+        let mut new = SortedMap::new();
 
         for (route, claim) in self.routes.iter().filter(|(_, claim)| claim.holder.is_none()) {
             let ready = claim.claimants.iter().find(|name| is_ready_for_new_route(self.view, name, services));
@@ -202,7 +202,7 @@ impl<'a> Claims<'a> {
         route: &Route,
         claim: &Claim<'a>,
         holder: &'a ServiceName,
-        services: &BTreeMap<ServiceName, Arc<Upstream>>,
+        services: &SortedMap<ServiceName, Arc<Upstream>>,
     ) -> Option<&'a ServiceName> {
         if claim.claimants.contains(&holder) {
             return Some(holder);
@@ -230,7 +230,7 @@ impl<'a> Claims<'a> {
         &self,
         claim: &Claim<'a>,
         holder: &ServiceName,
-        services: &BTreeMap<ServiceName, Arc<Upstream>>,
+        services: &SortedMap<ServiceName, Arc<Upstream>>,
     ) -> Option<&'a ServiceName> {
         if claim.requesters.contains(&holder) {
             return None;
@@ -244,7 +244,7 @@ impl<'a> Claims<'a> {
     fn superseded_claimant(
         &self,
         route: &Route,
-        services: &BTreeMap<ServiceName, Arc<Upstream>>,
+        services: &SortedMap<ServiceName, Arc<Upstream>>,
     ) -> Option<&'a ServiceName> {
         let mut active = self.view.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
         let (name, _) = active.find(|(name, deployed)| {
@@ -268,7 +268,11 @@ fn is_superseded_with_route(deployed: &DeployedService, backend: &Backend, route
 
 /// Whether a service has a ready replica of its target that is not just a canary. A canary runs beside replicas that
 /// may not support a new route.
-fn is_ready_for_new_route(view: View<'_>, name: &ServiceName, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> bool {
+fn is_ready_for_new_route(
+    view: View<'_>,
+    name: &ServiceName,
+    services: &SortedMap<ServiceName, Arc<Upstream>>,
+) -> bool {
     let Some(deployed) = view.state.services.get(name) else { return false };
     let backends = services.get(name).map_or(&[][..], |upstream| &upstream.backends);
     let template = deployed.template();
@@ -276,16 +280,16 @@ fn is_ready_for_new_route(view: View<'_>, name: &ServiceName, services: &BTreeMa
     updated_count > 0 && (updated_count == backends.len() || canary_weight(deployed).is_none())
 }
 
-fn has_backends(services: &BTreeMap<ServiceName, Arc<Upstream>>, name: &ServiceName) -> bool {
+fn has_backends(services: &SortedMap<ServiceName, Arc<Upstream>>, name: &ServiceName) -> bool {
     services.get(name).is_some_and(|upstream| !upstream.backends.is_empty())
 }
 
 /// Whether another service serves the requests of a pending route until this one takes it over.
 fn is_served_by_another(
-    serving: &BTreeMap<&Route, &ServiceName>,
+    serving: &SortedMap<&Route, &ServiceName>,
     route: &Route,
     name: &ServiceName,
-    services: &BTreeMap<ServiceName, Arc<Upstream>>,
+    services: &SortedMap<ServiceName, Arc<Upstream>>,
 ) -> bool {
     // A host that has a route of its own never falls through to a more general one.
     let host_has_route = serving.keys().any(|other| other.host == route.host);

@@ -26,7 +26,7 @@ const NOW: Timestamp = Timestamp(1_000_000);
 #[derive(Default)]
 struct TestCluster {
     state: State,
-    ready: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
+    ready: SortedMap<ReplicaId, Arc<ReplicaReport>>,
     key: Option<WireguardKey>,
 }
 
@@ -85,8 +85,8 @@ impl TestCluster {
         let mut report = NodeReport { at: NOW, replicas: self.ready.clone().into(), ..NodeReport::default() };
         report.facts.network.key = self.key;
         inventory.record(NODE, report, NOW);
-        let sent = BTreeMap::new();
-        let recent = BTreeMap::new();
+        let sent = SortedMap::new();
+        let recent = SortedMap::new();
         read(View {
             state: &self.state,
             inventory: &inventory,
@@ -276,7 +276,7 @@ fn aliases_apply_immediately_and_never_hide_a_service() {
     let mut cluster = TestCluster::with_two_nodes();
     cluster.deploy("shop", "aliases = [\"www\", \"db\"]");
     cluster.apply(Command::PutServices(put("shop", "[[service]]\nname = \"db\"\nimage = \"db:1\"\n")));
-    let expected = BTreeMap::from([("shop/www".parse().unwrap(), "shop/web".parse().unwrap())]);
+    let expected = SortedMap::from([("shop/www".parse().unwrap(), "shop/web".parse().unwrap())]);
     assert_eq!(cluster.tables_for_node(OTHER_NODE).aliases, expected);
 }
 
@@ -345,7 +345,7 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
         let old = cluster.upstream().backends[0].revision;
         cluster.deploy("shop", &format!("{NEW}\nenv = {{ V = \"2\" }}\ndeploy.strategy = \"{strategy}\""));
         let during = cluster.upstream();
-        assert_eq!(during.revision_overrides, BTreeMap::from([(old, RevisionOverrides::default())]), "{strategy}");
+        assert_eq!(during.revision_overrides, SortedMap::from([(old, RevisionOverrides::default())]), "{strategy}");
         assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
         cluster.state.version = ClusterVersion::V1;
         assert!(cluster.upstream().revision_overrides.is_empty());

@@ -1,6 +1,6 @@
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Announcement, Command, CommandResult, Entry, NewNode};
 use orca_model::desired::labels_on;
@@ -35,7 +35,7 @@ const PLANS_MAX: usize = 20;
 /// A database on three nodes. The tests supply the reports, and the steps that the rollout would take.
 struct Fixture {
     state: State,
-    reports: BTreeMap<NodeId, NodeReport>,
+    reports: SortedMap<NodeId, NodeReport>,
     now: Timestamp,
 }
 
@@ -156,8 +156,8 @@ impl Fixture {
             inventory.record(*node, NodeReport { at: now, ..report.clone() }, now);
         }
 
-        let sent_versions = BTreeMap::new();
-        let recent_traffic = BTreeMap::new();
+        let sent_versions = SortedMap::new();
+        let recent_traffic = SortedMap::new();
         query(View {
             state: &self.state,
             inventory: &inventory,
@@ -368,7 +368,7 @@ fn a_switchover_exchanges_the_copies_after_the_replay_of_the_shutdown() {
     assert!(fixture.record().standby.has_copy_at(N1, &before.location));
     assert!(fixture.record().retained.is_empty());
     let names = [&before, fixture.record()].map(|record| record.standby.copy.as_ref().unwrap().name.clone());
-    assert_eq!(BTreeSet::from(names).len(), 2);
+    assert_eq!(SortedSet::from(names).len(), 2);
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn a_restored_state_never_starts_a_primary_that_was_replaced_since() {
         let old_primary = fixture.labelled_copies(N1);
         fixture.kill(N1);
         fixture.settle();
-        let copies = BTreeMap::from([("n1", old_primary), ("n2", fixture.labelled_copies(N2))]);
+        let copies = SortedMap::from([("n1", old_primary), ("n2", fixture.labelled_copies(N2))]);
         let last_epoch = fixture.record().standby.epoch;
 
         fixture.restore_state(saved);

@@ -1,6 +1,6 @@
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use orca_model::collections::SortedSet;
 use orca_model::command::step::Step;
 use orca_model::command::volume::{Deletion, NewCopy, VolumeUpdate};
 use orca_model::command::{Command, CommandResult, Entry, NewNode};
@@ -31,15 +31,15 @@ const PLANS_MAX: usize = 30;
 #[derive(Debug, Clone, Default)]
 struct Disk {
     label: Option<CopyLabel>,
-    rows: BTreeSet<u64>,
+    rows: SortedSet<u64>,
 }
 
 /// A cluster with one volume, whose nodes follow the agent's rules for labels.
 struct Fixture {
     state: State,
     now: Timestamp,
-    disks: BTreeMap<(&'static str, Location), Disk>,
-    offline: BTreeSet<&'static str>,
+    disks: SortedMap<(&'static str, Location), Disk>,
+    offline: SortedSet<&'static str>,
 }
 
 fn data() -> VolumeName {
@@ -62,7 +62,7 @@ impl Fixture {
     /// The volume is on `a` and has one row.
     fn new() -> Fixture {
         let state = State { version: ClusterVersion::V3, ..State::default() };
-        let mut fixture = Fixture { state, now: Timestamp(1_000), disks: BTreeMap::new(), offline: BTreeSet::new() };
+        let mut fixture = Fixture { state, now: Timestamp(1_000), disks: SortedMap::new(), offline: SortedSet::new() };
         for name in MACHINES {
             fixture.apply(Command::Admit(new_node(name)));
         }
@@ -125,7 +125,7 @@ impl Fixture {
 
     fn scan(&mut self, node: NodeId, machine: &'static str) -> NodeReport {
         let mut report = NodeReport { at: self.now, ..NodeReport::default() };
-        let labels: BTreeMap<_, _> = labels_on(&self.state, node).into_iter().collect();
+        let labels: SortedMap<_, _> = labels_on(&self.state, node).into_iter().collect();
         for copy in copies_on(&self.state, node) {
             let key = (machine, copy.location.clone());
             if let Some(desired) = labels.get(&copy.location)
@@ -165,8 +165,8 @@ impl Fixture {
             }
         }
 
-        let sent_versions = BTreeMap::new();
-        let recent_traffic = BTreeMap::new();
+        let sent_versions = SortedMap::new();
+        let recent_traffic = SortedMap::new();
         read(View {
             state: &self.state,
             inventory: &inventory,
@@ -203,7 +203,7 @@ impl Fixture {
         self.usable_copy().is_some_and(|key| self.disks.get_mut(&key).unwrap().rows.insert(row))
     }
 
-    fn rows(&self) -> Option<BTreeSet<u64>> {
+    fn rows(&self) -> Option<SortedSet<u64>> {
         Some(self.disks[&self.usable_copy()?].rows.clone())
     }
 
@@ -442,7 +442,7 @@ fn a_deleted_volume_neither_returns_with_its_machine_nor_blocks_its_successor() 
         assert!(fixture.record().retained_copy(fixture.node("a"), &location).is_some());
         assert_eq!(fixture.record().copy_history.conflicts, []);
         if has_successor {
-            assert_eq!(fixture.rows(), Some(BTreeSet::new()));
+            assert_eq!(fixture.rows(), Some(SortedSet::new()));
         } else {
             assert_eq!(fixture.record().status, VolumeStatus::Absent);
         }
@@ -459,7 +459,7 @@ fn a_service_that_is_placed_on_a_rejoined_machine_before_its_report_does_not_get
     fixture.disks.entry(("a", fixture.record().location.clone())).or_default();
     fixture.settle();
 
-    assert_eq!(fixture.rows(), Some(BTreeSet::new()));
+    assert_eq!(fixture.rows(), Some(SortedSet::new()));
     assert!(fixture.record().retained_copy(fixture.node("a"), &Location::of_named_volume(&data())).is_some());
     assert_eq!(fixture.record().copy_history.conflicts, []);
 }

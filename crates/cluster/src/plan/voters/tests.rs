@@ -10,9 +10,9 @@ use super::*;
 #[derive(Debug, Clone)]
 struct TestCluster {
     state: State,
-    members: BTreeMap<NodeId, Member>,
+    members: SortedMap<NodeId, Member>,
     leader: NodeId,
-    alive: BTreeSet<NodeId>,
+    alive: SortedSet<NodeId>,
 }
 
 fn node(id: NodeId, role: NodeRole, availability: Availability) -> Node {
@@ -41,9 +41,9 @@ impl TestCluster {
         };
         let mut cluster = TestCluster {
             state: State::default(),
-            members: BTreeMap::from([(leader, member)]),
+            members: SortedMap::from([(leader, member)]),
             leader,
-            alive: BTreeSet::new(),
+            alive: SortedSet::new(),
         };
 
         (1..=servers).for_each(|id| cluster.join(id));
@@ -63,7 +63,7 @@ impl TestCluster {
         }
     }
 
-    fn voters(&self) -> BTreeSet<NodeId> {
+    fn voters(&self) -> SortedSet<NodeId> {
         self.members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect()
     }
 
@@ -76,7 +76,7 @@ impl TestCluster {
             .any(|(other, node)| *other != NodeId(id) && node.role == NodeRole::Server && remains_in_cluster(node))
     }
 
-    fn has_quorum(&self, voters: &BTreeSet<NodeId>) -> bool {
+    fn has_quorum(&self, voters: &SortedSet<NodeId>) -> bool {
         voters.iter().filter(|id| self.alive.contains(*id)).count() * 2 > voters.len()
     }
 
@@ -154,7 +154,7 @@ fn a_witness_leads_only_until_a_full_server_is_up_to_date() {
     assert_eq!(next(&cluster.state, &cluster.members, NodeId(3)), None);
 }
 
-fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
+fn ids(ids: &[u64]) -> SortedSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 

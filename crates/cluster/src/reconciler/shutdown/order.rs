@@ -1,8 +1,7 @@
 //! The order in which the replicas of a project stop. A service stops after those that depend on it. Many projects declare
 //! no dependencies, so services with routes also stop before those without, and services with data after those without.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{ReplicaId, ServiceName};
 
@@ -15,13 +14,13 @@ pub(super) struct StopRank {
     depth: usize,
 }
 
-pub(super) fn ranks(desired: &DesiredState) -> BTreeMap<ReplicaId, StopRank> {
-    let routed: BTreeSet<&ServiceName> = desired.tables.routes.values().collect();
+pub(super) fn ranks(desired: &DesiredState) -> SortedMap<ReplicaId, StopRank> {
+    let routed: SortedSet<&ServiceName> = desired.tables.routes.values().collect();
     let replicas = desired.replicas.iter().filter(|(_, replica)| replica.phase != DesiredPhase::RunOnce);
-    let services: BTreeMap<&ServiceName, &DesiredReplica> =
+    let services: SortedMap<&ServiceName, &DesiredReplica> =
         replicas.clone().map(|(_, replica)| (&replica.service, &**replica)).collect();
 
-    let mut ranks: BTreeMap<ServiceName, StopRank> = BTreeMap::new();
+    let mut ranks: SortedMap<ServiceName, StopRank> = SortedMap::new();
     for (name, replica) in &services {
         let has_data = matches!(&replica.workload, Workload::Container(container) if container.has_data());
         ranks.insert((*name).clone(), StopRank { is_internal: !routed.contains(name), has_data, depth: 0 });
@@ -41,7 +40,7 @@ pub(super) fn ranks(desired: &DesiredState) -> BTreeMap<ReplicaId, StopRank> {
 }
 
 /// Raises the rank of each dependency above that of its dependants. Returns whether a rank has changed.
-fn rank_dependencies(dependants: &[&DesiredReplica], ranks: &mut BTreeMap<ServiceName, StopRank>) -> bool {
+fn rank_dependencies(dependants: &[&DesiredReplica], ranks: &mut SortedMap<ServiceName, StopRank>) -> bool {
     let mut has_changed = false;
     for replica in dependants {
         // A release command has the name of its service, but not its rank.

@@ -17,7 +17,7 @@ struct Fixture {
     node: Reconciler,
     now: Timestamp,
     has_leader: bool,
-    in_flight: BTreeMap<ReplicaId, InFlight>,
+    in_flight: SortedMap<ReplicaId, InFlight>,
     stopped: Vec<ReplicaId>,
 }
 
@@ -27,7 +27,7 @@ impl Fixture {
         let node = start_node(desired, &running);
         let now = START + Duration::from_secs(10);
 
-        let mut fixture = Fixture { node, now, has_leader: true, in_flight: BTreeMap::new(), stopped: Vec::new() };
+        let mut fixture = Fixture { node, now, has_leader: true, in_flight: SortedMap::new(), stopped: Vec::new() };
         fixture.node.handle_timeout(now);
         fixture.finish_actions();
         fixture.node.handle_shutdown(now);
@@ -232,7 +232,7 @@ fn dependencies_take_precedence_over_routes_and_data() {
     }
 
     let ranks = order::ranks(&desired);
-    let ordered: BTreeMap<&StopRank, &str> = ranks.values().zip(services).collect();
+    let ordered: SortedMap<&StopRank, &str> = ranks.values().zip(services).collect();
     assert_eq!(ordered.into_values().collect::<Vec<_>>(), ["web", "worker", "api", "cache", "db"]);
 }
 

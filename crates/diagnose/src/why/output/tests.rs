@@ -118,7 +118,7 @@ fn frequent_messages_do_not_displace_a_traceback() {
     output.extend((0..300).map(|number| format!("{number} error: slow query")));
     let texts: Vec<&str> = output.iter().map(String::as_str).collect();
 
-    assert_eq!(relevant_lines(&texts), BTreeSet::from([1, 2, 300, 301, 302, 303]));
+    assert_eq!(relevant_lines(&texts), SortedSet::from([1, 2, 300, 301, 302, 303]));
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Replicas that reject the requests that another replica accepts, as when each has its own session key or its own files.
 
-use std::collections::BTreeSet;
-
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::ReplicaId;
 use orca_model::report::requests::{Endpoint, RequestKind, RequestRecord};
 use orca_model::spec::edge::Sticky;
@@ -21,7 +20,7 @@ pub(super) fn judge(service: &Measurements<'_>) -> Option<Symptom> {
     }
 
     let rejected = service.requests.records().filter(|request| request.is_rejected() && is_from_user(request));
-    let endpoints: BTreeSet<Endpoint> = rejected.map(RequestRecord::endpoint).collect();
+    let endpoints: SortedSet<Endpoint> = rejected.map(RequestRecord::endpoint).collect();
     endpoints.into_iter().find_map(|endpoint| judge_endpoint(service, endpoint)).or_else(|| judge_sessions(service))
 }
 
@@ -74,7 +73,7 @@ fn judge_endpoint(service: &Measurements<'_>, endpoint: Endpoint) -> Option<Symp
         }
     }
 
-    rejected.sort_by_key(|request| request.at);
+    rejected.stable_sort_by_key(|request| request.at);
     let tally = Tally::new(&rejected, RequestRecord::is_rejected)?;
     if accepting.is_empty() || !tally.is_recent(service.last_success_at(), service.view.now) {
         return None;

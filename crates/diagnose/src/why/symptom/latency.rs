@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use orca_model::collections::StableSort as _;
 use orca_model::human::{format_thousands, latency};
 use orca_model::report::requests::{QUICK_WAIT_MAX, RequestCounts, RequestPath, RequestRecord};
 use orca_model::report::symptoms::Throttling;
@@ -157,7 +158,7 @@ fn is_mostly_quicker(waits: &Histogram, current: u64, tally: &Tally<'_>) -> bool
 
 fn median_wait(tally: &Tally<'_>) -> Duration {
     let mut waits: Vec<Duration> = tally.affected.iter().filter_map(|request| request.wait()).collect();
-    waits.sort_unstable();
+    waits.stable_sort();
     waits.get(waits.len() / 2).copied().unwrap_or_default()
 }
 

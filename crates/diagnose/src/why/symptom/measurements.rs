@@ -1,10 +1,10 @@
 //! Combines the reports of all nodes into the measurements of one service. Times are converted to the view's clock.
 //! Requests to a replica that was replaced, or from before its last exit, are left out.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_cluster::view::View;
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{
     LATEST_REQUESTS_MAX, PathProblems, RecentRequests, RequestCounts, RequestRecord, ServiceRequests,
@@ -22,14 +22,14 @@ pub(super) struct Measurements<'a> {
     pub name: &'a ServiceName,
     pub spec: &'a Service,
     /// The replicas that are placed to serve.
-    pub placements: BTreeMap<ReplicaId, &'a Placement>,
+    pub placements: SortedMap<ReplicaId, &'a Placement>,
     /// Those of them that have had requests.
-    pub replicas: BTreeMap<ReplicaId, RequestWindow>,
+    pub replicas: SortedMap<ReplicaId, RequestWindow>,
     /// The requests of all of them.
     pub requests: RequestWindow,
     /// The requests that reached no replica although one was ready.
     pub unserved: RequestWindow,
-    pub totals: BTreeMap<Revision, RequestCounts>,
+    pub totals: SortedMap<Revision, RequestCounts>,
     /// One entry for each node and path.
     pub paths: Vec<PathProblems>,
     pub rejected_paths: Vec<PathProblems>,
@@ -80,7 +80,7 @@ impl<'a> Measurements<'a> {
     pub fn collect(view: View<'a>, name: &'a ServiceName) -> Option<Measurements<'a>> {
         let deployed = view.state.services.get(name).filter(|deployed| deployed.desired_replicas() > 0)?;
         let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-        let placements: BTreeMap<ReplicaId, &Placement> = serving.collect();
+        let placements: SortedMap<ReplicaId, &Placement> = serving.collect();
         let ready = placements.iter().filter_map(|(id, placement)| view.serving_report(*id, placement));
         let ready_since = ready.map(|report| report.since).min();
 
@@ -89,10 +89,10 @@ impl<'a> Measurements<'a> {
             name,
             spec: deployed.spec(),
             placements,
-            replicas: BTreeMap::new(),
+            replicas: SortedMap::new(),
             requests: RequestWindow::default(),
             unserved: RequestWindow::default(),
-            totals: BTreeMap::new(),
+            totals: SortedMap::new(),
             paths: Vec::new(),
             rejected_paths: Vec::new(),
             ready_since,
@@ -162,7 +162,7 @@ impl<'a> Measurements<'a> {
         &'b self,
         window: &'b RequestWindow,
         log_source: String,
-        templates: &BTreeSet<Revision>,
+        templates: &SortedSet<Revision>,
     ) -> Subject<'b> {
         let mut total = RequestCounts::default();
         for counts in templates.iter().filter_map(|template| self.totals.get(template)) {
@@ -243,7 +243,7 @@ impl RequestWindow {
 
     pub fn add(&mut self, other: &RequestWindow) {
         self.latest.extend(&other.latest);
-        self.latest.sort_by_key(|(_, request)| request.at);
+        self.latest.stable_sort_by_key(|(_, request)| request.at);
         self.latest.drain(..self.latest.len().saturating_sub(LATEST_REQUESTS_MAX));
         self.last_minute.add(&other.last_minute);
 
@@ -263,6 +263,6 @@ impl RequestWindow {
     /// The nodes at which the matching requests entered.
     pub fn entry_nodes(&self, matches: fn(&RequestRecord) -> bool) -> Vec<NodeId> {
         let nodes = self.latest.iter().filter(|(_, request)| matches(request)).map(|(node, _)| *node);
-        nodes.collect::<BTreeSet<_>>().into_iter().collect()
+        nodes.collect::<SortedSet<_>>().into_iter().collect()
     }
 }

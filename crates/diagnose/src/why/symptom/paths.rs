@@ -1,9 +1,9 @@
 //! Single paths that fail, are slow, or were lost in an update, while the service as a whole looks healthy.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::report::requests::{Endpoint, PathProblems, RequestKind, RequestRecord, SLOW_WAIT_MIN};
 
 use super::finding::{Confirmation, Symptom, SymptomKind};
@@ -38,7 +38,7 @@ pub(super) fn judge(service: &Measurements<'_>) -> Vec<Symptom> {
 
 /// Keeps the first symptom of each kind, with the others as its evidence.
 pub(super) fn combine(symptoms: impl Iterator<Item = Symptom>) -> impl Iterator<Item = Symptom> {
-    let mut by_kind: BTreeMap<SymptomKind, Symptom> = BTreeMap::new();
+    let mut by_kind: SortedMap<SymptomKind, Symptom> = SortedMap::new();
     for symptom in symptoms {
         match by_kind.get_mut(&symptom.kind) {
             Some(worst) if symptom.paths.iter().all(|path| worst.paths.contains(path)) => {}
@@ -54,13 +54,13 @@ pub(super) fn combine(symptoms: impl Iterator<Item = Symptom>) -> impl Iterator<
 
 /// One entry for each endpoint that users request, those with the most failures and requests first.
 pub(super) fn merge_nodes(paths: &[PathProblems]) -> Vec<PathProblems> {
-    let mut merged: BTreeMap<Endpoint, PathProblems> = BTreeMap::new();
+    let mut merged: SortedMap<Endpoint, PathProblems> = SortedMap::new();
     for path in paths.iter().filter(|path| !is_from_scanner(path.path, path.counts.status)) {
         merged.entry(path.endpoint()).and_modify(|known| merge(known, path)).or_insert(*path);
     }
 
     let mut paths: Vec<PathProblems> = merged.into_values().collect();
-    paths.sort_by_key(|path| Reverse((path.counts.failures, path.counts.requests)));
+    paths.stable_sort_by_key(|path| Reverse((path.counts.failures, path.counts.requests)));
     paths
 }
 

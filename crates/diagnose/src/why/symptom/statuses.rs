@@ -2,6 +2,7 @@
 //! nowhere. Both statuses are normal in any number while users get pages, so only the requests after the last success
 //! are judged.
 
+use orca_model::collections::StableSort as _;
 use orca_model::human::format_thousands;
 use orca_model::report::requests::{LATEST_REQUESTS_MAX, RedirectTarget, RequestRecord};
 
@@ -41,7 +42,7 @@ pub(super) fn judge_client_errors(subject: &Subject<'_>) -> Option<Symptom> {
         Usefulness { has_served: subject.total.successes > 0, has_purpose, has_lost_logins: has_lost_logins(subject) };
 
     let mut needed: Vec<usize> = tally.affected.iter().filter_map(|request| run_needed(request, usefulness)).collect();
-    needed.sort_unstable();
+    needed.stable_sort();
     if !needed.iter().enumerate().any(|(index, needed)| index + 1 >= *needed) {
         return None;
     }

@@ -1,9 +1,9 @@
 //! Counts the affected requests among the latest ones, and decides whether they still describe the present.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::report::requests::{RequestPath, RequestRecord};
 use orca_model::time::Timestamp;
 
@@ -96,7 +96,7 @@ impl<'a> Tally<'a> {
     pub fn is_recent(&self, last_success_at: Option<Timestamp>, now: Timestamp) -> bool {
         let last_at = self.affected[self.count() - 1].at;
         let mut intervals: Vec<Duration> = self.affected.windows(2).map(|pair| pair[1].at.since(pair[0].at)).collect();
-        intervals.sort_unstable();
+        intervals.stable_sort();
         let interval = intervals.get(intervals.len() / 2).copied().unwrap_or_default();
 
         match last_success_at.is_some_and(|at| at >= last_at) {
@@ -172,12 +172,12 @@ fn is_guessed(path: RequestPath) -> bool {
 }
 
 fn by_frequency<T: Ord>(values: impl Iterator<Item = T>) -> Vec<(T, usize)> {
-    let mut counts = BTreeMap::new();
+    let mut counts = SortedMap::new();
     for value in values {
         *counts.entry(value).or_insert(0_usize) += 1;
     }
 
     let mut counts: Vec<(T, usize)> = counts.into_iter().collect();
-    counts.sort_by_key(|(_, count)| Reverse(*count));
+    counts.stable_sort_by_key(|(_, count)| Reverse(*count));
     counts
 }

@@ -3,12 +3,12 @@
 //!
 //! A delta is valid only against its base report. A receiver without that report needs a complete one.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{HostFacts, NodeReport, ReplicaReport};
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
 use crate::report::symptoms::Symptoms;
 use crate::report::traffic::Traffic;
@@ -20,15 +20,15 @@ use crate::volume::scan::VolumeReport;
 pub struct ReportDelta {
     pub at: Timestamp,
     /// The new and changed replica reports.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
-    #[serde(rename = "replicas_gone", default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub removed_replicas: BTreeSet<ReplicaId>,
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub replicas: SortedMap<ReplicaId, Arc<ReplicaReport>>,
+    #[serde(rename = "replicas_gone", default, skip_serializing_if = "SortedSet::is_empty")]
+    pub removed_replicas: SortedSet<ReplicaId>,
     pub acknowledged: (DesiredStateVersion, Generation),
     /// Has only the services that are new or whose counters changed. All other fields are complete.
     pub traffic: Traffic,
-    #[serde(rename = "services_gone", default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub removed_services: BTreeSet<ServiceName>,
+    #[serde(rename = "services_gone", default, skip_serializing_if = "SortedSet::is_empty")]
+    pub removed_services: SortedSet<ServiceName>,
     /// Absent if the facts are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<HostFacts>,
@@ -37,8 +37,8 @@ pub struct ReportDelta {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub symptoms: Option<Arc<Symptoms>>,
     /// The services that are no longer in the `requests` of the symptoms.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub expired_requests: BTreeSet<ServiceName>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub expired_requests: SortedSet<ServiceName>,
     /// Absent if the volumes are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeReport>,
@@ -52,7 +52,7 @@ impl ReportDelta {
         let (services, removed_services) = difference(&before.traffic.services, services);
 
         let mut symptoms = symptoms.clone().filter(|_| *symptoms != before.symptoms);
-        let mut expired_requests = BTreeSet::new();
+        let mut expired_requests = SortedSet::new();
         if let (Some(symptoms), Some(earlier)) = (&mut symptoms, &before.symptoms) {
             let (requests, expired) = difference(&earlier.requests, &symptoms.requests);
             Arc::make_mut(symptoms).requests = requests.into();
@@ -129,11 +129,11 @@ impl ReportDelta {
 
 /// The new and changed entries, and the removed keys.
 fn difference<K: Ord + Clone, V: PartialEq + Clone>(
-    before: &BTreeMap<K, V>,
-    after: &BTreeMap<K, V>,
-) -> (BTreeMap<K, V>, BTreeSet<K>) {
-    let mut changed = BTreeMap::new();
-    let mut removed = BTreeSet::new();
+    before: &SortedMap<K, V>,
+    after: &SortedMap<K, V>,
+) -> (SortedMap<K, V>, SortedSet<K>) {
+    let mut changed = SortedMap::new();
+    let mut removed = SortedSet::new();
     for key in changed_keys(before, after) {
         match after.get(key) {
             Some(value) => _ = changed.insert(key.clone(), value.clone()),
@@ -144,7 +144,7 @@ fn difference<K: Ord + Clone, V: PartialEq + Clone>(
 }
 
 /// Without a change, the map stays shared with the previous report.
-fn update<K: Ord + Clone, V: Clone>(map: &mut CowMap<K, V>, changed: &BTreeMap<K, V>, removed: &BTreeSet<K>) {
+fn update<K: Ord + Clone, V: Clone>(map: &mut CowMap<K, V>, changed: &SortedMap<K, V>, removed: &SortedSet<K>) {
     for (key, value) in changed {
         map.insert(key.clone(), value.clone());
     }
@@ -174,21 +174,21 @@ mod tests {
 
     fn service_traffic(requests: u64) -> ServiceTraffic {
         ServiceTraffic {
-            revisions: BTreeMap::from([(Revision(1), Counters { requests, ..Counters::default() })]),
+            revisions: SortedMap::from([(Revision(1), Counters { requests, ..Counters::default() })]),
             ..ServiceTraffic::default()
         }
     }
 
-    fn symptoms(observed_secs: u64, services: &BTreeMap<u8, u64>) -> Symptoms {
+    fn symptoms(observed_secs: u64, services: &SortedMap<u8, u64>) -> Symptoms {
         let requests = services.iter().map(|(service, revision)| {
-            let totals = BTreeMap::from([(Revision(*revision), RequestCounts::default())]);
+            let totals = SortedMap::from([(Revision(*revision), RequestCounts::default())]);
             (format!("app/s{service}").parse().unwrap(), Arc::new(ServiceRequests { totals, ..Default::default() }))
         });
         Symptoms { observed_secs, requests: requests.collect(), ..Symptoms::default() }
     }
 
     fn any_report() -> impl Strategy<Value = NodeReport> {
-        let services = btree_map(0..4u8, 0..3u64, 0..4);
+        let services = btree_map(0..4u8, 0..3u64, 0..4).prop_map(SortedMap::from_iter);
         let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
 
         (any::<u64>(), btree_map(0..5u64, 0..3u32, 0..5), services, in_flight, 0..3u64).prop_map(

@@ -2,7 +2,7 @@
 //! traffic does not change, so it is not sent again.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use super::{
     LATEST_REQUESTS_MAX, MINUTE, RETENTION, RecentRequests, RequestCounts, RequestRecord, SLOW_WAIT_MIN, SampleSource,
     SampledRequests, ServiceRequests,
 };
+use crate::collections::{SortedMap, StableSort as _};
 use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::shared::CowMap;
 use crate::time::Timestamp;
@@ -28,16 +29,16 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Default)]
 pub struct RequestHistory {
-    services: BTreeMap<ServiceName, ServiceHistory>,
+    services: SortedMap<ServiceName, ServiceHistory>,
     reported: CowMap<ServiceName, Arc<ServiceRequests>>,
 }
 
 #[derive(Debug, Default)]
 struct ServiceHistory {
     /// The key `None` has the requests that reached no replica.
-    replicas: BTreeMap<Option<ReplicaId>, ReplicaHistory>,
+    replicas: SortedMap<Option<ReplicaId>, ReplicaHistory>,
     /// The time of each template's last request, and its counts.
-    totals: BTreeMap<Revision, (Timestamp, RequestCounts)>,
+    totals: SortedMap<Revision, (Timestamp, RequestCounts)>,
     paths: PathHistory,
     last_request_at: Timestamp,
     /// The reported entry is current until this time.
@@ -55,7 +56,7 @@ impl RequestHistory {
     /// Continues the latest requests and the totals that an earlier process has reported. `to_own_time` converts a time
     /// on the clock of that process.
     pub fn restore(
-        reported: BTreeMap<ServiceName, ServiceRequests>,
+        reported: SortedMap<ServiceName, ServiceRequests>,
         to_own_time: impl Fn(Timestamp) -> Timestamp,
     ) -> RequestHistory {
         let mut history = RequestHistory::default();
@@ -159,7 +160,7 @@ impl ServiceHistory {
     fn remove_unused_replicas(&mut self, now: Timestamp) {
         let requests = self.replicas.values().flat_map(|replica| &replica.recent.latest);
         let mut times: Vec<Timestamp> = requests.map(|request| request.at).collect();
-        times.sort_unstable_by_key(|at| Reverse(*at));
+        times.stable_sort_by_key(|at| Reverse(*at));
         let oldest_needed = times.get(LATEST_REQUESTS_MAX - 1).copied().unwrap_or_default();
 
         self.replicas.retain(|_, replica| {
@@ -188,7 +189,7 @@ impl ReplicaHistory {
 
         let latest = &mut self.recent.latest;
         latest.extend(sample.latest);
-        latest.sort_by_key(|request| request.at);
+        latest.stable_sort_by_key(|request| request.at);
         latest.drain(..latest.len().saturating_sub(LATEST_REQUESTS_MAX));
     }
 
@@ -226,13 +227,13 @@ fn first_time(requests: &[RequestRecord], matches: fn(&RequestRecord) -> bool) -
 }
 
 /// Removes the least recently used entries beyond `count_max`.
-fn retain_newest<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, count_max: usize, used_at: impl Fn(&V) -> Timestamp) {
+fn retain_newest<K: Ord + Clone, V>(map: &mut SortedMap<K, V>, count_max: usize, used_at: impl Fn(&V) -> Timestamp) {
     if map.len() <= count_max {
         return;
     }
 
     let mut keys: Vec<(Timestamp, K)> = map.iter().map(|(key, value)| (used_at(value), key.clone())).collect();
-    keys.sort_unstable();
+    keys.stable_sort();
     for (_, key) in &keys[..keys.len() - count_max] {
         map.remove(key);
     }
@@ -277,7 +278,7 @@ mod tests {
     fn the_next_process_continues_the_latest_requests_and_the_totals() {
         let start = Timestamp(1000);
         let reported = RequestHistory::default().advance(failure(1, "/", start), start);
-        let stored = BTreeMap::from([(web(), ServiceRequests::clone(&reported[&web()]))]);
+        let stored = SortedMap::from([(web(), ServiceRequests::clone(&reported[&web()]))]);
 
         let now = start + 2 * MINUTE;
         let reported = RequestHistory::restore(stored, |at| at + MINUTE).advance(failure(1, "/", now), now);

@@ -2,10 +2,11 @@
 //! means something else for a path that used to work than for one that a crawler has guessed.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{Endpoint, LATEST_REQUESTS_MAX, MINUTE, PathCounts, PathProblems, RETENTION};
+use crate::collections::{SortedMap, StableSort as _};
 use crate::id::Revision;
 use crate::time::Timestamp;
 
@@ -26,9 +27,9 @@ type PathKey = (Endpoint, Revision);
 
 #[derive(Debug, Default)]
 pub(super) struct PathHistory {
-    paths: BTreeMap<PathKey, PathState>,
+    paths: SortedMap<PathKey, PathState>,
     /// The sums of the workers' current samples.
-    pending: BTreeMap<PathKey, PathCounts>,
+    pending: SortedMap<PathKey, PathCounts>,
 }
 
 #[derive(Debug, Default)]
@@ -129,7 +130,7 @@ impl PathHistory {
         }
 
         let mut ranked: Vec<_> = self.paths.iter().filter_map(|(key, state)| Some((rank(state)?, *key))).collect();
-        ranked.sort_unstable();
+        ranked.stable_sort();
         for (_, key) in &ranked[..ranked.len().saturating_sub(count_max)] {
             self.paths.remove(key);
         }
@@ -200,8 +201,9 @@ fn select_worst<R: Ord>(
     rank: impl Fn(&PathProblems) -> R,
 ) -> Vec<PathProblems> {
     let newest = paths.iter().map(|path| path.last).max().unwrap_or_default();
-    paths
-        .sort_by_key(|path| Reverse((newest.since(path.last) < CURRENT_AGE_MAX, path.revision, rank(path), path.last)));
+    paths.stable_sort_by_key(|path| {
+        Reverse((newest.since(path.last) < CURRENT_AGE_MAX, path.revision, rank(path), path.last))
+    });
     paths.truncate(count_max);
     paths
 }

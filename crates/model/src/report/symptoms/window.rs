@@ -1,10 +1,11 @@
 //! Turns observations into the counts of [`Symptoms`]. Containers choose the names that they query, so the number of
 //! distinct observations is limited, and the excess is counted as omitted.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{ConnectResult, Count, Rejection, Symptoms, UpstreamResult};
+use crate::collections::SortedMap;
 use crate::id::{Label, ReplicaId, ServiceName};
 use crate::time::Timestamp;
 
@@ -37,13 +38,13 @@ pub enum Observation {
 
 /// The observations since the last sample.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observations(BTreeMap<Observation, u64>);
+pub struct Observations(SortedMap<Observation, u64>);
 
 /// The samples of the last five minutes.
 #[derive(Debug)]
 pub struct Window {
     started: Timestamp,
-    samples: BTreeMap<Observation, VecDeque<(Timestamp, u64)>>,
+    samples: SortedMap<Observation, VecDeque<(Timestamp, u64)>>,
 }
 
 impl Observations {
@@ -61,7 +62,7 @@ impl Observations {
 
 impl Window {
     pub fn new(now: Timestamp) -> Window {
-        Window { started: now, samples: BTreeMap::new() }
+        Window { started: now, samples: SortedMap::new() }
     }
 
     /// Adds a sample and returns the counts. A replica's entry has only the values that are not zero.
@@ -104,14 +105,14 @@ fn sum_within(samples: &VecDeque<(Timestamp, u64)>, span: Duration, now: Timesta
 }
 
 /// The value for an observation, or that for [`Observation::Omitted`] if a limit is reached.
-fn entry<V: Default>(map: &mut BTreeMap<Observation, V>, observation: Observation) -> &mut V {
+fn entry<V: Default>(map: &mut SortedMap<Observation, V>, observation: Observation) -> &mut V {
     let fits = map.contains_key(&observation)
         || (map.len() < DISTINCT_OBSERVATIONS_MAX && is_within_name_limit(map, &observation));
     map.entry(if fits { observation } else { Observation::Omitted }).or_default()
 }
 
 /// Whether adding the observation keeps its project within [`UNKNOWN_NAMES_MAX`].
-fn is_within_name_limit<V>(map: &BTreeMap<Observation, V>, observation: &Observation) -> bool {
+fn is_within_name_limit<V>(map: &SortedMap<Observation, V>, observation: &Observation) -> bool {
     let Observation::UnknownName { caller, .. } = observation else { return true };
 
     let first = Observation::UnknownName { caller: caller.clone(), name: String::new() };

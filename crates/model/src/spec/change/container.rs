@@ -1,8 +1,7 @@
 //! Changes to container options. Nearly all of them require new containers.
 
-use std::collections::BTreeMap;
-
 use super::{Change, Effect, or_none};
+use crate::collections::SortedMap;
 use crate::spec::container::{ContainerOptions, File, LogLimits, PullPolicy, Ulimit};
 use crate::spec::merge::Merge;
 
@@ -88,14 +87,14 @@ fn or_image_default(text: &Option<String>) -> String {
     text.clone().unwrap_or_else(|| "image default".to_owned())
 }
 
-fn ulimit_pairs(limits: &BTreeMap<String, Ulimit>) -> BTreeMap<String, (u64, u64)> {
+fn ulimit_pairs(limits: &SortedMap<String, Ulimit>) -> SortedMap<String, (u64, u64)> {
     limits.iter().map(|(name, Ulimit { soft, hard })| (name.clone(), (*soft, *hard))).collect()
 }
 
-fn merges_by_description(merges: &[Merge]) -> BTreeMap<String, &Merge> {
+fn merges_by_description(merges: &[Merge]) -> SortedMap<String, &Merge> {
     merges.iter().map(|merge| (format!("of {} into {}", merge.from, merge.into), merge)).collect()
 }
 
-fn files_by_path(files: &[File]) -> BTreeMap<String, File> {
+fn files_by_path(files: &[File]) -> SortedMap<String, File> {
     files.iter().map(|file| (file.path.clone(), file.clone())).collect()
 }

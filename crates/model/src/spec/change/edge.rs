@@ -3,10 +3,10 @@
 //!
 //! [`Edge`] holds those settings.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Change, Effect, or_none};
+use crate::collections::SortedMap;
 use crate::spec::edge::{Edge, HeaderRules, Headers, PortRoute, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::template::Template;
 
@@ -126,7 +126,7 @@ fn compare_redirects(change: &mut Change, old: &[Redirect], new: &[Redirect]) {
     }
 }
 
-fn redirects_by_source(redirects: &[Redirect]) -> BTreeMap<String, Redirect> {
+fn redirects_by_source(redirects: &[Redirect]) -> SortedMap<String, Redirect> {
     redirects.iter().map(|redirect| (source_text(&redirect.from), redirect.clone())).collect()
 }
 
@@ -139,9 +139,9 @@ fn source_text(source: &RedirectFrom) -> String {
 }
 
 /// The operations on each header, in the order `remove`, `set`, `add`.
-fn rules_by_header(rules: &HeaderRules) -> BTreeMap<&str, [Option<&str>; 3]> {
+fn rules_by_header(rules: &HeaderRules) -> SortedMap<&str, [Option<&str>; 3]> {
     let HeaderRules { remove, set, add } = rules;
-    let mut operations: BTreeMap<&str, [Option<&str>; 3]> = BTreeMap::new();
+    let mut operations: SortedMap<&str, [Option<&str>; 3]> = SortedMap::new();
     for name in remove {
         operations.entry(name).or_default()[0] = Some("");
     }
@@ -155,7 +155,7 @@ fn rules_by_header(rules: &HeaderRules) -> BTreeMap<&str, [Option<&str>; 3]> {
     operations
 }
 
-fn logins_by_user(users: &[Template]) -> BTreeMap<String, &Template> {
+fn logins_by_user(users: &[Template]) -> SortedMap<String, &Template> {
     users.iter().map(|user| (user_name(user), user)).collect()
 }
 

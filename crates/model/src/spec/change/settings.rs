@@ -1,8 +1,7 @@
 //! Describes the differences between two versions of the cluster settings.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{Change, Effect, backup, or_none, proxy, public_dns};
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::Label;
 use crate::network::overlay::{CONTAINER_CIDR, TunnelKind};
 use crate::spec::acme::is_staging;
@@ -129,9 +128,9 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     change.describe()
 }
 
-fn compare_grants(change: &mut Change, old: &BTreeMap<Label, Grant>, new: &BTreeMap<Label, Grant>) {
+fn compare_grants(change: &mut Change, old: &SortedMap<Label, Grant>, new: &SortedMap<Label, Grant>) {
     let none = Grant::default();
-    for project in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+    for project in old.keys().chain(new.keys()).collect::<SortedSet<_>>() {
         let before = old.get(project).unwrap_or(&none);
         let Grant { domains, ports } = new.get(project).unwrap_or(&none);
         change.compare_sets(Effect::Remember, &format!("[project.{project}] domain"), &before.domains, domains);
@@ -167,7 +166,7 @@ fn compare_registries(change: &mut Change, old: &[ClusterRegistry], new: &[Clust
         let entries = registries.iter();
         entries
             .map(|entry| (format!("{} for {}", entry.host, entry.projects), &entry.login))
-            .collect::<BTreeMap<_, _>>()
+            .collect::<SortedMap<_, _>>()
     });
     change.compare_maps(Effect::Remember, "registry", &old, &new);
 }
@@ -176,7 +175,7 @@ fn compare_receivers(change: &mut Change, old: &[Notify], new: &[Notify]) {
     let old = receivers_by_key(old);
     let new = receivers_by_key(new);
 
-    for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+    for key in old.keys().chain(new.keys()).collect::<SortedSet<_>>() {
         let (verb, notify) = match (old.get(key), new.get(key)) {
             (None, Some(added)) => ("added", added),
             (Some(removed), None) => ("removed", removed),
@@ -187,6 +186,6 @@ fn compare_receivers(change: &mut Change, old: &[Notify], new: &[Notify]) {
     }
 }
 
-fn receivers_by_key(receivers: &[Notify]) -> BTreeMap<String, &Notify> {
+fn receivers_by_key(receivers: &[Notify]) -> SortedMap<String, &Notify> {
     receivers.iter().map(|notify| (notify.to.key(), notify)).collect()
 }

@@ -1,9 +1,9 @@
 //! Validation of container options.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{KeyPath, LABELS_MAX, SpecValidator, VOLUMES_MAX, is_within};
+use crate::collections::SortedSet;
 use crate::resource::Memory;
 use crate::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
 use crate::spec::device::{Device, is_namespaced};
@@ -198,7 +198,7 @@ impl SpecValidator {
         }
     }
 
-    fn check_declared_paths(&mut self, key: &'static str, paths: &BTreeSet<String>, service: &Service) {
+    fn check_declared_paths(&mut self, key: &'static str, paths: &SortedSet<String>, service: &Service) {
         self.check_count(key, paths.len(), VOLUMES_MAX, "paths");
         for path in paths.iter().take(VOLUMES_MAX) {
             let key_path = KeyPath::of(key).key(path.clone());

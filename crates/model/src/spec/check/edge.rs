@@ -1,6 +1,5 @@
 //! Validation of a service's proxy settings.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -8,6 +7,7 @@ use ipnet::IpNet;
 use super::redirect::TARGET_LENGTH_MAX;
 use super::syntax::{CONNECTION_HEADERS, check_header_name, check_header_value};
 use super::{HEADERS_MAX, KeyPath, Kind, ROUTE_KEYS, SpecValidator};
+use crate::collections::{SortedMap, SortedSet};
 use crate::network::path;
 use crate::resource::Memory;
 use crate::spec::edge::{
@@ -273,7 +273,7 @@ impl SpecValidator {
         }
     }
 
-    fn check_error_pages(&mut self, pages: &BTreeMap<String, String>) {
+    fn check_error_pages(&mut self, pages: &SortedMap<String, String>) {
         for key in pages.keys().filter(|key| !is_error_page_key(key)).take(HEADERS_MAX) {
             self.add_at(KeyPath::of("error_pages").key(key.clone()), format!("the proxy has no page `{key}`"))
                 .point_at_key()
@@ -329,7 +329,7 @@ impl SpecValidator {
         const KEY: &str = "basic_auth";
 
         self.check_count(KEY, users.len(), USERS_MAX, "names");
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for (index, user) in users.iter().enumerate().take(USERS_MAX) {
             let key_path = KeyPath::of(KEY).index(index);
             let text = user.to_string();
@@ -362,7 +362,7 @@ impl SpecValidator {
         }
     }
 
-    pub(super) fn check_networks(&mut self, at: &KeyPath, networks: &BTreeSet<IpNet>) {
+    pub(super) fn check_networks(&mut self, at: &KeyPath, networks: &SortedSet<IpNet>) {
         if networks.len() > NETWORKS_MAX {
             self.add_at(at.clone(), format!("there can be at most {NETWORKS_MAX} networks"));
         }

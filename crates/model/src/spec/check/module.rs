@@ -1,10 +1,9 @@
 //! Validation of Wasm modules: their limits and schedules, and the keys that apply only to modules or only to containers.
 
-use std::collections::BTreeMap;
-
 use super::{
     CONCURRENCY_MAX, DURATION_MAX, KeyPath, Kind, OUTBOUND_MAX, SCHEDULES_MAX, SpecValidator, TIMEOUT_MIN, cron,
 };
+use crate::collections::SortedMap;
 use crate::spec::module::TEMPORARY_DIRECTORY;
 use crate::spec::paths::{FILE_PATH_LENGTH_MAX, check_file_path, is_within};
 use crate::spec::template::SECRET_REFERENCE_PREFIX;
@@ -70,7 +69,7 @@ impl SpecValidator {
         self.check_module_files(files);
     }
 
-    fn check_module_files(&mut self, files: &BTreeMap<String, String>) {
+    fn check_module_files(&mut self, files: &SortedMap<String, String>) {
         self.check_count("file", files.len(), MODULE_FILES_MAX, "files and directories");
         for (path, source) in files.iter().take(MODULE_FILES_MAX) {
             if let Err(problem) = check_module_file(path, files.keys()) {

@@ -1,9 +1,8 @@
 //! Validation of the destinations for logs, events and notifications.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::syntax::{check_authority, check_header_name, is_email_address};
 use super::{HEADERS_MAX, KeyPath, SpecValidator};
+use crate::collections::{SortedMap, SortedSet};
 use crate::spec::template::Template;
 use crate::spec::{Notify, Observability, Receiver};
 
@@ -29,7 +28,7 @@ pub fn check_collectors(validator: &mut SpecValidator, observability: &Observabi
 }
 
 /// Checks the headers that are sent to an external service.
-pub fn check_request_headers(validator: &mut SpecValidator, at: &'static str, headers: &BTreeMap<String, Template>) {
+pub fn check_request_headers(validator: &mut SpecValidator, at: &'static str, headers: &SortedMap<String, Template>) {
     validator.check_count(at, headers.len(), HEADERS_MAX, "headers");
     for name in headers.keys().take(HEADERS_MAX) {
         if let Err(problem) = check_header_name(name) {
@@ -40,7 +39,7 @@ pub fn check_request_headers(validator: &mut SpecValidator, at: &'static str, he
 
 pub fn check_receivers(validator: &mut SpecValidator, receivers: &[Notify]) {
     validator.check_count("notify", receivers.len(), RECEIVERS_MAX, "notification receivers");
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for (index, notify) in receivers.iter().enumerate().take(RECEIVERS_MAX) {
         let key_path = KeyPath::of("notify").index(index);
         if !seen.insert(notify.to.key()) {

@@ -1,11 +1,10 @@
 //! Validation of a service's image, arguments, environment and resources.
 
-use std::collections::BTreeMap;
-
 use super::{
     ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, CPU_MAX, CPU_MIN, ENV_NAME_LENGTH_MAX, KeyPath, MODULE_ENV_BYTES_MAX,
     MODULE_MEMORY_MAX, SpecValidator,
 };
+use crate::collections::SortedMap;
 use crate::resource::{MEMORY_MIN, Resources};
 use crate::spec::size::{OversizedPart, TooLong};
 use crate::spec::template::Template;
@@ -60,7 +59,7 @@ impl SpecValidator {
         }
     }
 
-    pub(super) fn check_env(&mut self, env: &BTreeMap<String, Template>, is_module: bool) {
+    pub(super) fn check_env(&mut self, env: &SortedMap<String, Template>, is_module: bool) {
         let mut bytes = 0;
         for (name, value) in env {
             let value = value.to_string();

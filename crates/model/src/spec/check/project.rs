@@ -1,11 +1,10 @@
 //! Validation of a project: unique names, routes and ports, and the dependencies between its services.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{
     ALIASES_MAX, DEPENDENCIES_MAX, EXPOSED_MAX, KeyPath, ROUTES_MAX, SERVICES_MAX, ValidationError, job, service,
     standby,
 };
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::Label;
 use crate::spec::suggest::suggestion;
 use crate::spec::{Exposure, Project, Service, VolumeSource};
@@ -45,9 +44,9 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
     }
 
     let mut errors = Vec::new();
-    let mut names = BTreeMap::new();
-    let mut routes = BTreeMap::new();
-    let mut exposed = BTreeMap::new();
+    let mut names = SortedMap::new();
+    let mut routes = SortedMap::new();
+    let mut exposed = SortedMap::new();
 
     for (service_index, service) in services.iter().enumerate() {
         if let Some(first) = names.insert(&service.name, service_index) {
@@ -57,7 +56,7 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
             errors.push((service_index, ValidationError::conflict(KeyPath::of("name"), message, hint)));
         }
 
-        let mut mounted = BTreeSet::new();
+        let mut mounted = SortedSet::new();
         for (index, volume) in service.volumes.iter().enumerate() {
             if let VolumeSource::Named(name) = &volume.source
                 && !mounted.insert((name, &volume.subpath))
@@ -140,8 +139,8 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
 
 /// Finds the aliases that are also the name of a service or job, or an alias of an earlier service.
 fn find_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationError)> {
-    let names: BTreeSet<&Label> = services.iter().map(|service| &service.name).collect();
-    let mut owners = BTreeMap::new();
+    let names: SortedSet<&Label> = services.iter().map(|service| &service.name).collect();
+    let mut owners = SortedMap::new();
     let mut errors = Vec::new();
     for (service_index, service) in services.iter().enumerate() {
         for alias in service.aliases.iter().take(ALIASES_MAX) {
@@ -166,7 +165,7 @@ fn find_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationError)> 
 
 /// Finds the aliases with a dot that an earlier service has too.
 fn find_dotted_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationError)> {
-    let mut owners = BTreeMap::new();
+    let mut owners = SortedMap::new();
     let mut errors = Vec::new();
 
     for (index, service) in services.iter().enumerate() {
@@ -184,7 +183,7 @@ fn find_dotted_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationE
 /// Finds the cycles in `depends_on` without recursion. Services without dependencies are removed repeatedly. Every
 /// remaining service depends on another one, so following the dependencies must reach a cycle.
 fn find_cycles(services: &[&Service]) -> Vec<(usize, ValidationError)> {
-    let mut remaining: BTreeMap<&Label, (usize, BTreeSet<&Label>)> = BTreeMap::new();
+    let mut remaining: SortedMap<&Label, (usize, SortedSet<&Label>)> = SortedMap::new();
     for (service_index, service) in services.iter().enumerate() {
         // A dependency on the service itself was already reported.
         let dependencies = service.depends_on.iter().filter(|name| **name != service.name).collect();

@@ -1,8 +1,7 @@
 //! Validation of `[[registry]]` in cluster.toml.
 
-use std::collections::BTreeSet;
-
 use super::{KeyPath, SpecValidator};
+use crate::collections::SortedSet;
 use crate::spec::image::is_registry;
 use crate::spec::registry::{
     ClusterRegistry, RegistryLogin, RegistryProjects, canonical_host, is_helper_name, is_host_component,
@@ -17,7 +16,7 @@ const USERNAME_LENGTH_MAX: usize = 256;
 pub fn check_registries(validator: &mut SpecValidator, registries: &[ClusterRegistry]) {
     validator.check_count("registry", registries.len(), REGISTRIES_MAX, "registries");
 
-    let mut grants = BTreeSet::new();
+    let mut grants = SortedSet::new();
     for (index, registry) in registries.iter().enumerate().take(REGISTRIES_MAX) {
         let ClusterRegistry { host, login, projects } = registry;
         let key_path = KeyPath::of("registry").index(index);

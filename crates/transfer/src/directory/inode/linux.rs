@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use orca_model::collections::StableSort as _;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
@@ -101,7 +102,7 @@ impl Inode {
             }
         }
 
-        xattrs.sort_unstable();
+        xattrs.stable_sort();
         Ok(xattrs)
     }
 

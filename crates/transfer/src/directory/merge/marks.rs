@@ -1,10 +1,13 @@
 //! The records that a merge leaves in a volume. Containers can change them, which affects only their own files.
 
+#![expect(clippy::disallowed_types, reason = "a directory can have hundreds of thousands of entries")]
+
 use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::collections::SortedSet;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
@@ -57,7 +60,7 @@ impl MergedEntries {
     }
 }
 
-pub fn version_key(version: &str, keep: &BTreeSet<String>) -> Vec<u8> {
+pub fn version_key(version: &str, keep: &SortedSet<String>) -> Vec<u8> {
     let mut context = Context::new(&SHA256);
     for text in std::iter::once(version).chain(keep.iter().map(String::as_str)) {
         context.update(text.as_bytes());

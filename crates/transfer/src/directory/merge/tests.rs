@@ -6,15 +6,15 @@ use super::*;
 
 struct Fixture {
     root: TempDir,
-    keep: BTreeSet<String>,
-    replace: BTreeSet<String>,
+    keep: SortedSet<String>,
+    replace: SortedSet<String>,
 }
 
 impl Fixture {
     fn new() -> Fixture {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("volume")).unwrap();
-        Fixture { root, keep: BTreeSet::new(), replace: BTreeSet::new() }
+        Fixture { root, keep: SortedSet::new(), replace: SortedSet::new() }
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -120,7 +120,7 @@ fn the_first_merge_replaces_only_files_that_have_their_uploaded_content() {
 #[test]
 fn a_volume_without_digests_keeps_every_file_that_differs_from_the_baseline() {
     // The conversion of a Compose project gives this digest to `index.php` with the content `first`.
-    let fixture = Fixture { replace: BTreeSet::from(["6f14dbd573c9".to_owned()]), ..Fixture::new() };
+    let fixture = Fixture { replace: SortedSet::from(["6f14dbd573c9".to_owned()]), ..Fixture::new() };
     fixture.write("volume", &["index.php=first", "other.php=first", "removed.php=first"]);
     fixture.write("1", &["index.php=1", "other.php=1"]);
 

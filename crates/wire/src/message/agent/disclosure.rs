@@ -1,10 +1,10 @@
 //! Checks that SECURITY.md lists everything that an agent receives. Each row of its table ends with an HTML comment that
 //! names the keys that the row describes, such as `<!-- Access: password region; AgentRpc: backup -->`.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 
+use orca_model::collections::SortedSet;
 use orca_model::desired::drill::Check;
 use orca_model::desired::{Container, DesiredModule, DesiredReplica, DesiredState, LogDestinations};
 use orca_model::route::{Certificates, Tables, Upstream};
@@ -121,7 +121,7 @@ fn serialized_keys<T: DeserializeOwned>() -> Vec<String> {
     keys
 }
 
-fn received_keys() -> BTreeSet<String> {
+fn received_keys() -> SortedSet<String> {
     let keys_by_type = [
         serialized_keys::<JoinResponse>(),
         serialized_keys::<ToAgent>(),
@@ -148,13 +148,13 @@ fn received_keys() -> BTreeSet<String> {
     keys_by_type.into_iter().flatten().collect()
 }
 
-fn documented_keys() -> BTreeSet<String> {
+fn documented_keys() -> SortedSet<String> {
     let directory = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let document = std::fs::read_to_string(Path::new(&directory).join("../../SECURITY.md")).unwrap();
 
     let rows = document.lines().filter(|line| line.starts_with('|'));
     let comments = rows.filter_map(|row| Some(row.split_once("<!--")?.1.split_once("-->")?.0));
-    let mut keys = BTreeSet::new();
+    let mut keys = SortedSet::new();
     for group in comments.flat_map(|comment| comment.split(';')) {
         let (type_name, names) = group.split_once(':').unwrap();
         keys.extend(names.split_whitespace().map(|name| format!("{}: {name}", type_name.trim())));

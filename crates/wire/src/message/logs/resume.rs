@@ -1,9 +1,9 @@
 //! Continues a followed log after a lost connection. Many lines can share a millisecond, so the next request starts at
 //! the time of the newest line, and the lines of that time that were already received are skipped.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
+use orca_model::collections::SortedMap;
 use orca_model::time::Timestamp;
 
 /// Limits the memory use. Further lines of one millisecond are repeated after a lost connection.
@@ -14,9 +14,9 @@ const LINES_PER_MILLISECOND_MAX: usize = 10_000;
 pub struct ResumePoint {
     at: Option<Timestamp>,
     /// The lines of that time, as the number of occurrences of each hash.
-    received: BTreeMap<u64, u32>,
+    received: SortedMap<u64, u32>,
     /// The lines that the current request has yet to repeat.
-    repeated: BTreeMap<u64, u32>,
+    repeated: SortedMap<u64, u32>,
 }
 
 impl ResumePoint {

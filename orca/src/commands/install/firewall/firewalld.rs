@@ -1,9 +1,9 @@
 //! Evaluates the zones of firewalld; see firewall-cmd(1) and firewalld.richlanguage(5).
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use orca_client::exit::Failure;
+use orca_model::collections::SortedMap;
 
 use super::{Change, RequiredTraffic, Traffic, Verdict, includes_port, parse_network};
 use crate::commands::install::system;
@@ -16,15 +16,15 @@ const DOCKER_ZONE: &str = "docker";
 #[derive(Debug)]
 pub struct Zones {
     default: String,
-    zones: BTreeMap<String, Fields>,
+    zones: SortedMap<String, Fields>,
     /// The ports of the predefined services that were looked up; each call of the command is slow.
-    services: BTreeMap<String, String>,
+    services: SortedMap<String, String>,
 }
 
 /// The `key: values` lines of a zone or a service, and its rich rules.
 #[derive(Debug, Default)]
 struct Fields {
-    values: BTreeMap<String, String>,
+    values: SortedMap<String, String>,
     rich_rules: Vec<String>,
 }
 
@@ -52,7 +52,7 @@ impl Zones {
         Ok(Some(Zones {
             default,
             zones: parse(&system::run(&[COMMAND, "--list-all-zones"])?),
-            services: BTreeMap::new(),
+            services: SortedMap::new(),
         }))
     }
 
@@ -131,7 +131,7 @@ impl Fields {
 }
 
 /// Blocks that start with an unindented name.
-fn parse(text: &str) -> BTreeMap<String, Fields> {
+fn parse(text: &str) -> SortedMap<String, Fields> {
     let mut blocks: Vec<(String, Fields)> = Vec::new();
     for line in text.lines() {
         let Some(word) = line.split_whitespace().next() else { continue };

@@ -1,7 +1,6 @@
 //! Copies the existing data of a Compose project into the volumes that the cluster does not have yet. The initial
 //! content of such a volume is called its seed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
@@ -9,6 +8,7 @@ use std::{fmt, fs, io};
 use orca_compose::SeedSource;
 use orca_compose::new_volumes::{NewVolumes, colocated_services, is_unused_copy};
 use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::Service;
 use orca_transfer::directory::TreeSender;
 use orca_transfer::docker::{DockerApi, socket_from_environment};
@@ -45,7 +45,7 @@ enum Origin {
         path: PathBuf,
         /// Whether containers write to it. Other directories are copied even with `--no-seed`.
         is_data: bool,
-        excluded: BTreeSet<String>,
+        excluded: SortedSet<String>,
     },
     LocalVolume {
         name: String,
@@ -63,10 +63,10 @@ enum Origin {
 #[derive(Debug, Default)]
 struct VolumeSearch {
     /// The nodes that have each volume.
-    on_nodes: BTreeMap<String, Vec<String>>,
-    node_errors: BTreeSet<String>,
+    on_nodes: SortedMap<String, Vec<String>>,
+    node_errors: SortedSet<String>,
     /// The volumes that exist on this machine.
-    local: BTreeSet<String>,
+    local: SortedSet<String>,
     local_error: Option<String>,
 }
 
@@ -120,7 +120,7 @@ pub async fn plan(
     session: &Session,
     output: &Output,
     deploy: &Deploy,
-    sources: &BTreeMap<String, SeedSource>,
+    sources: &SortedMap<String, SeedSource>,
     skips_data: bool,
 ) -> Result<Vec<PlannedSeed>, Failure> {
     let project_services = &deploy.project.services;
@@ -139,7 +139,7 @@ pub async fn plan(
     warnings.iter().for_each(|warning| output.warn(warning));
 
     let unused = listed.iter().filter(|volume| is_unused_copy(volume));
-    let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
+    let unused: SortedSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
     let found = search_volumes(session, &new_volumes.docker_names()).await?;
 
     let mut seeds = Vec::new();
@@ -170,7 +170,7 @@ pub async fn plan(
 }
 
 /// Looks for these Docker volumes on every node and on this machine.
-async fn search_volumes(session: &Session, names: &BTreeSet<String>) -> Result<VolumeSearch, Failure> {
+async fn search_volumes(session: &Session, names: &SortedSet<String>) -> Result<VolumeSearch, Failure> {
     let mut search = VolumeSearch::default();
     if names.is_empty() {
         return Ok(search);

@@ -1,9 +1,8 @@
 //! Warns before the confirmation prompt if a restore would use a backup that is inconsistent or incomplete. The leader
 //! reports the same, but only after the restore has started.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::set::{self, SnapshotQuery};
+use orca_model::collections::SortedSet;
 use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::call;
 
@@ -32,7 +31,7 @@ pub(super) async fn warn_if_inconsistent(
 
 /// There are none if no backup can be selected, which the leader explains.
 fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<String> {
-    let names = BTreeSet::from_iter(volumes.iter().map(|volume| volume.backup.volume.clone()));
+    let names = SortedSet::from_iter(volumes.iter().map(|volume| volume.backup.volume.clone()));
     let snapshots = Vec::from_iter(volumes.iter().flat_map(|volume| &volume.snapshots).cloned());
 
     // The last backup that the cluster has recorded has its host name.
@@ -40,7 +39,7 @@ fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<Stri
     let origin = recorded.max_by_key(|snapshot| snapshot.at).and_then(|snapshot| snapshot.origin.as_ref());
     let cluster = origin.map_or("", |origin| &origin.cluster);
 
-    let query = SnapshotQuery { volumes: &names, required: &BTreeSet::new(), id, cluster };
+    let query = SnapshotQuery { volumes: &names, required: &SortedSet::new(), id, cluster };
     let Ok(selection) = set::select(&snapshots, query) else { return Vec::new() };
     if selection.snapshots.iter().all(|snapshot| snapshot.warning().is_none()) {
         return Vec::new();

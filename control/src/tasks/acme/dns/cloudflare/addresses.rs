@@ -4,12 +4,12 @@
 //! servers atomically. Cloudflare proxies a name if any of its address records is proxied, so new records inherit that
 //! flag: otherwise the removal of a node could disable the proxy and reveal the nodes' addresses.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use hyper::Method;
 use orca_cluster::public_dns::{RecordSet, Target};
+use orca_model::collections::SortedSet;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -54,7 +54,7 @@ impl Cloudflare {
         Ok(records)
     }
 
-    pub async fn replace_addresses(&self, target: &Target, desired: &BTreeSet<IpAddr>) -> Result<(), DnsError> {
+    pub async fn replace_addresses(&self, target: &Target, desired: &SortedSet<IpAddr>) -> Result<(), DnsError> {
         let path = self.records_path().await?;
         let all = self.list(&target.name).await?;
         let proxied = all.iter().any(|record| record.proxied);
@@ -174,7 +174,7 @@ mod tests {
         let token = Zeroizing::new("token".to_owned());
         let provider = Cloudflare { api, ..Cloudflare::new(Client::new(None), "example.test", token) };
         let target = Target { name: NAME.to_owned(), record_type: RecordType::A, ttl_secs: 60 };
-        let desired = BTreeSet::from([IpAddr::from([192, 0, 2, 2]), IpAddr::from([192, 0, 2, 3])]);
+        let desired = SortedSet::from([IpAddr::from([192, 0, 2, 2]), IpAddr::from([192, 0, 2, 3])]);
 
         for (is_ipv6_proxied, ttl_secs, fields) in [(false, Some(300), "60 false"), (true, None, "1 true")] {
             let mut records = vec![record(NAME, "TXT", "text", false); 99];

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use orca_model::backup::VolumeName;
+use orca_model::collections::StableSort as _;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::state::State;
@@ -92,7 +93,7 @@ pub fn suitable_nodes(view: View<'_>, subject: &RestoreSubject) -> Result<Vec<No
     let capacity = Capacity::without_transient_load(view);
     let mut candidates: Vec<NodeId> =
         state.nodes.keys().copied().filter(|node| is_alive(state, *node) && !state.is_witness(*node)).collect();
-    candidates.sort_by_key(|node| {
+    candidates.stable_sort_by_key(|node| {
         (!is_backup_reader(state, &group, *node), Some(*node) != former_node, capacity.load(*node))
     });
 

@@ -4,11 +4,11 @@
 //! that was live at that time.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_model::backup::wal::{self, ArchiveId, Period};
 use orca_model::backup::{Snapshot, VolumeName, incarnation};
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::desired::drill::Check;
 use orca_model::id::ServiceName;
 use orca_model::spec::backup::is_postgres_command;
@@ -41,7 +41,7 @@ pub enum Unrecoverable {
 
 impl History {
     /// Backups of other clusters count only if this one has none of these volumes.
-    pub fn new(state: &State, all: &[Snapshot], volumes: &BTreeSet<VolumeName>) -> History {
+    pub fn new(state: &State, all: &[Snapshot], volumes: &SortedSet<VolumeName>) -> History {
         let of_volumes = all.iter().filter(|snapshot| volumes.contains(&snapshot.volume));
         let of_project = of_volumes.filter(|snapshot| !state.is_backup_of_earlier_project(snapshot));
         History::for_host(of_project.cloned().collect(), state.backup_host())
@@ -107,7 +107,7 @@ impl History {
     pub fn newer_backup_warnings(&self, base: &Snapshot) -> Vec<String> {
         let mut newer =
             Vec::from_iter(self.snapshots.iter().filter(|other| other.volume != base.volume && other.at > base.at));
-        newer.sort_by_key(|other| (&other.volume, Reverse(other.at)));
+        newer.stable_sort_by_key(|other| (&other.volume, Reverse(other.at)));
         newer.dedup_by(|later, earlier| later.volume == earlier.volume);
 
         let warnings = newer.into_iter().map(|other| {

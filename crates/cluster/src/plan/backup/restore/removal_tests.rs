@@ -1,9 +1,8 @@
 //! Restores after a project or a volume has been removed.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::set::SnapshotQuery;
 use orca_model::backup::{Lineage, Origin, Snapshot};
+use orca_model::collections::SortedSet;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::NodeId;
@@ -50,7 +49,7 @@ fn delete_volumes(state: &mut State) {
 }
 
 fn selected_id(state: &State, all: &[Snapshot], id: Option<&str>, rights: &Rights) -> Result<String, SelectionError> {
-    let volumes = BTreeSet::from([volume("data")]);
+    let volumes = SortedSet::from([volume("data")]);
     let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: "prod" };
     select(state, all, query, rights).map(|selection| selection.snapshots[0].id.clone())
 }
@@ -113,10 +112,10 @@ fn deleted_volumes_return_with_their_kind_and_on_one_node() {
 fn a_single_volume_is_not_restored_in_part_without_data_or_apart_from_its_group() {
     let mut state = backed_up_project();
     let data = volume("data");
-    assert_eq!(plan(&state, &data, NodeId(1), true).unwrap().required, BTreeSet::new());
+    assert_eq!(plan(&state, &data, NodeId(1), true).unwrap().required, SortedSet::new());
     assert!(matches!(plan(&state, &data, NodeId(2), false), Err(VolumeBlocker::Separated { .. })));
 
     state.volumes.get_mut(&data).unwrap().status = VolumeStatus::Missing;
     assert!(matches!(plan(&state, &data, NodeId(1), true), Err(VolumeBlocker::NoData { .. })));
-    assert_eq!(plan(&state, &data, NodeId(1), false).unwrap().required, BTreeSet::from([data]));
+    assert_eq!(plan(&state, &data, NodeId(1), false).unwrap().required, SortedSet::from([data]));
 }

@@ -1,10 +1,9 @@
 //! Selects the backups that a caller may restore. A backup belongs to the project that created it, so only a cluster
 //! admin can use that of a removed project, even if a new project has its name.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::set::{self, Selection, SnapshotQuery, Unavailable};
 use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::collections::SortedSet;
 use orca_model::rights::Rights;
 use orca_model::state::State;
 
@@ -58,7 +57,7 @@ fn is_candidate(state: &State, snapshot: &Snapshot, query: SnapshotQuery<'_>, ri
 /// Warns about the secrets of the volume's services that were set after the backup. A database stores its passwords in
 /// its data, so a restore brings back the old ones.
 pub fn changed_secrets_warning(state: &State, volume: &VolumeName, snapshot: &Snapshot) -> Option<String> {
-    let mut changed = BTreeSet::new();
+    let mut changed = SortedSet::new();
     for service in state.services_using(volume) {
         let Some(deployed) = state.services.get(&service) else { continue };
         for name in deployed.spec().secrets() {

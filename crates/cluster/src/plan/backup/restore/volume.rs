@@ -1,8 +1,7 @@
 //! Plans the restore of a single volume, which needs no service and is created if it does not exist.
 
-use std::collections::BTreeSet;
-
 use orca_model::backup::VolumeName;
+use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
@@ -24,7 +23,7 @@ pub enum VolumeBlocker {
 
 /// With `is_partial`, only one path is restored.
 pub fn plan(state: &State, volume: &VolumeName, node: NodeId, is_partial: bool) -> Result<Restore, VolumeBlocker> {
-    let volumes = BTreeSet::from([volume.clone()]);
+    let volumes = SortedSet::from([volume.clone()]);
     let Some(record) = state.current_volume(volume) else {
         return match state.volume_kind(volume) {
             VolumeKind::Host { .. } => Err(VolumeBlocker::FormerHostDirectory(volume.clone())),
@@ -36,7 +35,7 @@ pub fn plan(state: &State, volume: &VolumeName, node: NodeId, is_partial: bool) 
         return Err(VolumeBlocker::Deleting(volume.clone()));
     }
     if !lacks_data_on(state, volume, node) {
-        return Ok(Restore { node, volumes, required: BTreeSet::new() });
+        return Ok(Restore { node, volumes, required: SortedSet::new() });
     }
 
     // Its services would start with that path as their only data.

@@ -1,6 +1,6 @@
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Announcement, Command, CommandResult, Entry, NewNode};
@@ -42,8 +42,8 @@ struct Fixture {
     state: State,
     inventory: Inventory,
     now: Timestamp,
-    offline: BTreeSet<NodeId>,
-    shutting_down: BTreeSet<NodeId>,
+    offline: SortedSet<NodeId>,
+    shutting_down: SortedSet<NodeId>,
     /// The base backups of new standbys do not finish.
     is_copy_slow: bool,
     has_failing_standby: bool,
@@ -77,8 +77,8 @@ impl Fixture {
             state: State { version: ClusterVersion::V3, ..State::default() },
             inventory: Inventory::new(now),
             now,
-            offline: BTreeSet::new(),
-            shutting_down: BTreeSet::new(),
+            offline: SortedSet::new(),
+            shutting_down: SortedSet::new(),
             is_copy_slow: false,
             has_failing_standby: false,
             is_shutdown_stuck: false,
@@ -154,7 +154,7 @@ impl Fixture {
         let nodes = self.state.placements.values().filter(|placement| placement.state != PlacementState::Prepare);
         let nodes: Vec<NodeId> = nodes.map(|placement| placement.node).collect();
         assert!(!nodes.contains(&WITNESS));
-        assert_eq!(nodes.iter().collect::<BTreeSet<_>>().len(), nodes.len(), "two servers run on one node");
+        assert_eq!(nodes.iter().collect::<SortedSet<_>>().len(), nodes.len(), "two servers run on one node");
         true
     }
 
@@ -221,7 +221,7 @@ impl Fixture {
     fn view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {
         let sent = (DesiredStateVersion::default(), self.state.generation);
         let sent_versions = self.state.nodes.keys().map(|node| (*node, sent)).collect();
-        let recent_traffic = BTreeMap::new();
+        let recent_traffic = SortedMap::new();
         read(View {
             state: &self.state,
             inventory: &self.inventory,
@@ -377,7 +377,7 @@ fn a_drain_switches_over_and_keeps_the_standby_only_if_no_other_node_can_take_it
 #[test]
 fn the_removal_of_the_primarys_node_switches_over_first() {
     let mut fixture = Fixture::new(2);
-    fixture.inventory.record_voters(BTreeSet::from([WITNESS, N3]));
+    fixture.inventory.record_voters(SortedSet::from([WITNESS, N3]));
     fixture.set_availability(N2, Availability::Leave);
 
     assert!(!fixture.state.nodes.contains_key(&N2));
@@ -391,8 +391,8 @@ fn a_primary_outlasts_the_shutdown_of_its_machine_until_the_switchover_has_ended
     fixture.is_shutdown_stuck = true;
     fixture.shutting_down.insert(N2);
     fixture.advance(1);
-    let steps = fixture.view(|view| shutdown::steps(view, &route::tables(view), &BTreeMap::new()));
-    assert_eq!(steps, BTreeMap::from([(primary, ShutdownStep::AwaitSuccessor)]));
+    let steps = fixture.view(|view| shutdown::steps(view, &route::tables(view), &SortedMap::new()));
+    assert_eq!(steps, SortedMap::from([(primary, ShutdownStep::AwaitSuccessor)]));
 
     fixture.is_shutdown_stuck = false;
     fixture.advance(1);
@@ -462,7 +462,7 @@ fn a_stop_keeps_the_standbys_copy_and_a_restore_replaces_it() {
     let record = fixture.record();
     let previous = Some(Location::Docker("replaced".to_owned()));
     let restored = NewCopy { generation: record.generation, location: record.location.clone(), previous };
-    let copies = BTreeMap::from([(data(), restored)]);
+    let copies = SortedMap::from([(data(), restored)]);
     let reason = RetainedReason::Restored;
     fixture.execute(Command::Volume(VolumeUpdate::Switch { node: N2, copies, reason, expires: None }));
     fixture.execute(Command::Start { service: db() });

@@ -8,7 +8,6 @@
 //! - `log COUNT every MILLIS: LINE | LINE` makes the first replica log the lines in turn.
 //! - `wait SECONDS`, `deploy` (replaces the replicas with those of a new revision) and `crash` (restarts them in place).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use orca_cluster::apply::Apply as _;
 use orca_cluster::inventory::Inventory;
 use orca_cluster::view::View;
 use orca_config::toml::{self, SourceFile};
+use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
@@ -53,7 +53,7 @@ pub struct Simulation {
 struct Node {
     id: NodeId,
     clock_ahead: Duration,
-    samples: BTreeMap<Option<(ReplicaId, Revision)>, RequestSample>,
+    samples: SortedMap<Option<(ReplicaId, Revision)>, RequestSample>,
     history: RequestHistory,
     lines: LineCounts,
     error_lines: ErrorLineHistory,
@@ -215,11 +215,11 @@ impl Simulation {
             inventory.record(node.id, report, self.now);
         }
 
-        let windows: BTreeMap<ServiceName, Window> = BTreeMap::new();
+        let windows: SortedMap<ServiceName, Window> = SortedMap::new();
         let view = View {
             state: &self.state,
             inventory: &inventory,
-            sent_versions: &BTreeMap::new(),
+            sent_versions: &SortedMap::new(),
             recent_traffic: &windows,
             now: self.now,
         };

@@ -1,13 +1,12 @@
 //! Validation of the `[project.NAME]` tables in `cluster.toml`.
 
-use std::collections::BTreeMap;
-
+use crate::collections::SortedMap;
 use crate::id::Label;
 use crate::spec::Host;
 use crate::spec::check::{KeyPath, SpecValidator};
 use crate::spec::grant::{GRANTED_NAMES_MAX, Grant};
 
-pub(super) fn check(grants: &BTreeMap<Label, Grant>, api_domain: Option<&str>, validator: &mut SpecValidator) {
+pub(super) fn check(grants: &SortedMap<Label, Grant>, api_domain: Option<&str>, validator: &mut SpecValidator) {
     let name_count: usize = grants.values().map(|grant| (grant.domains.len() + grant.ports.len()).max(1)).sum();
     validator.check_count("project", name_count, GRANTED_NAMES_MAX, "granted domains and ports");
     if name_count > GRANTED_NAMES_MAX {
