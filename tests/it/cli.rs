@@ -714,6 +714,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     let url = format!("  web                  http://localhost:{}/\n", node.proxy_address().port());
     wait_until("the URL", WAIT_TIMEOUT, || up.stdout().contains(&url));
     wait_until("the status", WAIT_TIMEOUT, || up.stdout().contains("1 node, 1 service"));
+    assert!(!up.stdout().contains("  checked  "), "{}", up.stdout());
     assert!(node.get("any", "/").unwrap().body.contains("Hello from Orca"));
 
     // A second `up` with the same data directory deploys to the first server, and prints the same URL.

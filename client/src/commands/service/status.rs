@@ -143,9 +143,17 @@ fn render_status(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
     }
 }
 
-/// Shows the whole cluster until interrupted.
+/// Shows the whole cluster until interrupted. This is the first output that a new user sees, so it has the findings, but
+/// not the list of Orca's own checks.
 pub async fn follow_cluster(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
-    follow(session, output, &View::Cluster, render_status).await
+    follow(session, output, &View::Cluster, |screen, snapshot| {
+        let mut status = snapshot.status.clone();
+        if let Some(health) = &mut status.health {
+            health.checks.clear();
+        }
+        display::render_cluster(screen, &status)
+    })
+    .await
 }
 
 /// Polls the status until interrupted. It is redrawn in place on a terminal, and otherwise printed when it changes.
