@@ -13,7 +13,15 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  ci:
+  # The job `full` adds the slow tests. It runs beside `ci`, so that a pull request gets its first result early.
+  test:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: ci, command: .ci/run }
+          - { name: full, command: cargo xtask test --full }
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
@@ -26,16 +34,18 @@ jobs:
 
       # The tests need root on Debian 12 and start their own Docker engine. A job container would have the socket of
       # the runner's engine mounted in its place. The anonymous volumes keep the nested engines off overlayfs.
-      - name: Run .ci/run on Debian 12
+      - name: Run the tests on Debian 12
+        env:
+          COMMAND: ${{ matrix.command }}
         run: |
-          docker run --rm --interactive --init --privileged --cgroupns=host \
+          docker run --rm --interactive --init --privileged --cgroupns=host --env COMMAND --env CI=true \
             --volume /var/lib/docker --volume /tmp --volume /lib/modules:/lib/modules:ro \
             --volume "$GITHUB_WORKSPACE:/orca" --workdir /orca \
             rust:1-bookworm bash -euo pipefail <<'SCRIPT'
           git config --global --add safe.directory /orca
           rustup toolchain install
           curl -fsSL https://get.nexte.st/0.9.143/linux | tar -xz -C "$CARGO_HOME/bin"
-          .ci/run
+          $COMMAND </dev/null
           SCRIPT
 
   # On macOS, the package `orca` is the client alone.

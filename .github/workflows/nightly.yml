@@ -1,4 +1,4 @@
-# Runs the tests that are too slow for CI, new simulator seeds and a check for security advisories. The release workflow
+# Runs the full tier of tests, the long tests, new simulator seeds and a check for security advisories. The release workflow
 # calls it before it publishes.
 name: Nightly
 
@@ -17,6 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         task:
+          - test --full
           - faults --rounds 3
           - sim --from ${{ github.run_number }}000
           - sim --workload failover --seeds 100000 --from ${{ github.run_number }}00000

@@ -12,6 +12,8 @@ use std::process::Command;
 const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_DOCKER";
 /// The variable that names the file to which each skipped test adds a line, for counting.
 const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
+/// The same for each test that needs Docker or machines. `cargo xtask ci` limits their number.
+const CONTAINER_TESTS_FILE_VARIABLE: &str = "ORCA_TEST_CONTAINER_TESTS";
 
 /// Whether the calling test must return immediately.
 pub fn is_skipped() -> bool {
@@ -34,16 +36,23 @@ pub fn remove_image_tags(cluster: &str) {
 
 /// Whether this variable holds a reason to skip the calling test. If so, prints the reason and counts the test.
 pub(crate) fn is_skipped_by(variable: &str) -> bool {
+    add_test_to_file(CONTAINER_TESTS_FILE_VARIABLE);
     std::env::var(variable).map(|reason| record_skip(&reason)).is_ok()
 }
 
 /// Prints the reason why the calling test is skipped, and counts the test.
 pub fn record_skip(reason: &str) {
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or("a test");
-    eprintln!("{test} skipped: {reason}");
-    if let Ok(file) = std::env::var(SKIPPED_FILE_VARIABLE) {
-        let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
-        writeln!(file, "{test}").expect("a line can be added to it");
-    }
+    eprintln!("{} skipped: {reason}", test_name());
+    add_test_to_file(SKIPPED_FILE_VARIABLE);
+}
+
+fn add_test_to_file(variable: &str) {
+    let Ok(file) = std::env::var(variable) else { return };
+    let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
+    // One write, because other tests append concurrently.
+    file.write_all(format!("{}\n", test_name()).as_bytes()).expect("a line can be added to it");
+}
+
+fn test_name() -> String {
+    std::thread::current().name().unwrap_or("a test").to_owned()
 }

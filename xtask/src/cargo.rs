@@ -15,6 +15,12 @@ impl BackgroundCommand {
         let child = command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))?;
         Ok(BackgroundCommand(child))
     }
+
+    pub fn wait(mut self) -> Result<()> {
+        let status = self.0.wait()?;
+        ensure!(status.success(), "the command failed: {status}");
+        Ok(())
+    }
 }
 
 impl Drop for BackgroundCommand {
@@ -43,10 +49,6 @@ fn cargo_path() -> OsString {
 
 fn configure(mut command: Command, root: &Path, arguments: &[&str]) -> Command {
     command.current_dir(root).args(arguments).stdin(Stdio::null());
-    if in_ci() && std::env::var_os("CARGO_INCREMENTAL").is_none() {
-        // CI builds only once, so the incremental cache would never be read.
-        command.env("CARGO_INCREMENTAL", "0");
-    }
     command
 }
 

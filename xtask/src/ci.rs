@@ -7,53 +7,57 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 
-use crate::cargo::{BackgroundCommand, cargo, cargo_at_low_priority, run};
+use crate::cargo::{cargo, cargo_at_low_priority, run};
 use crate::packages::ensure_package;
-use crate::{ebpf, lint, test, tidy, wasm};
+use crate::phases::Phases;
+use crate::test::{self, PreparedRun};
+use crate::{budgets, ebpf, lint, tidy, wasm};
 
-/// The name of a check and the function that runs it.
-type Check = (&'static str, fn(&Path) -> Result<()>);
+/// The name of a check, the function that runs it, and how to reproduce or fix its failure.
+type Check = (&'static str, fn(&Path) -> Result<()>, &'static str);
 
-const CHECKS: [Check; 6] = [
-    ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"]))),
-    ("tidy", tidy::run),
-    ("scripts", lint::check_scripts),
-    ("components", |root| wasm::verify(root).map(drop)),
-    ("eBPF programs", ebpf::check),
-    ("tests and Clippy", tests_and_clippy),
+const STATIC_CHECKS: [Check; 5] = [
+    ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"])), "run `cargo fmt --all` to fix it"),
+    ("tidy", tidy::run, "run `cargo xtask tidy` to reproduce it"),
+    ("scripts", lint::check_scripts, "run `cargo xtask lint` to reproduce it"),
+    ("components", |root| wasm::verify(root).map(drop), "run `cargo xtask wasm build` to rebuild them"),
+    ("eBPF programs", ebpf::check, "run `cargo xtask ebpf` to rebuild them"),
 ];
 
 pub fn run_all(root: &Path) -> Result<()> {
+    let mut phases = Phases::start();
     // The first checks and the installation of the test prerequisites use one core at most, so the build starts now.
-    // The test step repeats this command, which waits for Cargo's lock and reports any errors.
-    let _build = BackgroundCommand::start(&mut test::build_command(root))?;
+    let build = test::start_build(root)?;
 
     // The checks list their files with Git.
     ensure_package("git", "git")?;
-
-    let mut durations = Vec::new();
-    for (name, check) in CHECKS {
-        eprintln!("== {name}");
-        let started = Instant::now();
-        check(root).with_context(|| format!("{name} failed; {}", reproduction_hint(name)))?;
-        durations.push(format!("{name} {:.0} s", started.elapsed().as_secs_f64()));
+    for (name, check, hint) in STATIC_CHECKS {
+        phases.run(name, || check(root)).with_context(|| format!("{name} failed; {hint}"))?;
     }
 
-    eprintln!("all passed: {}", durations.join(", "));
+    let arguments = test::Arguments::default();
+    let tests = PreparedRun::prepare(root, &arguments, build, &mut phases)?;
+    phases.run("code budget", || budgets::check_machine_code(root))?;
+    phases
+        .run("tests and Clippy", || tests_and_clippy(root, &tests))
+        .context("run `cargo xtask test` or `cargo clippy --workspace --all-targets` to repeat the failure")?;
+    phases.run("test budget", || budgets::check_container_tests(root))?;
+
+    eprintln!("all passed; {}", phases.summary());
     Ok(())
 }
 
 /// Tests of servers mostly wait, so Clippy runs beside them at the lowest priority. It starts when the test runner has
 /// released Cargo's lock.
-fn tests_and_clippy(root: &Path) -> Result<()> {
+fn tests_and_clippy(root: &Path, tests: &PreparedRun<'_>) -> Result<()> {
     let (started, test_start) = mpsc::channel();
 
     thread::scope(|scope| {
         let lints = scope.spawn(move || test_start.recv().ok().map(|()| clippy(root)));
-        let tests = test::run_and_notify(root, &test::Arguments::default(), started);
+        let outcome = tests.run(started);
         let lints = lints.join().expect("running a command does not panic");
 
-        tests?;
+        outcome?;
         lints.unwrap_or_else(|| clippy(root))
     })
 }
@@ -70,16 +74,4 @@ fn clippy(root: &Path) -> Result<()> {
 
     eprintln!("Clippy passed in {:.0?}", started.elapsed());
     Ok(())
-}
-
-/// How to reproduce or fix a failure locally.
-fn reproduction_hint(name: &str) -> &'static str {
-    match name {
-        "format" => "run `cargo fmt --all` to fix it",
-        "tidy" => "run `cargo xtask tidy` to reproduce it",
-        "scripts" => "run `cargo xtask lint` to reproduce it",
-        "components" => "run `cargo xtask wasm build` to rebuild them",
-        "eBPF programs" => "run `cargo xtask ebpf` to rebuild them",
-        _ => "run `cargo xtask test` or `cargo clippy --workspace --all-targets` to repeat them",
-    }
 }

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::directory::recreate_directory;
 use crate::packages::{ensure_test_programs, install, is_installed, is_root};
 use crate::process::{run_for_text, run_quietly};
+use crate::tier::Tier;
 
 /// An engine normally responds within a second; a loaded machine may need a few more.
 const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,11 +23,17 @@ const ENGINE_LOG: &str = "/var/log/orca-test-dockerd.log";
 /// The label with a hash of an image's inputs, so that the image is rebuilt only when they have changed.
 const INPUTS_LABEL: &str = "orca.test.inputs";
 
+/// Ensures a Docker engine, and all programs that tests start beside it.
+pub fn ensure_engine() -> Result<()> {
+    ensure_engine_only()?;
+    ensure_test_programs(Tier::Full)
+}
+
 /// Ensures that a Docker engine responds. As root on Debian, installs and starts any missing parts, and the engine
 /// outlives this process. Otherwise, gives instructions.
-pub fn ensure_engine() -> Result<()> {
+pub fn ensure_engine_only() -> Result<()> {
     if engine_responds() {
-        return ensure_test_programs();
+        return Ok(());
     }
 
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
@@ -35,7 +42,6 @@ pub fn ensure_engine() -> Result<()> {
     if !is_installed("dockerd") {
         install("docker.io")?;
     }
-    ensure_test_programs()?;
     start_engine()?;
 
     let deadline = Instant::now() + ENGINE_START_TIMEOUT;

@@ -1,4 +1,4 @@
-//! Runs the fault-injection tests for many rounds. The normal suite runs one round of each, and no recovery
+//! Runs the fault-injection tests for many rounds. The full tier runs one round of each, and no recovery
 //! scenario.
 
 use std::path::Path;
@@ -53,15 +53,14 @@ fn prepare(root: &Path) -> Result<()> {
     ensure_machine_programs()?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
-    // Build as for all tests, because building only the binary would rebuild its dependencies.
-    run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))
+    test::start_build(root)?.wait()
 }
 
 /// Runs the tests of a target whose name contains the filter. Each needs several machines, so they run one at a time.
 fn run_tests(root: &Path, target: &str, filter: &str, variables: &[(&str, String)]) -> Result<()> {
     let mut tests = cargo(root, &["test", "--workspace", "--test", target, "--", "--nocapture", "--test-threads=1"]);
-    tests.arg(filter);
-    tests.env(test::ORCA_BINARY_VARIABLE, test::target(root).join("debug/orca"));
+    tests.args(["--include-ignored", filter]);
+    tests.env(test::ORCA_BINARY_VARIABLE, test::orca_binary(root));
     tests.envs(variables.iter().map(|(name, value)| (name, value)));
     run(&mut tests)
 }

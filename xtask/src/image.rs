@@ -14,12 +14,20 @@ use crate::directory::recreate_directory;
 use crate::docker;
 use crate::packages::ensure_package;
 use crate::process::run_quietly;
+use crate::tier::Tier;
 
+/// Builds all images, including those that only the long tests and the examples use.
 pub fn build(root: &Path) -> Result<()> {
     docker::ensure_engine()?;
-    docker::build_app(root)?;
-    debian::build(root)?;
+    build_for_tier(root, Tier::Full)?;
+    debian::build_ledger(root)?;
     build_catalog(root)
+}
+
+pub fn build_for_tier(root: &Path, tier: Tier) -> Result<()> {
+    docker::ensure_engine_only()?;
+    docker::build_app(root)?;
+    debian::build(root, tier)
 }
 
 /// Builds `orca-test/lookup:1`: the test application, which must have been built, and two static programs that resolve

@@ -237,7 +237,8 @@ fn test_advice(root: &Path, only: &str) -> Result<()> {
     image::build(root)?;
     let orca = orca_under_test(root, "it")?;
 
-    let mut test = cargo(root, &["test", "--workspace", "--test", "it", "advice::", "--", "--nocapture"]);
+    let mut test =
+        cargo(root, &["test", "--workspace", "--test", "it", "advice::", "--", "--nocapture", "--include-ignored"]);
     run(test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_ADVICE", only))
 }
 
@@ -292,8 +293,10 @@ fn test_stream(root: &Path) -> Result<()> {
     image::build(root)?;
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
 
-    let mut test =
-        cargo(root, &["test", "--workspace", "--test", "it", "attach::a_binary_stream", "--", "--nocapture"]);
+    let mut test = cargo(
+        root,
+        &["test", "--workspace", "--test", "it", "attach::a_binary_stream", "--", "--nocapture", "--include-ignored"],
+    );
     test.env("ORCA_TEST_STREAM_BYTES", (1_u64 << 30).to_string());
     run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }

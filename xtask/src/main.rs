@@ -3,6 +3,7 @@
 //! Continuous integration runs only the `ci` task, so every failure can be reproduced locally.
 
 mod arm64;
+mod budgets;
 mod cargo;
 mod ci;
 mod cluster;
@@ -18,12 +19,15 @@ mod lint;
 mod long;
 mod metadata;
 mod packages;
+mod phases;
 mod process;
 mod qemu;
 mod sim;
+mod size;
 mod sshd;
 mod test;
 mod tidy;
+mod tier;
 mod wasm;
 mod workflows;
 
@@ -43,10 +47,15 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Install the test prerequisites and run all tests
+    /// Install the test prerequisites, and run the default tier of tests or all tests
     Test(test::Arguments),
-    /// Run all required checks: formatting, tidy, lints, committed binaries and tests
+    /// Run all required checks: formatting, tidy, lints, committed binaries, budgets and the default tier of tests
     Ci,
+    /// Show which modules and functions the machine code of `orca` consists of
+    Size {
+        /// A binary with symbols [default: the `orca` of the tests, which is built first]
+        binary: Option<PathBuf>,
+    },
     /// Check crate dependencies, import cycles, licences and source conventions
     Tidy,
     /// Lint the shell and Python scripts and the pages of `orca web`, and type-check the Python and JavaScript
@@ -107,6 +116,7 @@ fn run(task: Task, root: &Path) -> Result<()> {
     match task {
         Task::Test(arguments) => test::run_all(root, &arguments),
         Task::Ci => ci::run_all(root),
+        Task::Size { binary } => size::show(root, binary),
         Task::Tidy => tidy::run(root),
         Task::Lint => lint::check_scripts(root),
         Task::Sim(arguments) => sim::run_seeds(root, &arguments),

@@ -26,6 +26,8 @@ pub struct Package {
     pub directory: PathBuf,
     /// The root files of its library and binaries.
     pub crate_roots: Vec<PathBuf>,
+    /// Whether `cargo test` runs any of its targets.
+    pub has_test_target: bool,
     /// The ids of its dependencies, without development and build dependencies.
     pub dependencies: Vec<String>,
 }
@@ -72,6 +74,7 @@ fn parse(json: &str) -> Result<Vec<Package>> {
             source: text(&package["source"]),
             directory,
             crate_roots: targets.filter_map(|target| text(&target["src_path"])).map(PathBuf::from).collect(),
+            has_test_target: items(&package["targets"]).any(|target| target["test"] == true),
             dependencies: normal_edges.filter_map(|edge| text(&edge["pkg"])).collect(),
         });
     }

@@ -6,50 +6,61 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::process::{run_for_text, run_quietly};
+use crate::tier::Tier;
 
-/// The programs that tests start and that a minimal Debian system lacks, with their packages.
-const PROGRAMS: [(&str, &str); 11] = [
-    ("curl", "curl"),
-    ("docker-registry", "docker-registry"),
-    ("faketime", "faketime"),
-    ("git", "git"),
-    ("kill", "procps"),
-    ("knotd", "knot"),
-    ("mkfs.xfs", "xfsprogs"),
-    ("pebble", "pebble"),
-    ("prometheus", "prometheus"),
-    ("restic", "restic"),
-    ("tmux", "tmux"),
+/// The programs that tests start and that a minimal Debian system lacks, with their packages and the first tier that
+/// needs them.
+const PROGRAMS: [(&str, &str, Tier); 12] = [
+    ("curl", "curl", Tier::Default),
+    ("docker-registry", "docker-registry", Tier::Default),
+    ("faketime", "faketime", Tier::Default),
+    ("git", "git", Tier::Default),
+    ("ip", "iproute2", Tier::Default),
+    ("kill", "procps", Tier::Default),
+    ("knotd", "knot", Tier::Default),
+    ("mkfs.xfs", "xfsprogs", Tier::Full),
+    ("pebble", "pebble", Tier::Default),
+    ("prometheus", "prometheus", Tier::Full),
+    ("restic", "restic", Tier::Default),
+    ("tmux", "tmux", Tier::Default),
 ];
 /// The package with the gRPC project's own library, for Debian's Python.
 const GRPC: &str = "python3-grpcio";
+/// The programs that create test machines or run on them, with their packages.
+const MACHINE_PROGRAMS: [(&str, &str); 7] = [
+    ("ip", "iproute2"),
+    ("nft", "nftables"),
+    ("curl", "curl"),
+    ("ufw", "ufw"),
+    ("haproxy", "haproxy"),
+    ("sudo", "sudo"),
+    ("systemctl", "systemd"),
+];
 
-/// Installs the missing tools that tests start themselves.
-pub fn ensure_test_programs() -> Result<()> {
-    let has_grpc = run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_ok();
-    let missing = PROGRAMS.into_iter().filter(|(program, _)| !is_installed(program)).map(|(_, package)| package);
-    for package in missing.chain((!has_grpc).then_some(GRPC)) {
-        ensure!(is_root(), "some tests need `{package}`: sudo apt-get install {package}");
-        install(package)?;
+/// Installs the missing tools that the tests of a tier start themselves.
+pub fn ensure_test_programs(tier: Tier) -> Result<()> {
+    let needed = PROGRAMS.into_iter().filter(|(.., first_tier)| *first_tier <= tier);
+    let mut missing = missing_packages(needed.map(|(program, package, _)| (program, package)));
+    if run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_err() {
+        missing.push(GRPC);
     }
-    Ok(())
+
+    ensure!(
+        missing.is_empty() || is_root(),
+        "some tests need more programs: sudo apt-get install {}",
+        missing.join(" ")
+    );
+    install_all(&missing)
 }
 
-/// Ensures the Debian packages needed to create test machines. Each is detected by one of its binaries.
+/// Ensures the Debian packages needed to create test machines.
 pub fn ensure_machine_programs() -> Result<()> {
     ensure!(is_root(), "creating test machines requires root: sudo -E cargo xtask cluster …");
-    for (program, package) in [
-        ("ip", "iproute2"),
-        ("nft", "nftables"),
-        ("curl", "curl"),
-        ("ufw", "ufw"),
-        ("haproxy", "haproxy"),
-        ("sudo", "sudo"),
-        ("systemctl", "systemd"),
-    ] {
-        ensure_package(program, package)?;
-    }
-    Ok(())
+    install_all(&missing_packages(MACHINE_PROGRAMS.into_iter()))
+}
+
+fn missing_packages<'a>(programs: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<&'a str> {
+    programs.filter(|(program, _)| !is_installed(program)).map(|(_, package)| package).collect()
 }
 
 /// Installs a Debian package unless this binary from it is present.
@@ -73,9 +84,21 @@ pub fn is_installed(program: &str) -> bool {
 }
 
 pub fn install(package: &str) -> Result<()> {
-    ensure!(is_installed("apt-get"), "{package} is missing and apt-get is not available; install it manually");
+    install_all(&[package])
+}
+
+fn install_all(packages: &[&str]) -> Result<()> {
+    if packages.is_empty() {
+        return Ok(());
+    }
+
+    ensure!(is_installed("apt-get"), "apt-get is not available; install these manually: {}", packages.join(", "));
+    eprintln!("installing {}", packages.join(", "));
     let mut install = Command::new("apt-get");
-    install.args(["install", "--yes", "--no-install-recommends", package]).env("DEBIAN_FRONTEND", "noninteractive");
+    install
+        .args(["install", "--yes", "--no-install-recommends"])
+        .args(packages)
+        .env("DEBIAN_FRONTEND", "noninteractive");
     if run_quietly(&mut install).is_err() {
         // The package lists may be absent or old.
         run_quietly(Command::new("apt-get").arg("update"))?;

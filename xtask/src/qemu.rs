@@ -1,4 +1,4 @@
-//! Set-up for the test that boots Debian 12's kernel under qemu (`dataplane/tests/l4/qemu.rs`). The kernel package is
+//! Set-up for the test that boots Debian 12's kernel under qemu (`dataplane/tests/it/l4/qemu.rs`). The kernel package is
 //! downloaded and unpacked into `target/qemu`; it is never installed.
 
 use std::fs;

@@ -5,6 +5,7 @@ mod edges;
 mod licences;
 mod map;
 mod source;
+mod untested;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -39,6 +40,7 @@ pub fn run(root: &Path) -> Result<()> {
     let packages = metadata::packages(root)?;
     findings.extend(cycles::check(root, &packages)?);
     findings.extend(source::check(root, &files)?);
+    findings.extend(untested::check(root, &packages, &files)?);
     findings.extend(map::check(root, &files));
     findings.extend(licences::check(&packages));
 

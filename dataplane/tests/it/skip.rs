@@ -18,12 +18,18 @@ pub fn should_skip_without_root() -> bool {
 }
 
 pub fn record(reason: &str) {
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or("a test");
-    eprintln!("{test} skipped: {reason}");
-    if let Ok(file) = std::env::var(SKIPPED_FILE_VARIABLE) {
-        let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
-        // One write, because other tests append concurrently.
-        file.write_all(format!("{test}\n").as_bytes()).expect("a line can be added to it");
-    }
+    eprintln!("{} skipped: {reason}", test_name());
+    add_test_to_file(SKIPPED_FILE_VARIABLE);
+}
+
+/// Adds the name of the calling test to the file that this environment variable names, if it is set.
+pub fn add_test_to_file(variable: &str) {
+    let Ok(file) = std::env::var(variable) else { return };
+    let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
+    // One write, because other tests append concurrently.
+    file.write_all(format!("{}\n", test_name()).as_bytes()).expect("a line can be added to it");
+}
+
+fn test_name() -> String {
+    std::thread::current().name().unwrap_or("a test").to_owned()
 }

@@ -12,20 +12,30 @@ use crate::directory::recreate_directory;
 use crate::docker::{entry_point, hash_file, import, is_current};
 use crate::packages::{ensure_package, is_installed};
 use crate::process::{run_for_text, run_quietly};
+use crate::tier::Tier;
 
 const POSTGRES: &str = "usr/lib/postgresql/15";
 
-/// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/{busybox,node,nginx-php,gunicorn,orders,ledger}:1`.
-pub fn build(root: &Path) -> Result<()> {
+/// Builds `orca-test/postgres:15` and `orca-test/{busybox,orders}:1`. The full tier adds `orca-example/redis:7` and
+/// `orca-test/{node,nginx-php,gunicorn}:1`.
+pub fn build(root: &Path, tier: Tier) -> Result<()> {
     let output = root.join("target/images");
-    build_redis(&output)?;
     build_postgres(root, &output)?;
     build_busybox(&output)?;
+    build_web_application(root, &output, "orders", &[])?;
+    if tier == Tier::Default {
+        return Ok(());
+    }
+
+    build_redis(&output)?;
     build_node(root, &output)?;
     build_nginx_php(&output)?;
-    build_gunicorn(&output)?;
-    build_web_application(root, &output, "orders", &[])?;
-    build_web_application(root, &output, "ledger", &["VOLUME /data"])
+    build_gunicorn(&output)
+}
+
+/// Builds `orca-test/ledger:1`.
+pub fn build_ledger(root: &Path) -> Result<()> {
+    build_web_application(root, &root.join("target/images"), "ledger", &["VOLUME /data"])
 }
 
 fn build_redis(output: &Path) -> Result<()> {

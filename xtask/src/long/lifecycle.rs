@@ -1,4 +1,4 @@
-//! Runs the end-to-end test `tests/it/lifecycle.rs` with more steps than the normal suite does. Each step changes a
+//! Runs the end-to-end test `tests/it/lifecycle.rs` with more steps than the full tier does. Each step changes a
 //! deployed application under traffic.
 
 use std::path::Path;
@@ -47,7 +47,8 @@ fn test_command(root: &Path, arguments: &Arguments) -> Result<Command> {
 
     let orca = super::orca_under_test(root, "it")?;
 
-    let mut test = cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture"]);
+    let mut test =
+        cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture", "--include-ignored"]);
     test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_SEED", arguments.seed.to_string());
     if let Some(selection) = &arguments.only {
         test.env("ORCA_TEST_STEPS", selection);

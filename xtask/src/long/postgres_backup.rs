@@ -27,7 +27,8 @@ pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
 
     let orca = super::orca_under_test(root, "it")?;
 
-    let mut test = cargo(root, &["test", "--workspace", "--test", "it", TEST, "--", "--nocapture"]);
+    let mut test =
+        cargo(root, &["test", "--workspace", "--test", "it", TEST, "--", "--nocapture", "--include-ignored"]);
     test.env("ORCA_TEST_MEGABYTES", arguments.megabytes.to_string());
     test.env("ORCA_TEST_ROUNDS", arguments.rounds.to_string());
     run(test.env(ORCA_BINARY_VARIABLE, orca))

@@ -33,8 +33,8 @@ pub fn test(root: &Path) -> Result<()> {
 fn test_with_epoll(root: &Path, orca: &Path) -> Result<()> {
     image::build(root)?;
 
-    for selection in [&["proxy"][..], &["it", "--", "restart::", "crash::", "--test-threads=1"][..]] {
-        let mut test = cargo(root, &["test", "--workspace", "--test"]);
+    for selection in [&["proxy::"][..], &["restart::", "crash::", "--test-threads=1"][..]] {
+        let mut test = cargo(root, &["test", "--workspace", "--test", "it", "--", "--include-ignored"]);
         run(test.args(selection).env(ORCA_BINARY_VARIABLE, orca).env("ORCA_PROXY_IO", "epoll"))?;
     }
     Ok(())

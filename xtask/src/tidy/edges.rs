@@ -18,7 +18,7 @@ struct Allowlist {
     dev_dependencies: &'static [&'static str],
 }
 
-const ALLOWLISTS: [Allowlist; 27] = [
+const ALLOWLISTS: [Allowlist; 28] = [
     Allowlist { package: "orca-model", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-config", dependencies: &["orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-cluster", dependencies: &["orca-model"], dev_dependencies: &["orca-config"] },
@@ -157,6 +157,7 @@ const ALLOWLISTS: [Allowlist; 27] = [
     Allowlist { package: "orca-test-app", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-test-bed", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "xtask", dependencies: &["orca-test-bed"], dev_dependencies: &[] },
+    Allowlist { package: "xtask-launcher", dependencies: &[], dev_dependencies: &[] },
 ];
 
 pub fn check(root: &Path) -> Result<Vec<Finding>> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use super::Finding;
+use crate::tier::FULL_TIER_MARK;
 
 /// Test code that may sleep: the test application simulates delays, the load generators pace their requests, the
 /// quorum search is tested on a paused clock, and the rest poll until a condition holds or a deadline passes.
@@ -18,11 +19,11 @@ const MAY_SLEEP: [&str; 9] = [
     "tests/it/backup/postgres/database.rs",
     "tests/it/support/load.rs",
     "tests/it/support/wait.rs",
-    "dataplane/tests/proxy/limits.rs",
-    "dataplane/tests/proxy/fixtures.rs",
+    "dataplane/tests/it/proxy/limits.rs",
+    "dataplane/tests/it/proxy/fixtures.rs",
 ];
 /// Where openraft's types may be named.
-const MAY_NAME_OPENRAFT: [&str; 3] = ["control/src/raft.rs", "control/src/raft/", "control/tests/raft/"];
+const MAY_NAME_OPENRAFT: [&str; 3] = ["control/src/raft.rs", "control/src/raft/", "control/tests/it/raft/"];
 /// The reason for an `unsafe` must start within this many lines above it.
 const SAFETY_LINES_MAX: usize = 12;
 
@@ -61,8 +62,10 @@ fn violations(file: &str, text: &str) -> Vec<(usize, &'static str)> {
         if code.contains("todo!(") || code.contains("unimplemented!(") {
             report("unfinished code: return an error for the unsupported case");
         }
-        if code.contains("#[ignore") {
-            report("ignored test: assert the current behaviour with a FIXME, or skip the test with a printed reason");
+        if code.trim_start().starts_with("#[ignore") && code.trim() != FULL_TIER_MARK {
+            report(
+                "ignored test: only `#[ignore = \"full tier\"]` is allowed, because `--full` runs all ignored tests",
+            );
         }
         if is_test && code.contains("sleep(") && !is_under(file, &MAY_SLEEP) {
             report("sleep in a test: wait for the condition with a deadline, or advance the clock");
@@ -126,6 +129,12 @@ mod tests {
         assert_eq!(lines("crates/wire/src/frame.rs", text), [4]);
         assert_eq!(lines("crates/wire/tests/loopback.rs", text), [1, 4]);
         assert!(lines("tests/app/src/main.rs", text).is_empty());
+    }
+
+    #[test]
+    fn a_test_is_ignored_only_to_move_it_to_the_full_tier() {
+        let text = "#[ignore = \"full tier\"]\n#[ignore]\n    #[ignore = \"flaky\"]\n";
+        assert_eq!(lines("tests/it/deploy.rs", text), [2, 3]);
     }
 
     #[test]

@@ -24,6 +24,8 @@ use crate::topology::*;
 /// The environment variable with the reason to skip this test; `cargo xtask test` sets it where it cannot prepare the
 /// guest.
 const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_QEMU";
+/// The variable that names the list of tests that need Docker, machines or qemu. `cargo xtask ci` limits their number.
+const CONTAINER_TESTS_FILE_VARIABLE: &str = "ORCA_TEST_CONTAINER_TESTS";
 const TEST_NAME: &str = "l4::qemu::linux_6_1_balances_and_limits_under_clsact";
 
 const GUEST: IpAddr = v4([198, 51, 100, 1]);
@@ -43,6 +45,7 @@ fn linux_6_1_balances_and_limits_under_clsact() {
         return run_node();
     }
 
+    skip::add_test_to_file(CONTAINER_TESTS_FILE_VARIABLE);
     match std::env::var(SKIP_VARIABLE) {
         Ok(reason) => skip::record(&reason),
         Err(_) if skip::should_skip_without_root() => {}
