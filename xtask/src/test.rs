@@ -195,7 +195,12 @@ impl<'a> PreparedRun<'a> {
 /// Installs the prerequisites of each group of tests in the tier. Returns the groups for which that failed.
 fn install_prerequisites(root: &Path, arguments: &Arguments) -> Result<Vec<(&'static str, String)>> {
     let tier = arguments.tier();
-    ensure_test_programs(tier)?;
+    match ensure_test_programs(tier) {
+        Ok(()) => {}
+        Err(error) if in_ci() => return Err(error),
+        // Most tests start none of these programs.
+        Err(error) => eprintln!("the tests that start a missing program will fail: {error:#}"),
+    }
 
     let mut groups: Vec<(&str, &str, Installer)> = vec![
         (SKIP_DOCKER_VARIABLE, "Docker", image::build_for_tier),
