@@ -619,6 +619,7 @@ fn check_without_control_plane(
 }
 
 #[test]
+#[ignore = "full tier"]
 fn services_are_served_although_the_disk_is_full_at_boot() {
     let mount_point = scratch_directory("orca-test-disk-");
     let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
@@ -695,6 +696,7 @@ fn web_service(version: u32) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn services_are_served_although_the_store_is_corrupt_or_missing() {
     let mut node = Node::start();
     let store = node.data_dir().join("raft");

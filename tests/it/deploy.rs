@@ -354,6 +354,7 @@ fn a_revision_that_never_gets_ready_leaves_the_old_one_alone() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_revision_that_exits_immediately_leaves_the_old_one_alone() {
     requires_docker!();
     let expected = ["code 3", "fatal: told to exit with 3 at start"];
@@ -485,6 +486,7 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_canary_is_promoted_automatically_by_its_success_rate() {
     let node = Node::start();
     node.deploy(&auto_promoted_service(1)).assert_success();

@@ -58,6 +58,7 @@ fn tamper(file: &Path) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let node = Node::start();
     let out = node.directory().join("dist");

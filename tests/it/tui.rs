@@ -69,6 +69,7 @@ fn without_a_terminal_the_dashboard_suggests_another_command() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     let node = Node::start();
     let other = Node::start();

@@ -20,6 +20,7 @@ fn start_canary(node: &Node, toml: &str) -> RunningCommand {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_deploy_waits_for_its_canary_result_despite_commands_of_other_users() {
     let node = Node::start();
     let name = node.qualified_name("web");

@@ -336,6 +336,7 @@ fn revision_count(node: &Node) -> usize {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch() {
     let node = Node::start();
     let origin = Origin::new(&node);

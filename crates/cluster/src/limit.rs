@@ -314,6 +314,7 @@ mod tests {
         [[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
     #[test]
+    #[ignore = "full tier"]
     fn a_desired_state_never_exceeds_its_computed_bound() {
         let mut fixture = Fixture::new(Limits::CURRENT);
         fixture.apply(secret("KEY", 1, 10)).unwrap();

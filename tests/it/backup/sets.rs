@@ -26,6 +26,7 @@ fn create_backup(fixture: &BackupFixture, extra: &[&str]) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     requires_docker!();
     let fixture = BackupFixture::start("pause_secs = 60\n");

@@ -74,6 +74,7 @@ async fn an_abandoned_instance_is_terminated_at_its_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn an_active_stream_outlasts_the_timeout_but_not_the_cpu_limit() {
     let fixture = Fixture::new();
     let (module, _proxy) = start(&fixture, system(), Duration::from_secs(2)).await;

@@ -163,6 +163,7 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
     let node = Node::bootstrap().await;
     let volume: VolumeName = "shop/data".parse().unwrap();

@@ -100,6 +100,7 @@ async fn scaling_needs_allow_empty_volumes_if_the_scan_does_not_finish() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_volume_that_cannot_be_measured_does_not_count_as_empty() {
     let node = Node::bootstrap().await;
     let agent = node.agent().await;

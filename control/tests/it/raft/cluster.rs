@@ -372,6 +372,7 @@ async fn change_leader_after_a_copy(cluster: &mut Cluster) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
 async fn a_later_leader_retires_an_older_copy_of_the_previous_leader() {
     let mut cluster = Cluster::bootstrap().await;
     let older = change_leader_after_a_copy(&mut cluster).await;
@@ -383,6 +384,7 @@ async fn a_later_leader_retires_an_older_copy_of_the_previous_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
 async fn a_later_leader_keeps_a_server_that_only_restarted() {
     let mut cluster = Cluster::bootstrap().await;
     change_leader_after_a_copy(&mut cluster).await;

@@ -244,6 +244,7 @@ fn quoted_list(prefix: &str) -> String {
 
 /// Fills a file with each construct, so that a quadratic algorithm would not finish.
 #[test]
+#[ignore = "full tier"]
 fn a_file_of_maximum_size_is_checked_in_bounded_time() {
     let web = "[[service]]\nname = \"web\"\nimage = \"nginx\"\nport = 80\n";
     let texts = [
