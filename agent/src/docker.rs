@@ -5,46 +5,10 @@
 //! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
 //! policies are not used: only the reconciler decides when to restart a container.
 
-mod address_owners;
-mod addresses;
-mod attach;
-mod bridges;
-mod build;
-mod create;
-pub(crate) mod disk_reserve;
-mod egress;
-mod events;
-mod exec;
-mod gpu;
-mod healthcheck;
+mod container;
 mod image;
-mod interruption;
-mod ipv6;
-mod lifecycle;
-pub mod listening;
-mod live_restore;
-pub(crate) mod login;
-mod logs;
-mod mounts;
 mod network;
-mod nfs;
-mod oom;
-mod open_files;
-mod pause;
-mod pid_namespace;
-mod process;
-mod pull;
-mod reboot;
-mod records;
-mod registry_error;
-mod resolv_conf;
-mod role_directory;
-mod running;
-pub(crate) mod secrets;
-mod stats;
 pub(crate) mod storage;
-mod volume;
-mod wal_spool;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -68,22 +32,26 @@ use orca_transfer::image::ImageSender;
 pub use orca_transfer::image::{Export, TransferError};
 use tokio::sync::{mpsc, watch};
 
-use self::address_owners::AddressOwners;
-pub use self::attach::{AttachedInput, Attachment, RunState};
-pub use self::build::CacheRecord;
-pub use self::events::{ContainerEvent, Events};
-pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
-pub use self::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
-pub use self::network::{DnsMode, NetworkMember};
-pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
-pub use self::role_directory::{
+pub use self::container::attach::{AttachedInput, Attachment, RunState};
+pub use self::container::events::{ContainerEvent, Events};
+pub use self::container::exec::{
+    Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail,
+};
+pub use self::container::listening;
+pub use self::container::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
+pub use self::container::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
+pub use self::container::role_directory::{
     ROLE_DIRECTORY_IN_CONTAINER, RoleDirectory, RoleSettings, plain_name, primary_conninfo, standby_names,
 };
-pub use self::running::{RunningContainer, StartedContainer};
-pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
-pub use self::stats::Measurements;
+pub use self::container::running::{RunningContainer, StartedContainer};
+pub use self::container::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
+pub use self::container::stats::Measurements;
+pub use self::image::build::CacheRecord;
+pub(crate) use self::image::{disk_reserve, login};
+use self::network::address_owners::AddressOwners;
+pub use self::network::{DnsMode, NetworkMember};
 pub use self::storage::scan::AnonymousVolumes;
-pub use self::wal_spool::SpoolDirectory;
+pub use self::storage::wal_spool::SpoolDirectory;
 use crate::clock::now;
 use crate::host::state::HostState;
 
@@ -135,12 +103,12 @@ struct Inner {
     /// The number of networks created or removed.
     network_changes: AtomicU64,
     dns_mode: watch::Sender<DnsMode>,
-    resolv_conf: resolv_conf::Settings,
+    resolv_conf: network::resolv_conf::Settings,
     address_owners: AddressOwners,
-    egress: egress::EgressState,
-    bridges: bridges::BridgeState,
+    egress: network::egress::EgressState,
+    bridges: network::bridges::BridgeState,
     host_state: Arc<HostState>,
-    ipv6: ipv6::Ipv6State,
+    ipv6: network::ipv6::Ipv6State,
     images: image::ImageCache,
     copy_labels: storage::labels::DesiredLabels,
     host_label_directory: std::sync::OnceLock<PathBuf>,
@@ -148,10 +116,10 @@ struct Inner {
     roles_directory: std::sync::OnceLock<PathBuf>,
     /// When any pull last made progress.
     last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
-    pause_state: watch::Sender<pause::PauseState>,
+    pause_state: watch::Sender<container::pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<SortedSet<ReplicaId>>,
-    processes: process::Processes,
+    processes: container::process::Processes,
     /// Receives each container that this client starts; see [`Docker::started_containers`].
     start_listener: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,
 }
@@ -170,12 +138,12 @@ impl Docker {
             lacks_live_restore: AtomicBool::new(false),
             network_changes: AtomicU64::new(0),
             dns_mode: watch::Sender::new(DnsMode::Aliases),
-            resolv_conf: resolv_conf::Settings::default(),
+            resolv_conf: network::resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
-            egress: egress::EgressState::default(),
-            bridges: bridges::BridgeState::default(),
+            egress: network::egress::EgressState::default(),
+            bridges: network::bridges::BridgeState::default(),
             host_state: Arc::default(),
-            ipv6: ipv6::Ipv6State::default(),
+            ipv6: network::ipv6::Ipv6State::default(),
             images: image::ImageCache::new(image_sender),
             copy_labels: storage::labels::DesiredLabels::default(),
             host_label_directory: std::sync::OnceLock::new(),
@@ -184,7 +152,7 @@ impl Docker {
             last_pull_progress: tokio::time::Instant::now().into(),
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),
-            processes: process::Processes::default(),
+            processes: container::process::Processes::default(),
             start_listener: parking_lot::Mutex::default(),
         };
         Docker { inner: Arc::new(inner) }
@@ -231,7 +199,7 @@ impl Docker {
         // A client has only one modifier.
         let version = self.api().request_version().clone();
         let client = self.api().client_with_timeout(timeout)?;
-        Ok(client.with_request_modifier(move |request| version.apply(pull::url_safe_credentials(request))))
+        Ok(client.with_request_modifier(move |request| version.apply(image::pull::url_safe_credentials(request))))
     }
 
     fn cause(&self, error: bollard::errors::Error) -> Cause {
@@ -281,13 +249,13 @@ impl Docker {
             | ContainerStateStatusEnum::STOPPING => Condition::Running {
                 address: address(inspected),
                 since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
-                has_healthcheck: healthcheck::has_healthcheck(inspected),
+                has_healthcheck: container::healthcheck::has_healthcheck(inspected),
             },
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),
                 out_of_memory: state.oom_killed.unwrap_or_default(),
                 is_interrupted: self.was_interrupted(inspected).await,
-                uptime_before_reboot: reboot::uptime_before_reboot(state, &self.config().socket),
+                uptime_before_reboot: container::reboot::uptime_before_reboot(state, &self.config().socket),
                 last_lines: self.last_lines(inspected, None).await,
             }),
             ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,

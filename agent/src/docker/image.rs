@@ -4,8 +4,13 @@
 //! keeps the containerd store from deleting an image whose name moves to another one.
 
 mod access;
+pub(super) mod build;
 mod cleanup;
+pub(crate) mod disk_reserve;
 mod inspect;
+pub(crate) mod login;
+pub(super) mod pull;
+mod registry_error;
 mod transfer;
 
 use std::sync::Arc;

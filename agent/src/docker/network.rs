@@ -8,6 +8,13 @@
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
 //! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
 
+pub(super) mod address_owners;
+mod addresses;
+pub(super) mod bridges;
+pub(super) mod egress;
+pub(super) mod ipv6;
+pub(super) mod resolv_conf;
+
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -30,7 +37,7 @@ use orca_model::route::Tables;
 use tokio::time::timeout;
 
 use super::{
-    Docker, Identity, LABEL_CLUSTER, LABEL_NAMESERVER, LABEL_PORT, LABEL_RESOLVER, addresses, error, network_project,
+    Docker, Identity, LABEL_CLUSTER, LABEL_NAMESERVER, LABEL_PORT, LABEL_RESOLVER, error, network_project,
     project_endpoint,
 };
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};

@@ -19,9 +19,9 @@ use orca_wire::message::build::Job;
 use orca_wire::message::image::{ImageOwner, PUBLIC_CHECK_TIMEOUT};
 use tokio::time::timeout;
 
+use super::login::PullLogin;
 use super::{Marker, name_digest};
 use crate::docker::Docker;
-use crate::docker::login::PullLogin;
 use crate::docker::reference::Reference;
 
 /// How long a registry may take to confirm credentials. A slow response would be taken for a denial.

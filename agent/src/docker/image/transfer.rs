@@ -17,8 +17,8 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tracing::{debug, info};
 
+use super::disk_reserve::Reserve;
 use super::{Marker, name_digest};
-use crate::docker::disk_reserve::Reserve;
 use crate::docker::{Docker, cause_message};
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.

@@ -17,10 +17,10 @@ use orca_model::volume::Location;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::volume::{LABEL_COPY, docker_volume_name};
 use crate::clock::now;
 use crate::docker;
-use crate::docker::create::{PIDS_MAX, saturating_i64};
-use crate::docker::volume::{LABEL_COPY, docker_volume_name};
+use crate::docker::container::create::{PIDS_MAX, saturating_i64};
 use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.

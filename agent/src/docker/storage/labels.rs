@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::host_labels::update_host_label;
-use crate::docker::volume::LABEL_COPY;
+use super::volume::LABEL_COPY;
 use crate::docker::{Docker, cause_message};
 use crate::write_error;
 

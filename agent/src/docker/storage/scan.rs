@@ -20,11 +20,11 @@ use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, L
 use orca_wire::identity::file;
 use tracing::warn;
 
-use crate::docker::create::container_spec;
-use crate::docker::resolv_conf;
-use crate::docker::storage::host_labels::scan_host_copies;
-use crate::docker::storage::labels::scan_copy;
-use crate::docker::volume::{LABEL_COPY, is_anonymous};
+use super::host_labels::scan_host_copies;
+use super::labels::scan_copy;
+use super::volume::{LABEL_COPY, is_anonymous};
+use crate::docker::container::create::container_spec;
+use crate::docker::network::resolv_conf;
 use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
 use crate::write_error;
 
@@ -260,7 +260,7 @@ impl Scan {
             Some(_) => return None,
             None => {
                 let source = mount.source.clone().filter(|source| source.starts_with('/'))?;
-                if source.ends_with(resolv_conf::FILE_SUFFIX) || path == crate::docker::wal_spool::SPOOL_IN_CONTAINER {
+                if source.ends_with(resolv_conf::FILE_SUFFIX) || path == super::wal_spool::SPOOL_IN_CONTAINER {
                     return None;
                 }
                 let content = match fs::metadata(&source) {

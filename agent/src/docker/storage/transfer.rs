@@ -10,8 +10,8 @@ use orca_model::desired::DesiredReplica;
 use orca_model::volume::Location;
 use orca_transfer::docker::docker_name;
 
-use crate::docker::create::container_spec;
-use crate::docker::volume::{LABEL_COPY, docker_volume_name};
+use super::volume::{LABEL_COPY, docker_volume_name};
+use crate::docker::container::create::container_spec;
 use crate::docker::{Docker, Error, LABEL_CLUSTER};
 
 /// Each copy of a volume that a node retains takes one name.

@@ -1,0 +1,452 @@
+//! Creates a container from a replica's desired state. The configuration is fixed for the lifetime of the container.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bollard::models::{
+    ContainerCreateBody, ContainerCreateResponse, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountType,
+    MountVolumeOptions, NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
+};
+use bollard::query_parameters::CreateContainerOptionsBuilder;
+use orca_cluster::reconciler::ActionResult;
+use orca_model::collections::SortedSet;
+use orca_model::desired::{Container, DesiredReplica, Workload};
+use orca_model::id::{Label, ReplicaId};
+use orca_model::input::InputMode;
+use orca_model::report::replica::Cause;
+use orca_model::spec::VolumeSource;
+use orca_model::spec::container::Ulimit;
+use orca_model::spec::device::Device;
+use orca_model::spec::init::is_init;
+use orca_model::volume::{Location, scan};
+
+use super::open_files::NOFILE;
+use super::secrets::{Environment, UnsealSecret};
+use crate::docker::network::{egress, ipv6, resolv_conf};
+use crate::docker::storage::nfs;
+use crate::docker::storage::volume::docker_volume_name;
+use crate::docker::{
+    DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
+    LABEL_SERVICE, error,
+};
+
+/// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
+/// services.
+pub(in crate::docker) const PIDS_MAX: i64 = 4096;
+/// This capability would let a container impersonate another on its network.
+const NET_RAW: &str = "NET_RAW";
+
+impl Docker {
+    /// Creates the replica's container from an image ID. `hosts` are extra entries for its `/etc/hosts`.
+    pub async fn create(
+        &self,
+        replica: ReplicaId,
+        desired: &DesiredReplica,
+        image: &str,
+        hosts: &[(String, IpAddr)],
+        unseal: UnsealSecret<'_>,
+    ) -> ActionResult {
+        self.try_create(replica, desired, image, hosts, unseal).await.unwrap_or_else(ActionResult::Failed)
+    }
+
+    async fn try_create(
+        &self,
+        replica: ReplicaId,
+        desired: &DesiredReplica,
+        image: &str,
+        hosts: &[(String, IpAddr)],
+        unseal: UnsealSecret<'_>,
+    ) -> Result<ActionResult, Cause> {
+        let container = container_spec(desired)?;
+        self.create_host_paths(container)?;
+        self.check_mounts(container)?;
+
+        let mut mounts = self.volume_mounts(desired, container).await?;
+        let file_mounts = Box::pin(self.volume_file_mounts(container, &mounts)).await?;
+        mounts.extend(file_mounts);
+        mounts.extend(Box::pin(self.wal_mounts(container)).await?);
+        let wal_arguments = Box::pin(self.wal_arguments(container, image)).await?;
+
+        let init = match container.init {
+            Some(init) => init,
+            None => !self.has_own_init(container, image).await?,
+        };
+
+        let environment = Environment::resolve(desired, container, unseal)?;
+        let tmpfs_files = self.write_files(replica, &environment)?;
+        mounts.extend(tmpfs_files.into_iter().map(|(path, source)| Mount {
+            target: Some(path),
+            source: Some(source.to_string_lossy().into_owned()),
+            typ: Some(MountType::BIND),
+            read_only: Some(true),
+            ..Default::default()
+        }));
+
+        // An existing container keeps its network and its address.
+        if self.has_container(replica).await? {
+            return Ok(ActionResult::Created);
+        }
+
+        let gpus = Box::pin(self.gpu_access(&container.gpus)).await?;
+        let ulimits = self.ulimits(container).await;
+        let dns_mode = self.dns_mode().await;
+        let mut endpoint = self.endpoint(desired).await?;
+
+        let mut allocations = self.inner.networks.lock().await;
+        let network_name = if container.host.network {
+            None
+        } else {
+            let network = self.ensure_network(&mut allocations, &desired.service, dns_mode, None).await?;
+            endpoint.ipam_config = self.assign_address(&mut allocations, &network, None).await?;
+            Some(network.name)
+        };
+
+        let options = &container.options;
+        let mut body = ContainerCreateBody {
+            image: Some(image.to_owned()),
+            // A single empty argument clears the entry point; an empty list selects the image's.
+            entrypoint: environment.entrypoint.as_ref().map(|arguments| match arguments.as_slice() {
+                [] => vec![String::new()],
+                arguments => arguments.iter().map(|argument| argument.to_string()).collect(),
+            }),
+            user: options.user.clone(),
+            working_dir: options.working_dir.clone(),
+            hostname: options.hostname.clone(),
+            stop_signal: options.stop_signal.clone(),
+            // Applies when Docker or an operator stops the container.
+            stop_timeout: Some(grace_seconds(desired.deploy.stop_grace).into()),
+            cmd: Some(
+                environment
+                    .arguments
+                    .iter()
+                    .map(|argument| argument.to_string())
+                    .chain(wal_arguments)
+                    .collect::<Vec<_>>(),
+            )
+            .filter(|command| !command.is_empty()),
+            env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
+            labels: Some(self.labels(replica, desired, container, image, dns_mode)),
+            open_stdin: (desired.input.is_some() || options.stdin_open).then_some(true),
+            // Otherwise Docker never passes the end of the input to the process.
+            stdin_once: desired.input.map(|_| true),
+            tty: desired.input.map(InputMode::is_terminal),
+            host_config: Some(HostConfig {
+                init: Some(init),
+                ulimits: Some(ulimits),
+                console_size: match desired.input {
+                    Some(InputMode::Terminal { columns, rows }) => Some(vec![rows.into(), columns.into()]),
+                    Some(InputMode::Pipe) | None => None,
+                },
+                // On the host network, a container uses the host's DNS servers.
+                dns: match options.is_internet_blocked {
+                    true => Some(egress::dns_servers(dns_mode)),
+                    false => network_name.as_ref().and_then(|_| dns_mode.servers()),
+                },
+                dns_search: network_name.as_ref().and_then(|_| dns_mode.search()),
+                dns_options: network_name.as_ref().and_then(|_| dns_mode.options()),
+                ..gpus.add_to(host_config(desired, container, network_name.clone(), mounts, hosts))
+            }),
+            networking_config: network_name
+                .map(|name| NetworkingConfig { endpoints_config: Some(HashMap::from([(name, endpoint)])) }),
+            ..Default::default()
+        };
+
+        if container.postgres.is_some() {
+            Box::pin(self.add_start_script(replica, image, &mut body)).await?;
+        }
+
+        let name = container_name(replica, desired);
+        let created = Box::pin(self.create_container(&self.client()?, replica, &name, body)).await;
+        drop(allocations);
+
+        match created {
+            Ok(created) => {
+                for warning in created.warnings {
+                    tracing::debug!(%replica, warning, "Docker created the container with a warning");
+                }
+                Ok(ActionResult::Created)
+            }
+            Err(error) => match error::status(&error) {
+                Some(409) => self.adopt(replica, &name).await,
+                Some(404) => Err(image_missing(container)),
+                _ => Err(self.cause(error)),
+            },
+        }
+    }
+
+    async fn ulimits(&self, container: &Container) -> Vec<ResourcesUlimits> {
+        let configured = &container.options.ulimits;
+        let mut ulimits: Vec<_> = configured.iter().map(|(name, limits)| ulimit(name, *limits)).collect();
+        if !configured.contains_key(NOFILE) {
+            ulimits.extend(Box::pin(self.default_open_files()).await.map(|limits| ulimit(NOFILE, limits)));
+        }
+        ulimits
+    }
+
+    /// Creates the container with [Orca's `resolv.conf`](resolv_conf) if possible.
+    async fn create_container(
+        &self,
+        client: &bollard::Docker,
+        replica: ReplicaId,
+        name: &str,
+        body: ContainerCreateBody,
+    ) -> Result<ContainerCreateResponse, bollard::errors::Error> {
+        let options = CreateContainerOptionsBuilder::default().name(name).build();
+
+        if let Some(body) = self.with_resolv_conf(replica, &body).await {
+            match client.create_container(Some(options.clone()), body).await {
+                // An engine in another mount namespace, such as a snap, does not see the data directory.
+                Err(error) if error::message(&error).contains(resolv_conf::FILE_SUFFIX) => {
+                    tracing::warn!(%replica, %error, "Docker cannot mount resolv.conf; names resolve only while Docker runs");
+                }
+                created => return created,
+            }
+        }
+
+        client.create_container(Some(options), body).await
+    }
+
+    /// Whether the container's command is the image's own init process.
+    async fn has_own_init(&self, container: &Container, image: &str) -> Result<bool, Cause> {
+        let command_line = match &container.options.entrypoint {
+            Some(entrypoint) => [entrypoint.as_slice(), container.command.as_slice()].concat(),
+            None => self.command_line(image, &container.command).await?.ok_or_else(|| image_missing(container))?,
+        };
+        Ok(is_init(&command_line))
+    }
+
+    /// Adopts the existing container with this name, if it belongs to this replica.
+    async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
+        let inspected = self.inspect(name).await?;
+        let labels = inspected.and_then(|inspected| inspected.config?.labels);
+        match labels.as_ref().and_then(Identity::from_labels) {
+            Some(identity) if identity.cluster == self.config().cluster && identity.replica == replica => {
+                Ok(ActionResult::Created)
+            }
+            _ => Err(Cause::Refused {
+                reason: format!(
+                    "a container {name} already exists and does not belong to this cluster; remove it: docker rm \
+                     --force {name}"
+                ),
+            }),
+        }
+    }
+
+    fn labels(
+        &self,
+        replica: ReplicaId,
+        desired: &DesiredReplica,
+        container: &Container,
+        image: &str,
+        dns_mode: DnsMode,
+    ) -> HashMap<String, String> {
+        let digest = container.digest.clone().unwrap_or_else(|| image.to_owned());
+        let mut labels = vec![
+            (LABEL_CLUSTER, self.config().cluster.clone()),
+            (LABEL_REPLICA, replica.to_string()),
+            (LABEL_SERVICE, desired.service.to_string()),
+            (LABEL_REVISION, desired.revision.to_string()),
+            (LABEL_DIGEST, digest),
+            (ipv6::LABEL_IPV6, ipv6::gets_ipv6(container).to_string()),
+        ];
+        labels.extend(desired.port.map(|port| (LABEL_PORT, port.to_string())));
+        labels.extend(dns_mode.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
+        if container.options.is_internet_blocked {
+            labels.push((egress::LABEL_INTERNET, egress::BLOCKED.to_owned()));
+        }
+
+        let orca_labels = labels.into_iter().map(|(name, value)| (name.to_owned(), value));
+        container.options.labels.clone().into_iter().chain(orca_labels).collect()
+    }
+
+    /// The volumes in the service's configuration, and the image's `VOLUME` paths whose location the cluster has
+    /// recorded.
+    async fn volume_mounts(&self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
+        let mut mounts = Vec::new();
+        for volume in &container.volumes {
+            let (typ, source) = match (&volume.source, container.mounts.get(&volume.path)) {
+                (VolumeSource::Named(_), Some(recorded)) => {
+                    (MountType::VOLUME, self.recorded_volume(desired, recorded).await?)
+                }
+                (VolumeSource::Named(name), None) => {
+                    (MountType::VOLUME, self.ensure_volume(desired, volume_name(desired, name)).await?)
+                }
+                (VolumeSource::Host(path), _) => (MountType::BIND, path.clone()),
+                (VolumeSource::Nfs(export), _) => {
+                    mounts.push(nfs::mount(export, volume));
+                    continue;
+                }
+            };
+
+            if let Some(subpath) = &volume.subpath {
+                self.prepare_subpath(&source, subpath).await?;
+            }
+            let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
+            if let Some(options) = &mut volume_mount.volume_options {
+                options.subpath.clone_from(&volume.subpath);
+                // A merge would take the image's files for those of a container, and keep them.
+                options.no_copy = Some(container.options.merges.iter().any(|merge| merge.into == volume.path));
+            }
+            mounts.push(volume_mount);
+        }
+
+        for (path, recorded) in &container.mounts {
+            if container.volumes.iter().all(|volume| volume.path != *path) {
+                mounts.push(mount(MountType::VOLUME, self.recorded_volume(desired, recorded).await?, path, false));
+            }
+        }
+
+        if let Some(path) = &container.options.docker_socket {
+            // A read-only mount would not restrict requests to a socket.
+            mounts.push(mount(MountType::BIND, self.config().socket.to_string_lossy().into_owned(), path, false));
+        }
+
+        Ok(mounts)
+    }
+
+    /// The name of the Docker volume that a volume record refers to. Its existence is checked here, because the engine
+    /// would replace a missing volume with an empty one.
+    async fn recorded_volume(&self, desired: &DesiredReplica, recorded: &scan::Mount) -> Result<String, Cause> {
+        let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
+        match &recorded.location {
+            Location::Docker(name) if recorded.create => self.ensure_volume(desired, name.clone()).await,
+            Location::Docker(name) => {
+                let owned = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
+                owned.map(|volume| volume.name).ok_or_else(missing)
+            }
+            Location::Host(_) => Err(missing()),
+        }
+    }
+
+    /// Ensures that a named volume exists and belongs to Orca.
+    async fn ensure_volume(&self, desired: &DesiredReplica, name: String) -> Result<String, Cause> {
+        let request = VolumeCreateRequest {
+            name: Some(name.clone()),
+            labels: Some(HashMap::from([
+                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_SERVICE.to_owned(), desired.service.to_string()),
+            ])),
+            ..Default::default()
+        };
+
+        // An existing volume is returned unchanged.
+        let volume = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+        match volume.labels.get(LABEL_CLUSTER) {
+            Some(owner) if *owner == self.config().cluster => Ok(name),
+            _ => Err(Cause::Refused {
+                reason: format!(
+                    "the Docker volume {name} does not belong to this cluster; rename or remove it: docker volume rm \
+                     {name}"
+                ),
+            }),
+        }
+    }
+}
+
+fn mount(typ: MountType, source: String, path: &str, read_only: bool) -> Mount {
+    Mount {
+        target: Some(path.to_owned()),
+        source: Some(source),
+        // Docker fills an empty volume with the image's files at that path, which users expect.
+        volume_options: (typ == MountType::VOLUME)
+            .then(|| MountVolumeOptions { no_copy: Some(false), ..Default::default() }),
+        typ: Some(typ),
+        read_only: Some(read_only),
+        ..Default::default()
+    }
+}
+
+fn image_missing(container: &Container) -> Cause {
+    Cause::ImageMissing { image: container.image.clone(), present: false }
+}
+
+/// The parts of a desired state that concern a container; a module has none.
+pub(in crate::docker) fn container_spec(desired: &DesiredReplica) -> Result<&Container, Cause> {
+    match &desired.workload {
+        Workload::Container(container) => Ok(container),
+        Workload::Module(module) => {
+            Err(Cause::Refused { reason: format!("{} is a module, not a container", module.path) })
+        }
+    }
+}
+
+pub(super) fn container_name(replica: ReplicaId, desired: &DesiredReplica) -> String {
+    desired.container_name(replica)
+}
+
+pub(super) fn volume_name(desired: &DesiredReplica, volume: &Label) -> String {
+    docker_volume_name(&desired.service.project, volume)
+}
+
+/// The engine accepts only whole seconds, so a grace period is rounded up.
+pub(super) fn grace_seconds(grace: Duration) -> i32 {
+    i32::try_from(grace.as_secs() + u64::from(grace.subsec_nanos() > 0)).unwrap_or(i32::MAX)
+}
+
+fn host_config(
+    desired: &DesiredReplica,
+    container: &Container,
+    network: Option<String>,
+    mounts: Vec<Mount>,
+    hosts: &[(String, IpAddr)],
+) -> HostConfig {
+    let memory = desired.resources.memory.map(|memory| saturating_i64(memory.0));
+
+    // A privileged container is unrestricted, so applying two restrictions would only be confusing.
+    let is_confined = !container.host.privileged;
+    let options = &container.options;
+    let should_drop_net_raw = !options.cap_add.contains(NET_RAW) && !options.cap_drop.contains("ALL");
+    let net_raw = Some(NET_RAW).filter(|_| is_confined && should_drop_net_raw);
+    let dropped: SortedSet<&str> = options.cap_drop.iter().map(String::as_str).chain(net_raw).collect();
+    let extra_hosts = options.extra_hosts.iter().map(|(name, address)| format!("{name}:{address}"));
+
+    HostConfig {
+        memory,
+        // No swap: a service over its limit is killed and reported instead of slowing its host.
+        memory_swap: memory,
+        nano_cpus: desired.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
+        pids_limit: Some(PIDS_MAX),
+        pid_mode: options.host_pid.then(|| "host".to_owned()),
+        privileged: Some(container.host.privileged),
+        cap_add: Some(options.cap_add.iter().cloned().collect()),
+        cap_drop: Some(dropped.into_iter().map(str::to_owned).collect()),
+        readonly_rootfs: Some(options.read_only),
+        tmpfs: Some(options.tmpfs.clone().into_iter().collect()),
+        shm_size: options.shm_size.map(|size| saturating_i64(size.0)),
+        devices: Some(options.devices.iter().map(|text| device(text)).collect()),
+        sysctls: Some(options.sysctls.clone().into_iter().collect()),
+        security_opt: is_confined.then(|| vec!["no-new-privileges:true".to_owned()]),
+        restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), ..Default::default() }),
+        log_config: Some(HostConfigLogConfig {
+            typ: Some("json-file".to_owned()),
+            config: Some(HashMap::from([
+                // The size is in bytes.
+                ("max-size".to_owned(), options.log.max_size.0.to_string()),
+                ("max-file".to_owned(), options.log.max_files.to_string()),
+            ])),
+        }),
+        network_mode: Some(network.unwrap_or_else(|| "host".to_owned())),
+        mounts: Some(mounts),
+        extra_hosts: Some(hosts.iter().map(|(name, address)| format!("{name}:{address}")).chain(extra_hosts).collect()),
+        ..Default::default()
+    }
+}
+
+fn device(text: &str) -> DeviceMapping {
+    let Device { host, container, permissions } = Device::of(text);
+    DeviceMapping {
+        path_on_host: Some(host.to_owned()),
+        path_in_container: Some(container.to_owned()),
+        cgroup_permissions: Some(permissions.to_owned()),
+    }
+}
+
+fn ulimit(name: &str, Ulimit { soft, hard }: Ulimit) -> ResourcesUlimits {
+    ResourcesUlimits { name: Some(name.to_owned()), soft: Some(saturating_i64(soft)), hard: Some(saturating_i64(hard)) }
+}
+
+/// Converts a limit to the signed type of Docker's API.
+pub(in crate::docker) fn saturating_i64(limit: u64) -> i64 {
+    i64::try_from(limit).unwrap_or(i64::MAX)
+}

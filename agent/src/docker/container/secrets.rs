@@ -1,0 +1,367 @@
+//! Provides secrets to a container as environment variables or as files on tmpfs. Docker stores variables on disk and
+//! shows them in `inspect`; it never reads the files.
+//!
+//! The files are in a host directory for each replica, because a container's own tmpfs is empty until it runs. Only the
+//! owner can enter the parent directory. The files are world-readable, because the container's process may run as any
+//! user. Secrets are never written to disk: without a tmpfs, the operation fails. Root uses `/run`; other users use
+//! their runtime directory or `/dev/shm`.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use orca_model::collections::SortedMap;
+use orca_model::desired::{Container, DesiredReplica};
+use orca_model::expansion::Budget;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::Cause;
+use orca_model::secret::SecretName;
+use orca_model::spec::SecretsAs;
+use orca_model::spec::container::{File, Owner};
+use orca_model::spec::size::{OversizedPart, REPLICA_SECRET_BYTES_MAX, TooLong, first_too_long};
+use orca_model::spec::template::{ResolveError, Template, url_encoded};
+use zeroize::Zeroizing;
+
+use crate::docker::Docker;
+
+/// The secrets directory inside the container.
+pub const SECRETS_PATH: &str = "/run/secrets";
+
+const SECRET_FILE_MODE: u32 = 0o444;
+
+/// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+const MEMORY_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
+
+/// Decrypts one sealed secret of the desired state.
+pub type UnsealSecret<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> + Send + Sync);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UnsealError {
+    #[error("it is not in the node's desired state")]
+    Absent,
+    #[error("{0}")]
+    Undecryptable(String),
+}
+
+/// A container's `NAME=value` variables, secret files and command arguments.
+pub struct Environment {
+    pub variables: Vec<Zeroizing<String>>,
+    /// One for each variable that is a secret.
+    pub secrets: Vec<(String, Zeroizing<Vec<u8>>)>,
+    pub arguments: Vec<Zeroizing<String>>,
+    pub entrypoint: Option<Vec<Zeroizing<String>>>,
+    /// The files of its specification, with their content.
+    pub files: Vec<(File, Zeroizing<Vec<u8>>)>,
+}
+
+/// Substitutes the secrets of a replica in values that are in memory together, within one limit.
+struct Resolver<'a> {
+    desired: &'a DesiredReplica,
+    unseal: UnsealSecret<'a>,
+    budget: Budget,
+}
+
+impl Environment {
+    pub fn resolve(
+        desired: &DesiredReplica,
+        container: &Container,
+        unseal: UnsealSecret<'_>,
+    ) -> Result<Environment, Cause> {
+        let resolver = Resolver::new(desired, unseal);
+        let options = &container.options;
+        let mut environment = Environment {
+            variables: Vec::new(),
+            secrets: Vec::new(),
+            arguments: resolver.resolve_arguments(&container.command)?,
+            entrypoint: options.entrypoint.as_ref().map(|command| resolver.resolve_arguments(command)).transpose()?,
+            files: Vec::new(),
+        };
+
+        for file in &options.files {
+            environment.files.push((file.clone(), resolver.resolve_bytes(&file.template())?));
+        }
+
+        for (name, template) in &desired.env {
+            let is_secret = template.secrets().next().is_some();
+            if is_secret && container.secrets_as == SecretsAs::Files {
+                if name.contains('/') || name.starts_with('.') {
+                    return Err(Cause::Refused { reason: format!("`{name}` is not a valid name for a secret file") });
+                }
+                let file_variable = format!("{name}_FILE={SECRETS_PATH}/{name}");
+                environment.variables.push(file_variable.into());
+                environment.secrets.push((name.clone(), resolver.resolve_bytes(template)?));
+            } else {
+                environment.variables.push(format!("{name}={}", *resolver.resolve_process_text(template)?).into());
+            }
+        }
+
+        match environment.too_long() {
+            Some(too_long) => Err(Cause::TooLong(too_long)),
+            None => Ok(environment),
+        }
+    }
+
+    /// The first value that is too long for the kernel to pass to a process.
+    fn too_long(&self) -> Option<TooLong> {
+        let name = |variable: &str| variable.split_once('=').map_or("", |(name, _)| name).to_owned();
+        let variables = self.variables.iter().map(|variable| (OversizedPart::Variable(name(variable)), variable.len()));
+        let arguments = self
+            .entrypoint
+            .iter()
+            .flatten()
+            .chain(&self.arguments)
+            .enumerate()
+            .map(|(index, argument)| (OversizedPart::Argument(index), argument.len()));
+        first_too_long(variables.chain(arguments))
+    }
+}
+
+impl<'a> Resolver<'a> {
+    fn new(desired: &'a DesiredReplica, unseal: UnsealSecret<'a>) -> Resolver<'a> {
+        Resolver { desired, unseal, budget: Budget::new(REPLICA_SECRET_BYTES_MAX) }
+    }
+
+    fn resolve_arguments(&self, command: &[String]) -> Result<Vec<Zeroizing<String>>, Cause> {
+        command.iter().map(|argument| self.resolve_process_text(&Template::parse_stored_argument(argument))).collect()
+    }
+
+    /// Resolves a variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
+    fn resolve_process_text(&self, template: &Template) -> Result<Zeroizing<String>, Cause> {
+        let text = self.resolve_text(template)?;
+        if text.contains('\0') && template.secrets().next().is_some() {
+            Err(binary_secret_error(template))
+        } else {
+            Ok(text)
+        }
+    }
+
+    fn resolve_text(&self, template: &Template) -> Result<Zeroizing<String>, Cause> {
+        let bytes = self.resolve_bytes(template)?;
+        str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary_secret_error(template))
+    }
+
+    fn resolve_bytes(&self, template: &Template) -> Result<Zeroizing<Vec<u8>>, Cause> {
+        let mut decryption_error = None;
+        let resolved =
+            template.resolve_bytes(&self.budget, |name| match (self.unseal)(self.desired.secrets.get(name)?) {
+                Ok(value) => Some(value),
+                Err(UnsealError::Absent) => None,
+                Err(UnsealError::Undecryptable(reason)) => {
+                    decryption_error = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
+                    None
+                }
+            });
+
+        match (resolved, decryption_error) {
+            (Ok(bytes), _) => Ok(Zeroizing::new(bytes)),
+            (Err(_), Some(reason)) => Err(Cause::Refused { reason }),
+            (Err(ResolveError::Missing(name)), None) => Err(Cause::SecretMissing { name }),
+            (Err(error @ ResolveError::TooLarge(_)), None) => Err(Cause::Refused { reason: error.to_string() }),
+        }
+    }
+}
+
+/// The arguments of a command with secrets substituted.
+pub fn arguments(
+    command: &[String],
+    desired: &DesiredReplica,
+    unseal: UnsealSecret<'_>,
+) -> Result<Vec<Zeroizing<String>>, Cause> {
+    Resolver::new(desired, unseal).resolve_arguments(command)
+}
+
+/// Replaces each substituted secret with its reference, in a command's output or an engine message about it. Probe
+/// output is stored and shown to users.
+pub fn redact_secrets(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>)]) -> String {
+    /// Shorter values would match everywhere and are not meaningful secrets.
+    const SECRET_LENGTH_MIN: usize = 4;
+    let secrets = secret_values.iter().filter(|(_, value)| value.len() >= SECRET_LENGTH_MIN);
+    secrets.fold(text, |text, (name, value)| {
+        let reference = format!("${{secrets.{name}}}");
+        let exact = String::from_utf8_lossy(value);
+        let encoded = url_encoded(value);
+        let text = text.replace(&*exact, &reference);
+        // A second pass with the same value could match inside the reference.
+        if encoded == *exact { text } else { text.replace(&encoded, &reference) }
+    })
+}
+
+/// The text of a template with secrets substituted.
+pub fn resolve(
+    template: &Template,
+    desired: &DesiredReplica,
+    unseal: UnsealSecret<'_>,
+) -> Result<Zeroizing<String>, Cause> {
+    Resolver::new(desired, unseal).resolve_text(template)
+}
+
+/// Named values, such as variables or headers, with secrets substituted.
+pub fn resolve_all(
+    templates: &SortedMap<String, Template>,
+    desired: &DesiredReplica,
+    unseal: UnsealSecret<'_>,
+) -> Result<Vec<(String, Zeroizing<String>)>, Cause> {
+    let resolver = Resolver::new(desired, unseal);
+    templates.iter().map(|(name, template)| Ok((name.clone(), resolver.resolve_text(template)?))).collect()
+}
+
+fn binary_secret_error(template: &Template) -> Cause {
+    let names = template.secrets().collect::<Vec<_>>().join(" or ");
+    let reason = format!(
+        "secret {names} is binary, so it can only be a file; use `secrets_as = \"files\"` or `[[service.file]]`, or \
+         store it in base64"
+    );
+    Cause::Refused { reason }
+}
+
+impl Docker {
+    /// Writes a replica's files and returns the mounts, each as a container path and its source.
+    pub(super) fn write_files(
+        &self,
+        replica: ReplicaId,
+        environment: &Environment,
+    ) -> Result<Vec<(String, PathBuf)>, Cause> {
+        let Environment { secrets, files, .. } = environment;
+        if secrets.is_empty() && files.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let secrets_root = self.create_secrets_directory()?;
+
+        let mut mounts = Vec::new();
+        if !secrets.is_empty() {
+            let directory = secrets_root.join(replica.to_string());
+            create_directory(&directory, 0o755).map_err(write_error)?;
+            for (name, value) in secrets {
+                orca_files::replace(&directory.join(name), SECRET_FILE_MODE, value).map_err(write_error)?;
+            }
+            mounts.push((SECRETS_PATH.to_owned(), directory));
+        }
+
+        let directory = secrets_root.join(files_directory_name(replica));
+        for (number, (file, content)) in files.iter().enumerate() {
+            create_directory(&directory, 0o755).map_err(write_error)?;
+            let name = number.to_string();
+            write_specified_file(&directory.join(&name), content, file).map_err(|error| {
+                let File { path, owner, .. } = file;
+                Cause::Refused { reason: format!("cannot write {path} for {owner}: {error}") }
+            })?;
+            mounts.push((file.path.clone(), directory.join(name)));
+        }
+
+        Ok(mounts)
+    }
+
+    /// Removes a replica's files.
+    pub(super) fn remove_secrets(&self, replica: ReplicaId) -> Result<(), Cause> {
+        // An earlier Orca process may have chosen another location. Orca never writes to a directory that it does not
+        // own.
+        for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
+            for directory in [replica.to_string(), files_directory_name(replica)] {
+                match fs::remove_dir_all(self.secrets_directory(&root).join(directory)) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                        return Err(Cause::Refused { reason: format!("cannot remove files from tmpfs: {error}") });
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The directory on tmpfs that only Orca's user can enter, and that no container can mount.
+    pub(crate) fn create_secrets_directory(&self) -> Result<PathBuf, Cause> {
+        let directory = self.secrets_directory(&self.private_tmpfs_directory()?);
+        create_directory(&directory, 0o700).map_err(write_error)?;
+        Ok(directory)
+    }
+
+    /// The first memory-backed location that Orca can own exclusively.
+    fn private_tmpfs_directory(&self) -> Result<PathBuf, Cause> {
+        let mut problems = Vec::new();
+        for root in self.candidate_roots().filter(|root| is_memory_backed(root)) {
+            match create_private_directory(&root) {
+                Ok(()) => return Ok(root),
+                Err(error) => problems.push(format!("{}: {error}", root.display())),
+            }
+        }
+
+        let reason = if problems.is_empty() {
+            "secret files require a tmpfs, but neither the runtime directory nor /dev/shm is one; mount a tmpfs on \
+             /run, or set secrets_as = \"env\""
+                .to_owned()
+        } else {
+            format!("cannot create a private directory for secret files: {}", problems.join("; "))
+        };
+        Err(Cause::Refused { reason })
+    }
+
+    /// The candidate locations for secret files: the runtime directory, the user's runtime directory, and shared
+    /// memory.
+    fn candidate_roots(&self) -> impl Iterator<Item = PathBuf> + use<> {
+        let configured = self.config().runtime_directory.clone();
+        let user_runtime = std::env::var_os("XDG_RUNTIME_DIR").map(|directory| PathBuf::from(directory).join("orca"));
+        let shared = PathBuf::from(format!("/dev/shm/orca-{}", rustix::process::getuid().as_raw()));
+        [Some(configured), user_runtime, Some(shared)].into_iter().flatten()
+    }
+
+    /// The paths that no container may mount: Orca's state and other replicas' secret files.
+    pub(in crate::docker) fn protected_paths(&self) -> Vec<PathBuf> {
+        let state = self.config().state_directories.iter().cloned();
+        // The current location, even if it is still empty, and the locations of earlier processes.
+        let current = self.private_tmpfs_directory().ok();
+        let earlier = self.candidate_roots().filter(|root| is_own_directory(root));
+        state.chain(current.into_iter().chain(earlier).map(|root| self.secrets_directory(&root))).collect()
+    }
+
+    fn secrets_directory(&self, root: &Path) -> PathBuf {
+        root.join(&self.config().cluster).join("secrets")
+    }
+}
+
+fn write_error(error: io::Error) -> Cause {
+    Cause::Refused { reason: format!("cannot write files to tmpfs: {error}") }
+}
+
+/// Whether a path, or the nearest directory above it that exists, is in memory.
+fn is_memory_backed(path: &Path) -> bool {
+    let existing = path.ancestors().find(|path| path.exists());
+    let kind = existing.and_then(|path| rustix::fs::statfs(path).ok());
+    kind.is_some_and(|kind| MEMORY_FILE_SYSTEMS.contains(&kind.f_type))
+}
+
+/// Any user can create any directory in shared memory, so this one must be owned exclusively.
+fn create_private_directory(root: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
+    if is_own_directory(root) { Ok(()) } else { Err(io::Error::other("it belongs to another user")) }
+}
+
+/// Whether a directory exists and belongs to this user. Symbolic links are rejected, because any user could have
+/// created them.
+fn is_own_directory(root: &Path) -> bool {
+    fs::symlink_metadata(root)
+        .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == rustix::process::getuid().as_raw())
+}
+
+/// Creates a directory with this mode, regardless of the umask.
+fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+/// The directory for the files of a replica that are not its secrets.
+fn files_directory_name(replica: ReplicaId) -> String {
+    format!("{replica}-files")
+}
+
+/// Writes a file with its specified mode and owner. Only root can change the owner.
+fn write_specified_file(path: &Path, content: &[u8], File { mode, owner, .. }: &File) -> io::Result<()> {
+    orca_files::replace_with(path, *mode, |written| {
+        written.write_all(content)?;
+        if *owner != Owner::default() {
+            std::os::unix::fs::fchown(&*written, Some(owner.user), Some(owner.group))?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,554 @@
+//! Pulls images. A local copy is used unless the desired state requires a registry check. Once a digest is known, it
+//! determines the image that runs.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use bollard::models::ImageInspect;
+use bollard::query_parameters::CreateImageOptionsBuilder;
+use futures_util::StreamExt as _;
+use http::{HeaderValue, Request};
+use orca_cluster::reconciler::ActionResult;
+use orca_model::desired::{Container, DesiredReplica};
+use orca_model::image_access::{foreign_image_message, is_registry_name};
+use orca_model::report::replica::{Cause, PullProgress, PullSummary};
+use orca_model::spec::container::PullPolicy;
+use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::disk_reserve::Reserve;
+use super::login::PullLogin;
+use super::registry_error::restore_code;
+use crate::docker::container::create::container_spec;
+use crate::docker::container::secrets::UnsealSecret;
+use crate::docker::reference::Reference;
+use crate::docker::{Docker, cause_message, error};
+use orca_transfer::image::content_id;
+
+/// The longest a pull may go without progress, regardless of its total duration. Unpacking a large layer on a slow disk
+/// reports none for a while; a registry that accepts the connection but never responds reports none at all.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl Docker {
+    /// Ensures that the desired state's image is on this node. `progress` receives updates during a pull.
+    pub async fn fetch(
+        &self,
+        desired: &DesiredReplica,
+        unseal: UnsealSecret<'_>,
+        mut progress: impl FnMut(PullProgress) + Send,
+    ) -> ActionResult {
+        self.try_fetch(desired, unseal, &mut progress).await.unwrap_or_else(ActionResult::Failed)
+    }
+
+    async fn try_fetch(
+        &self,
+        desired: &DesiredReplica,
+        unseal: UnsealSecret<'_>,
+        progress: &mut (dyn FnMut(PullProgress) + Send),
+    ) -> Result<ActionResult, Cause> {
+        let container = container_spec(desired)?;
+        let reference = Reference::parse(&container.image);
+        let requested = requested_name(container, &reference);
+        // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
+        let must_check_registry = container.pull && container.digest.is_none() && is_registry_name(&container.image);
+
+        let mut found = self.find_local_image(container, &requested).await?;
+        // Another project's image counts as absent, so the registry decides whether this project gets it.
+        let is_foreign = found.take_if(|image| !self.may_run(container, image)).is_some();
+        if is_foreign && !has_registry(container) {
+            let message = foreign_image_message(&container.image);
+            return Err(Cause::Refused { reason: format!("{message}; build, push or pull it for this project") });
+        }
+        if must_check_registry && let Some(digest) = running_digest(container) {
+            // If the pull fails, the service keeps its image. The tag may have been moved for another project.
+            let running = Container { digest: Some(digest.to_owned()), ..container.clone() };
+            found = self.find_local_image(&running, &reference.to_string_with_digest(digest)).await?;
+        }
+
+        let mut pulled = None;
+        let mut fallback = None;
+        if found.is_none() || must_check_registry {
+            if container.content.is_some() && !must_check_registry {
+                // An image with a content ID has no registry, so it must be copied from another node.
+                return Err(image_missing(container.image.clone()));
+            }
+            if container.options.pull_policy == PullPolicy::Never {
+                return Err(image_missing(container.image.clone()));
+            }
+            if !is_registry_name(&container.image) {
+                let cause = image_missing(container.image.clone());
+                return Err(self.explain_missing_image(cause, container, &reference).await);
+            }
+
+            let previous = self.api().inspect_image(&requested).await?;
+            let login = PullLogin::resolve(desired, container, unseal).await?;
+            let pull = Box::pin(self.pull(container, &reference, &login, progress));
+            match self.keep_disk_reserve(Reserve::Minimal, None, pull).await? {
+                Ok(result) => {
+                    pulled = Some(result);
+                    found = self.api().inspect_image(&requested).await?;
+                    if let Some(image) =
+                        found.as_ref().filter(|image| previous.is_none_or(|previous| previous.id != image.id))
+                    {
+                        let name =
+                            (container.digest.is_none() && reference.digest.is_none()).then_some(requested.as_str());
+                        if let Err(cause) = self.mark_pulled(image, name).await {
+                            warn!(
+                                image = container.image,
+                                error = cause_message(&cause),
+                                "cannot tag an image for cleanup"
+                            );
+                        }
+                    }
+
+                    let is_unconfirmed = is_foreign && reference.digest.is_some();
+                    Box::pin(self.record_pull(container, &requested, &login, is_unconfirmed)).await?;
+                }
+                Err(cause) if must_check_registry => {
+                    let Some(image) = &found else { return Err(cause) };
+                    let is_local = container.registry.is_none()
+                        && (container.content.is_some() || self.registry_digests(image, &reference).await.is_empty());
+                    if !allows_fallback(&cause, is_local) {
+                        return Err(cause);
+                    }
+                    fallback = Some(fallback_reason(cause));
+                }
+                Err(cause) => return Err(self.explain_missing_image(cause, container, &reference).await),
+            }
+        }
+
+        let Some(image) = found else { return Err(image_missing(container.image.clone())) };
+        self.check_architecture(container, &image).await?;
+        if container.content.is_none()
+            && self.is_pulled_by_other_cluster(&image)
+            && let Err(cause) = self.mark_pulled(&image, None).await
+        {
+            warn!(image = container.image, error = cause_message(&cause), "cannot tag an image to keep it");
+        }
+
+        let id = image.id.clone().unwrap_or_default();
+        // A registry that has the same content changes nothing.
+        let content = container.content.clone().filter(|content| content_id(&image).as_ref() == Some(content));
+        let digest =
+            container.digest.clone().or(content).or_else(|| reference.digest_of(&image)).unwrap_or_else(|| id.clone());
+
+        Ok(match fallback {
+            None => ActionResult::Fetched { image: id, digest: Some(digest), pulled },
+            Some(reason) => ActionResult::UsedCachedImage { image: id, digest: Some(digest), reason },
+        })
+    }
+
+    /// The content ID of the container's image, if it has no registry and must be copied from another node.
+    pub async fn missing_content(&self, container: &Container) -> Result<Option<String>, Cause> {
+        let Some(content) = &container.content else { return Ok(None) };
+        let found = self.find_content(content, Some(&container.image)).await?;
+        Ok(found.is_none().then(|| content.clone()))
+    }
+
+    /// The ID of a container's image, if it is on this node.
+    pub(in crate::docker) async fn local_id(&self, container: &Container) -> Result<Option<String>, Cause> {
+        let reference = Reference::parse(&container.image);
+        let requested = requested_name(container, &reference);
+        let found = self.find_local_image(container, &requested).await?;
+        Ok(found.filter(|image| self.may_run(container, image)).and_then(|image| image.id))
+    }
+
+    /// Explains why the image that a revision ran is unavailable. A locally built image has no other source.
+    async fn explain_missing_image(&self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
+        let Some(digest) = &container.digest else { return cause };
+        let image_gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
+        match &cause {
+            Cause::ImageMissing { .. } => image_gone(),
+            Cause::PullFailed { .. } if is_mutable_tag(&container.image) => {
+                let by_name = self.api().inspect_image(&reference.to_normalized_string()).await.ok().flatten();
+                let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
+                if is_built_here { image_gone() } else { cause }
+            }
+            _ => cause,
+        }
+    }
+
+    /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of an
+    /// image without a registry.
+    async fn find_local_image(&self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
+        if let Some(content) = &container.content {
+            return self.find_content(content, Some(&container.image)).await;
+        }
+
+        let client = self.client()?;
+        for name in std::iter::once(requested).chain(container.digest.as_deref()) {
+            match self.api().request_image(&client, name).await {
+                Ok(image) => return Ok(Some(image)),
+                Err(error) if error::status(&error) == Some(404) => {}
+                Err(error) if error::status(&error) == Some(400) => {
+                    let reason =
+                        format!("`{}` is not a valid image reference: {}", container.image, error::message(&error));
+                    return Err(Cause::Refused { reason });
+                }
+                Err(error) => return Err(self.cause(error)),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn pull(
+        &self,
+        container: &Container,
+        reference: &Reference<'_>,
+        login: &PullLogin,
+        progress: &mut (dyn FnMut(PullProgress) + Send),
+    ) -> Result<PullSummary, Cause> {
+        let credentials = login.to_engine_credentials();
+
+        // Without a tag, the engine would pull all tags.
+        let tag = container.digest.as_deref().or(reference.digest).or(reference.tag).unwrap_or("latest");
+        let options = CreateImageOptionsBuilder::default().from_image(reference.name).tag(tag).build();
+
+        let started = Instant::now();
+        let mut layers = Layers::default();
+        let client = self.client()?;
+        let mut stream = std::pin::pin!(client.create_image(Some(options), None, credentials));
+        loop {
+            let update = match timeout(PROGRESS_TIMEOUT, stream.next()).await {
+                Ok(Some(Ok(update))) => update,
+                Ok(None) => break,
+                // The engine limits concurrent layer downloads across all images, so this pull may be waiting for
+                // another.
+                Err(_) if layers.are_waiting() && self.any_pull_progressed_within(PROGRESS_TIMEOUT) => continue,
+                // The engine does not start its response until the registry responds.
+                Err(_) | Ok(Some(Err(bollard::errors::Error::RequestTimeoutError))) => {
+                    let seconds = PROGRESS_TIMEOUT.as_secs();
+                    let reason = format!("the registry sent no data for {seconds} s; check that the node can reach it");
+                    let image = container.image.clone();
+                    return Err(Cause::PullFailed { image, reason, present: false });
+                }
+                Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, login)),
+            };
+            *self.inner.last_pull_progress.lock() = tokio::time::Instant::now();
+
+            let Some(layer) = update.id else { continue };
+            let Some(status) = update.status else { continue };
+            let detail = update.progress_detail.unwrap_or_default();
+            if layers.record_status(layer, &status, byte_count(detail.current), byte_count(detail.total)) {
+                progress(layers.total_progress());
+            }
+        }
+
+        let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(PullSummary { bytes: layers.total_progress().bytes, millis })
+    }
+
+    fn any_pull_progressed_within(&self, duration: Duration) -> bool {
+        self.inner.last_pull_progress.lock().elapsed() < duration
+    }
+
+    fn pull_cause(&self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
+        let image = container.image.clone();
+        let status = error::status(&error);
+        match (self.cause(error), container) {
+            (Cause::Refused { reason }, _) => {
+                login.explain(pull_cause(image, restore_code(reason, status), login.is_configured()))
+            }
+            (other, _) => other,
+        }
+    }
+
+    async fn check_architecture(&self, container: &Container, image: &ImageInspect) -> Result<(), Cause> {
+        let version = self.client()?.version().await.map_err(|error| self.cause(error))?;
+        match (&image.architecture, &version.arch) {
+            (Some(has), Some(needs)) if !has.is_empty() && has != needs => {
+                Err(Cause::WrongArchitecture { image: container.image.clone(), has: has.clone(), needs: needs.clone() })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The pull progress of each layer of an image.
+#[derive(Debug, Default)]
+struct Layers(HashMap<String, Layer>);
+
+#[derive(Debug, Default)]
+struct Layer {
+    bytes: u64,
+    total: Option<u64>,
+}
+
+impl Layers {
+    /// Records a layer's status update. Returns true if it may indicate progress.
+    fn record_status(&mut self, id: String, status: &str, current: Option<u64>, total: Option<u64>) -> bool {
+        match status {
+            // The engine downloads a few layers at a time, and reports a layer's size only when its download starts.
+            "Pulling fs layer" => {
+                self.0.entry(id).or_default();
+            }
+            "Downloading" => {
+                let layer = self.0.entry(id).or_default();
+                layer.bytes = layer.bytes.max(current.unwrap_or_default());
+                layer.total = total.filter(|total| *total > 0).or(layer.total);
+            }
+            // These may be the only updates for a small layer.
+            "Verifying Checksum" | "Download complete" | "Extracting" | "Pull complete" => {
+                let layer = self.0.entry(id).or_default();
+                layer.bytes = layer.total.unwrap_or(layer.bytes);
+                layer.total = Some(layer.bytes);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Whether any layer has not started downloading.
+    fn are_waiting(&self) -> bool {
+        self.0.values().any(|layer| layer.total.is_none())
+    }
+
+    fn total_progress(&self) -> PullProgress {
+        let bytes = self.0.values().map(|layer| layer.bytes).sum();
+        PullProgress::transfer(bytes, self.0.values().map(|layer| layer.total).sum())
+    }
+}
+
+/// Maps the engine's message for a failed pull to a cause.
+fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
+    // The classic store passes on the registry's error code, and the containerd store its message or the HTTP status.
+    let lower = reason.to_lowercase();
+
+    if let Some(rest) = reason.split("no matching manifest for ").nth(1) {
+        let needs = rest.split(' ').next().unwrap_or_default().trim_start_matches("linux/").to_owned();
+        return Cause::WrongArchitecture { image, has: "other architectures".to_owned(), needs };
+    }
+    if is_rate_limit(&reason) {
+        return Cause::PullFailed { image, reason, present: false };
+    }
+
+    // A registry does not reveal to anonymous clients whether an image exists. For an authenticated client, this is a
+    // real denial.
+    if lower.contains("pull access denied") && !lower.contains("no basic auth credentials") && !had_credentials {
+        return image_missing(image);
+    }
+
+    if contains_any(
+        &lower,
+        &[
+            "unauthorized",
+            "denied",
+            "no basic auth credentials",
+            "authentication required",
+            "403 forbidden",
+            "authorization failed",
+            "incorrect username or password",
+        ],
+    ) && !lower.contains("connect: permission denied")
+    {
+        return Cause::ImageDenied { image, login: None };
+    }
+
+    if contains_any(&lower, &["manifest unknown", "name unknown", "repository name not known"])
+        || (reason.starts_with("manifest for") && lower.contains("not found"))
+        || (lower.contains("failed to resolve reference") && lower.ends_with(": not found"))
+    {
+        return image_missing(image);
+    }
+
+    Cause::PullFailed { image, reason, present: false }
+}
+
+fn image_missing(image: String) -> Cause {
+    Cause::ImageMissing { image, present: false }
+}
+
+/// Whether the container's image may be pulled.
+fn has_registry(container: &Container) -> bool {
+    is_registry_name(&container.image) && container.options.pull_policy != PullPolicy::Never
+}
+
+/// The digest of the registry image that the service ran before this container's revision.
+fn running_digest(container: &Container) -> Option<&str> {
+    let user = container.image_user.as_deref().filter(|_| container.content.is_none())?;
+    user.digests.first().map(String::as_str)
+}
+
+/// The reference to look up: by digest if the container has one, and otherwise by tag.
+fn requested_name(container: &Container, reference: &Reference<'_>) -> String {
+    container
+        .digest
+        .as_ref()
+        .map_or_else(|| reference.to_normalized_string(), |digest| reference.to_string_with_digest(digest))
+}
+
+/// Whether the node's image may be used after a failed pull. `is_local` means that it was built or loaded, and the
+/// service has no credentials. Any other image is used only if the registry did not respond: one that rejects the pull
+/// may have a newer image.
+fn allows_fallback(cause: &Cause, is_local: bool) -> bool {
+    const NO_RESPONSE: [&str; 9] = [
+        "dial tcp",
+        "no such host",
+        "connection refused",
+        "connection reset",
+        "timeout",
+        "deadline exceeded",
+        "request canceled",
+        ": eof",
+        "sent no data",
+    ];
+    match cause {
+        Cause::PullFailed { reason, .. } => {
+            is_local
+                || !is_rate_limit(reason) && NO_RESPONSE.iter().any(|phrase| reason.to_lowercase().contains(phrase))
+        }
+        Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local,
+        _ => false,
+    }
+}
+
+/// The reason to report when the local image is kept after a failed pull.
+fn fallback_reason(cause: Cause) -> String {
+    match cause {
+        Cause::PullFailed { reason, .. } => reason,
+        _ => "it was not found in any registry".to_owned(),
+    }
+}
+
+/// The engine decodes credentials as URL-safe base64 and ignores those it cannot decode. bollard uses the standard
+/// alphabet, so some passwords would be lost.
+pub(in crate::docker) fn url_safe_credentials<B>(mut request: Request<B>) -> Request<B> {
+    if let Some(value) = request.headers_mut().get_mut("x-registry-auth") {
+        let safe = value.as_bytes().iter().map(|byte| match byte {
+            b'+' => b'-',
+            b'/' => b'_',
+            other => *other,
+        });
+        *value = HeaderValue::from_bytes(&safe.collect::<Vec<u8>>()).expect("base64 can be a header's value");
+        value.set_sensitive(true);
+    }
+    request
+}
+
+fn byte_count(count: Option<i64>) -> Option<u64> {
+    u64::try_from(count?).ok()
+}
+
+fn contains_any(text: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records a status update, and returns the downloaded and total bytes of the image.
+    fn update(
+        layers: &mut Layers,
+        id: &str,
+        status: &str,
+        current: Option<u64>,
+        total: Option<u64>,
+    ) -> (u64, Option<u64>) {
+        layers.record_status(id.to_owned(), status, current, total);
+        let PullProgress { bytes, total, .. } = layers.total_progress();
+        (bytes, total)
+    }
+
+    #[track_caller]
+    fn check(reason: &str, had_credentials: bool, expected: fn(String) -> Cause) {
+        assert_eq!(
+            pull_cause("i".to_owned(), reason.to_owned(), had_credentials),
+            expected("i".to_owned()),
+            "{reason}"
+        );
+    }
+
+    #[test]
+    fn the_size_of_an_image_is_known_when_that_of_each_layer_is() {
+        let mut layers = Layers::default();
+        update(&mut layers, "a", "Pulling fs layer", None, None);
+        update(&mut layers, "c", "Already exists", None, None);
+        assert_eq!(update(&mut layers, "b", "Pulling fs layer", None, None), (0, None));
+        assert_eq!(update(&mut layers, "a", "Downloading", Some(10), Some(100)), (10, None));
+        assert_eq!(update(&mut layers, "b", "Downloading", Some(1), Some(50)), (11, Some(150)));
+        assert_eq!(update(&mut layers, "a", "Download complete", None, None), (101, Some(150)));
+        // The engine's newer image store reports different units.
+        assert_eq!(update(&mut layers, "a", "Extracting", Some(3), None), (101, Some(150)));
+        assert_eq!(update(&mut layers, "d", "Download complete", None, None), (101, Some(150)));
+        assert_eq!(update(&mut layers, "b", "Pull complete", None, None), (150, Some(150)));
+    }
+
+    #[test]
+    fn a_rejected_pull_falls_back_only_to_an_image_without_a_registry() {
+        let cause = |reason: &str| pull_cause("i".to_owned(), reason.to_owned(), true);
+        // The messages of Docker 20.10 with the classic store, and of Docker 28 with the containerd store.
+        let containerd = |text: &str| format!("failed to resolve reference \"r/timeout:1\": {text}");
+        let status = |status: &str| containerd(&format!("unexpected status from HEAD request to http://r: {status}"));
+        let anonymous = containerd(
+            "pull access denied, repository does not exist or may require authorization: authorization failed: \
+             no basic auth credentials",
+        );
+        assert_eq!(
+            pull_cause("i".to_owned(), anonymous, false),
+            Cause::ImageDenied { image: "i".to_owned(), login: None }
+        );
+        assert_eq!(cause(&containerd("r/timeout:1: not found")), image_missing("i".to_owned()));
+
+        for rejected in [
+            "unauthorized".to_owned(),
+            "toomanyrequests: You have reached your pull rate limit.".to_owned(),
+            "error parsing HTTP 429 response body: unexpected end of JSON input".to_owned(),
+            status("401 Unauthorized"),
+            status("403 Forbidden"),
+            status("429 Too Many Requests"),
+        ] {
+            let cause = cause(&rejected);
+            assert!(cause.is_final() && !allows_fallback(&cause, false) && allows_fallback(&cause, true), "{rejected}");
+        }
+        assert!(allows_fallback(&cause("dial tcp 127.0.0.1:5000: connect: connection refused"), false));
+    }
+
+    fn containerd_cause(message: &str, status: Option<u16>) -> Cause {
+        pull_cause("i".to_owned(), restore_code(format!("error from registry: {message}"), status), true)
+    }
+
+    #[test]
+    fn errors_without_a_registry_code_are_classified_as_on_the_classic_store() {
+        for limited in
+            ["You have reached your unauthenticated pull rate limit.", "Rate exceeded", "Data limit exceeded"]
+        {
+            let cause = containerd_cause(limited, Some(500));
+            assert!(matches!(cause, Cause::PullFailed { .. }) && cause.is_final(), "{limited}");
+        }
+
+        let denied = Cause::ImageDenied { image: "i".to_owned(), login: None };
+        assert_eq!(
+            containerd_cause("Your authorization token has expired. Reauthenticate and try again.", None),
+            denied
+        );
+        assert_eq!(containerd_cause("User: ci is not authorized to perform: ecr:BatchGetImage", None), denied);
+        assert_eq!(containerd_cause("any other text", Some(403)), denied);
+
+        for missing in ["Requested image not found", "The repository with name 'a' does not exist in the registry"] {
+            assert_eq!(containerd_cause(missing, Some(500)), image_missing("i".to_owned()), "{missing}");
+        }
+        assert!(!containerd_cause("service unavailable", Some(503)).is_final());
+    }
+
+    #[test]
+    fn registry_errors_map_to_causes() {
+        let denied = |image| Cause::ImageDenied { image, login: None };
+        let docker_hub = "pull access denied for nobody/nothing, repository does not exist or may require 'docker login': \
+                          denied: requested access to the resource is denied";
+        check(docker_hub, false, image_missing);
+        check(docker_hub, true, denied);
+        check("manifest for localhost:5000/a:1 not found: manifest unknown: manifest unknown", false, image_missing);
+        check("Head \"http://localhost:5000/v2/a/manifests/1\": no basic auth credentials", false, denied);
+        check("unauthorized: authentication required", true, denied);
+        check("no matching manifest for linux/amd64 in the manifest list entries", false, |image| {
+            Cause::WrongArchitecture { image, has: "other architectures".to_owned(), needs: "amd64".to_owned() }
+        });
+        check("dial tcp: lookup registry.example: no such host", false, |image| Cause::PullFailed {
+            image,
+            reason: "dial tcp: lookup registry.example: no such host".to_owned(),
+            present: false,
+        });
+    }
+}

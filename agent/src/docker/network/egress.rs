@@ -1,0 +1,283 @@
+//! Enforces `internet = false` with [nftables rules](orca_dataplane::egress) for the addresses of those containers. The
+//! rules are derived from Docker's list of containers, and installed before a container starts; otherwise it does not start.
+//!
+//! An address that Docker assigns is known only after the start. Until then, the rules apply to the project's whole subnet,
+//! which delays the new external connections of its other containers by one retransmission.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use bollard::models::ContainerSummary;
+use ipnet::Ipv4Net;
+use orca_dataplane::egress::EgressRules;
+use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::id::{Label, ReplicaId};
+use orca_model::report::replica::Cause;
+use orca_task::spawn_blocking;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use super::static_address;
+use crate::docker::{DnsMode, Docker, Identity, project_endpoint};
+use crate::host::routes;
+
+/// The label of a restricted container, with the value [`BLOCKED`].
+pub(in crate::docker) const LABEL_INTERNET: &str = "orca.internet";
+pub(in crate::docker) const BLOCKED: &str = "false";
+/// How long the rules may differ from the containers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shorter than the four seconds after which Docker's DNS server gives up on a query.
+const IDENTIFICATION_TIMEOUT: Duration = Duration::from_millis(2500);
+/// An unresponsive engine must not delay DNS queries for long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node without restricted containers lists them only once in this many checks. During a handover, the previous process
+/// may have started one.
+const CHECKS_PER_SCAN: u32 = 30;
+
+#[derive(Debug, Default)]
+pub(in crate::docker) struct EgressState {
+    /// `None` until this process has listed the containers. The lock is held during an update.
+    installed: tokio::sync::Mutex<Option<EgressRules>>,
+    /// The restricted containers that are being started.
+    starting: Mutex<SortedSet<ReplicaId>>,
+    service_range: Mutex<Option<Ipv4Net>>,
+    sources: watch::Sender<Sources>,
+}
+
+/// The restricted addresses, for the resolver.
+#[derive(Debug, Default)]
+struct Sources {
+    /// This process is listing the containers for the first time.
+    is_loading: bool,
+    blocked: SortedSet<Ipv4Net>,
+}
+
+#[derive(Debug)]
+struct RestrictedContainer {
+    replica: ReplicaId,
+    project: Label,
+    /// `None` if Docker assigns it and the container is not running.
+    address: Option<Ipv4Addr>,
+}
+
+/// The start of a restricted container, which is in progress until this is dropped.
+#[derive(Debug)]
+pub(in crate::docker) struct RestrictedStart<'a> {
+    state: &'a EgressState,
+    replica: ReplicaId,
+}
+
+impl Drop for RestrictedStart<'_> {
+    fn drop(&mut self) {
+        self.state.starting.lock().remove(&self.replica);
+    }
+}
+
+impl Sources {
+    /// `None` while it is uncertain.
+    fn is_blocked(&self, address: Ipv4Addr) -> Option<bool> {
+        if self.blocked.contains(&Ipv4Net::from(address)) {
+            return Some(true);
+        }
+
+        let is_uncertain = self.is_loading || self.blocked.iter().any(|subnet| subnet.contains(&address));
+        (!is_uncertain).then_some(false)
+    }
+}
+
+impl Docker {
+    /// Returns a task that keeps the rules current. The [host state](crate::host::state) restores deleted ones.
+    pub(crate) fn maintain_egress_rules(&self) -> impl Future<Output = ()> + use<> {
+        self.inner.egress.sources.send_modify(|sources| sources.is_loading = true);
+        let docker = self.clone();
+
+        async move {
+            loop {
+                for _ in 0..CHECKS_PER_SCAN {
+                    docker.refresh_egress_rules().await;
+                    docker.inner.egress.sources.send_modify(|sources| sources.is_loading = false);
+                    sleep(CHECK_INTERVAL).await;
+                }
+                docker.inner.egress.installed.lock().await.take_if(|rules| rules.blocked.is_empty());
+            }
+        }
+    }
+
+    /// Sets the virtual addresses that restricted containers may use. Call it before the resolver is announced.
+    pub(crate) fn set_service_range(&self, range: Ipv4Net) {
+        *self.inner.egress.service_range.lock() = Some(range);
+    }
+
+    /// Whether a client is a container with `internet = false`. `None` if that cannot be determined in time.
+    pub(crate) async fn is_internet_blocked(&self, client: IpAddr) -> Option<bool> {
+        let IpAddr::V4(address) = client.to_canonical() else { return Some(false) };
+        let mut sources = self.inner.egress.sources.subscribe();
+
+        let determined = sources.wait_for(|sources| sources.is_blocked(address).is_some());
+        let determined = timeout(IDENTIFICATION_TIMEOUT, determined).await.ok()?.ok()?;
+        determined.is_blocked(address)
+    }
+
+    /// Updates the rules for a container that is about to start. An unrestricted one may reuse a blocked address.
+    pub(in crate::docker) async fn prepare_egress(
+        &self,
+        replica: ReplicaId,
+        is_restricted: bool,
+    ) -> Result<Option<RestrictedStart<'_>>, Cause> {
+        if !is_restricted {
+            self.refresh_egress_rules().await;
+            return Ok(None);
+        }
+
+        let state = &self.inner.egress;
+        state.starting.lock().insert(replica);
+        let start = RestrictedStart { state, replica };
+
+        let dns_mode = self.dns_mode().await;
+        let mut installed = state.installed.lock().await;
+        let rules = self.desired_egress_rules(dns_mode).await?;
+        if !rules.subnets.is_empty() && rules.subnets.iter().all(|subnet| routes::device_of(*subnet).is_none()) {
+            return Err(enforcement_failure("Docker's networks are not in the network namespace of Orca"));
+        }
+
+        self.install_egress_rules(&rules).await?;
+        *installed = Some(rules);
+        Ok(Some(start))
+    }
+
+    /// Updates the rules, unless this node is known to have no restricted container.
+    pub(in crate::docker) async fn refresh_egress_rules(&self) {
+        let mut installed = self.inner.egress.installed.lock().await;
+        if installed.as_ref().is_some_and(|rules| rules.blocked.is_empty()) {
+            return;
+        }
+
+        let dns_mode = *self.inner.dns_mode.borrow();
+        let rules = match timeout(LIST_TIMEOUT, self.desired_egress_rules(dns_mode)).await {
+            Ok(Ok(rules)) => rules,
+            Ok(Err(_)) | Err(_) => {
+                debug!("cannot list the containers with `internet = false`");
+                let Some(rules) = installed.clone() else { return };
+                rules
+            }
+        };
+
+        // Until the service range is known, the rules of the previous process are more accurate.
+        if dns_mode == DnsMode::Pending && !rules.blocked.is_empty() {
+            self.inner.egress.sources.send_modify(|sources| sources.blocked = rules.blocked);
+            return;
+        }
+
+        if installed.as_ref() == Some(&rules) {
+            return;
+        }
+
+        match self.install_egress_rules(&rules).await {
+            Ok(()) => *installed = Some(rules),
+            Err(cause) => warn!(?cause, "cannot update the nftables rules for `internet = false`; retrying"),
+        }
+    }
+
+    async fn desired_egress_rules(&self, dns_mode: DnsMode) -> Result<EgressRules, Cause> {
+        // Read before the list, which has the address of every container whose start has finished.
+        let starting = self.inner.egress.starting.lock().clone();
+        let listed = self.list(&[(LABEL_INTERNET, BLOCKED.to_owned())]).await?;
+        let containers: Vec<RestrictedContainer> = listed.into_iter().filter_map(restricted_container).collect();
+        if containers.is_empty() {
+            return Ok(EgressRules::default());
+        }
+
+        let mut subnets: SortedMap<Label, Vec<Ipv4Net>> = SortedMap::new();
+        for (project, subnet) in self.project_subnets().await? {
+            subnets.entry(project).or_default().push(subnet);
+        }
+
+        // Without the resolver, the range may overlap a network of the host.
+        let service_range = dns_mode.resolver().and(*self.inner.egress.service_range.lock());
+        Ok(EgressRules { service_range, ..rules_for(&containers, &starting, &subnets) })
+    }
+
+    async fn install_egress_rules(&self, rules: &EgressRules) -> Result<(), Cause> {
+        let host_state = self.host_state();
+        let ruleset = rules.ruleset(&self.config().cluster);
+        let result = spawn_blocking(move || host_state.install(ruleset)).await;
+        result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+            enforcement_failure(&format!("nftables, which needs CAP_NET_ADMIN and the module nft_ct, reports: {error}"))
+        })?;
+
+        self.inner.egress.sources.send_modify(|sources| sources.blocked.clone_from(&rules.blocked));
+        Ok(())
+    }
+}
+
+/// The servers to which Docker forwards the queries of a restricted container. With none, it would use the host's.
+pub(in crate::docker) fn dns_servers(dns_mode: DnsMode) -> Vec<String> {
+    vec![dns_mode.resolver().unwrap_or(Ipv4Addr::LOCALHOST).to_string()]
+}
+
+fn restricted_container(container: ContainerSummary) -> Option<RestrictedContainer> {
+    let Identity { replica, service, .. } = Identity::from_labels(&container.labels?)?;
+    let networks = container.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
+    let address = project_endpoint(&networks, &service.project)
+        .and_then(|(_, endpoint)| static_address(endpoint).or_else(|| endpoint.ip_address.as_deref()?.parse().ok()));
+
+    Some(RestrictedContainer { replica, project: service.project, address })
+}
+
+fn rules_for(
+    containers: &[RestrictedContainer],
+    starting: &SortedSet<ReplicaId>,
+    subnets: &SortedMap<Label, Vec<Ipv4Net>>,
+) -> EgressRules {
+    let mut rules = EgressRules::default();
+    for container in containers {
+        let project_subnets = subnets.get(&container.project).into_iter().flatten();
+        match container.address {
+            Some(address) => {
+                rules.blocked.insert(address.into());
+            }
+            None if starting.contains(&container.replica) => rules.blocked.extend(project_subnets.clone()),
+            None => continue,
+        }
+        rules.subnets.extend(project_subnets);
+    }
+
+    rules
+}
+
+fn enforcement_failure(reason: &str) -> Cause {
+    Cause::Refused {
+        reason: format!(
+            "this node cannot enforce `internet = false`: {reason}; use another node, or set `internet = true`"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_whole_subnet_is_blocked_only_while_a_container_without_a_known_address_starts() {
+        let project = Label::new("shop").unwrap();
+        let subnet: Ipv4Net = "172.18.0.0/16".parse().unwrap();
+        let subnets = SortedMap::from([(project.clone(), vec![subnet])]);
+        let running = Ipv4Addr::new(172, 18, 0, 2);
+        let other = Ipv4Addr::new(172, 18, 0, 3);
+        let containers = [
+            RestrictedContainer { replica: ReplicaId(1), project: project.clone(), address: Some(running) },
+            RestrictedContainer { replica: ReplicaId(2), project, address: None },
+        ];
+
+        let blocked = rules_for(&containers, &SortedSet::from([ReplicaId(2)]), &subnets).blocked;
+        assert_eq!(blocked, SortedSet::from([subnet, running.into()]));
+        let sources = Sources { is_loading: false, blocked };
+        assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), None]);
+
+        let blocked = rules_for(&containers, &SortedSet::new(), &subnets).blocked;
+        let sources = Sources { is_loading: false, blocked };
+        assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), Some(false)]);
+    }
+}

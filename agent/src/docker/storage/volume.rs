@@ -1,0 +1,119 @@
+//! Locates the directories of named volumes for backups. A volume can be read while it is mounted, but replaced only
+//! when no container mounts it.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use bollard::models::{Volume, VolumeCreateRequest};
+use bollard::query_parameters::ListVolumesOptionsBuilder;
+use orca_model::backup::VolumeName;
+use orca_model::id::Label;
+use orca_model::report::replica::Cause;
+use orca_model::volume::Location;
+
+use crate::docker::{Docker, Error, LABEL_CLUSTER, error};
+
+/// Marks a Docker volume that a move or a restore has created as a copy of an Orca volume. Its value is that volume's
+/// name. Such a copy is never adopted as existing data.
+pub(super) const LABEL_COPY: &str = "orca.copy";
+/// Names that are tried for a new copy. A node retains far fewer copies of one volume.
+const COPY_NAMES_MAX: u32 = 10_000;
+
+/// These names cannot contain a dot, so it distinguishes volume `c` of project `a-b` from `b-c` of project `a`.
+pub fn docker_volume_name(project: &Label, volume: &Label) -> String {
+    format!("orca-{}.{}", project.hyphenated(), volume.hyphenated())
+}
+
+/// Whether the engine chose this name: 64 hexadecimal digits.
+pub(super) fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+impl Docker {
+    /// The directory of a copy on this machine. Fails if the copy does not exist.
+    pub async fn directory_of(&self, location: &Location) -> Result<PathBuf, Error> {
+        match location {
+            Location::Docker(name) => match self.inspect_volume(name).await? {
+                Some(volume) if self.owns(&volume) => Ok(PathBuf::from(volume.mountpoint)),
+                Some(_) => Err(Error::Refused(format!("the {location} does not belong to this cluster"))),
+                None => Err(Error::Refused(format!("there is no {location} on this node"))),
+            },
+            Location::Host(path) => {
+                self.check_host_path(path, false)?;
+                match std::path::Path::new(path).is_dir() {
+                    true => Ok(PathBuf::from(path)),
+                    false => Err(Error::Refused(format!("there is no {location} on this node"))),
+                }
+            }
+        }
+    }
+
+    /// Creates an empty Docker volume for a new copy: under the plain name if that is free, else with a suffix.
+    pub async fn create_volume(&self, volume: &VolumeName) -> Result<Location, Error> {
+        let plain_name = docker_volume_name(&volume.project, &volume.volume);
+        for number in 1..=COPY_NAMES_MAX {
+            let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
+            if self.inspect_volume(&name).await?.is_some() {
+                continue;
+            }
+
+            let labels = HashMap::from([
+                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_COPY.to_owned(), volume.to_string()),
+            ]);
+            let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
+            let created = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+            // The engine returns an existing volume unchanged.
+            if created.labels.contains_key(LABEL_COPY) {
+                return Ok(Location::Docker(name));
+            }
+        }
+        Err(Error::Refused(format!("this node has too many copies of {volume}; delete some with `orca volume rm`")))
+    }
+
+    pub(in crate::docker) async fn inspect_volume(&self, name: &str) -> Result<Option<Volume>, Cause> {
+        match self.client()?.inspect_volume(name).await {
+            Ok(volume) => Ok(Some(volume)),
+            Err(error) if error::status(&error) == Some(404) => Ok(None),
+            Err(error) => Err(self.cause(error)),
+        }
+    }
+
+    /// Whether the volume belongs to this cluster. Anonymous volumes have no labels, and their names are random.
+    pub(in crate::docker) fn owns(&self, volume: &Volume) -> bool {
+        match volume.labels.get(LABEL_CLUSTER) {
+            Some(cluster) => *cluster == self.config().cluster,
+            None => is_anonymous(&volume.name),
+        }
+    }
+
+    /// Where the files of all of this cluster's volumes are on this machine.
+    pub async fn volume_directories(&self) -> Result<Vec<PathBuf>, Error> {
+        let labelled = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+        Ok(labelled.into_iter().map(|volume| PathBuf::from(volume.mountpoint)).collect())
+    }
+
+    /// The volumes that the cluster [owns](Docker::owns). No others are requested, because Docker 20 examines the directory
+    /// of each volume that it lists, which blocks while the server of a mounted NFS volume is down.
+    pub(super) async fn owned_volumes(&self) -> Result<Vec<Volume>, Cause> {
+        let mut volumes = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+        volumes.extend(self.list_volumes("name", "^[0-9a-f]{64}$".to_owned()).await?);
+        volumes.retain(|volume| self.owns(volume));
+        Ok(volumes)
+    }
+
+    async fn list_volumes(&self, filter: &str, value: String) -> Result<Vec<Volume>, Cause> {
+        let filters = HashMap::from([(filter, vec![value])]);
+        let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
+        let listed = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
+        Ok(listed.volumes.unwrap_or_default())
+    }
+
+    /// Fails if a container has the volume, running or not.
+    pub async fn check_volume_free(&self, volume: &VolumeName) -> Result<(), Error> {
+        match self.volume_user(&docker_volume_name(&volume.project, &volume.volume)).await? {
+            Some(replica) => Err(Error::Refused(format!("the container of {replica} still mounts {volume}"))),
+            None => Ok(()),
+        }
+    }
+}
