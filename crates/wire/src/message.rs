@@ -12,12 +12,15 @@ pub mod image;
 pub mod logs;
 pub mod mesh;
 pub mod output;
+mod parameters;
 pub mod peer;
 pub mod permission;
 pub mod recovery;
 mod refused;
+mod response;
 pub mod restore;
 pub mod seed;
+mod transfer;
 pub mod update;
 pub mod volume;
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::BackupRpc;
 pub use super::logs::LogStream;
 use super::logs::{LogRecord, NodeLogSearch, RecordRole};
-use super::volume::TransferRpc;
+use super::transfer::TransferRpc;
 use crate::identity::IssuedCertificate;
 
 /// The prefix of the reason with which a server refuses a node that was removed. The node then stops its replicas.

@@ -1,4 +1,7 @@
-//! The table of client requests. Each entry declares a typed request, named like its variant of [`Request`], and:
+//! The table of client requests. Each entry declares a variant of [`Request`] or [`VolumeRequest`], and a *typed
+//! request*: a struct with the same fields, whose type determines the type of the response. For example, the entry
+//! `Scale { .. }` declares `Request::Scale` and [`Scale`], and `List as ListVolumes` declares `VolumeRequest::List` and
+//! [`ListVolumes`]. An entry has these properties:
 //!
 //! - `response`, the output of a [`Call`], or `items`, the message type of a [`StreamingCall`].
 //! - `permissions`, in the order in which the handler checks them. A caller whose role is too low for one of them is
@@ -10,7 +13,7 @@
 //!   success, so a request is never sent or forwarded to a server that lacks its version. The rules for new requests
 //!   and fields are in [`orca_model::version`].
 //!
-//! An entry lists every field of its variant, so a new request or field does not compile until it is declared here.
+//! The properties are expressions that can use the fields of the request by reference.
 
 mod table_macros;
 
@@ -37,15 +40,12 @@ use orca_model::version::{ClusterVersion, Requirement};
 use orca_model::volume::label::CopyId;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::status::{STATUS_REPORTING, StatusReporting};
+use serde::{Deserialize, Serialize};
 
-use self::table_macros::{request_struct, request_variant, requests};
+use self::table_macros::{request_kind, request_struct, requests, typed_request};
 use super::agent::{AttachOutput, ExecOutput, LogLine};
 use super::backup::{BackupList, BackupStep};
 use super::build::{BuildMessage, BuildRequest};
-use super::client::{
-    self, AskResponse, EventsQuery, Generated, JoinResponse, LogsQuery, NewWebhook, PreviewInfo, PreviewRequest,
-    Progress, Request, Resume, SetSecret, Staleness, WebhookInfo,
-};
 use super::copy::{CopyMessage, CopyRequest};
 use super::image::{ImageMessage, NodeCleanup};
 use super::logs::{LogRecord, LogSearch, LogSource};
@@ -53,11 +53,13 @@ use super::output::{
     self, Change, CreatedToken, CreatedWebhook, DataPlane, Deployed, Explanation, FromResponse, Planned, Previewed,
     RequestedAttempt, Secrets, SnapshotHeader, WebhookTested,
 };
+use super::parameters::{self, EventsQuery, LogsQuery, NewWebhook, PreviewRequest, Resume, SetSecret};
 use super::permission::{Action, Permission, Target, Verb};
-use super::restore::{BackupSource, DownloadMessage, RecoveryTarget, VolumeRestore};
-use super::seed::SeedMessage;
+use super::response::{AskResponse, Generated, JoinResponse, PreviewInfo, Progress, Staleness, WebhookInfo};
+use super::restore::{BackupSource, DownloadMessage, RecoveryTarget, RestoreTarget, VolumeRestore};
+use super::seed::{FoundVolumes, Seed, SeedMessage};
+use super::transfer::MoveStep;
 use super::update::{UpdateRequest, UpdateResponse};
-use super::volume::{FoundVolumes, MoveStep, RestoreTarget, Seed, VolumeRequest};
 
 pub const COPY_FILES: Requirement = Requirement::new(ClusterVersion::V3, "`orca cp`");
 const OPERATION_COMMANDS: Requirement = Requirement::new(ClusterVersion::V3, "`orca operation`");
@@ -99,768 +101,935 @@ enum Routing {
 }
 
 requests! {
-    // Deploys and settings
+    /// A request of the client plane.
+    #[derive(Debug, Clone, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Request {
+        // Deploys and settings
 
-    Plan(deploy: client::Deploy) => {
-        response: Planned,
-        permissions: [Verb::Plan.on(&deploy.project.name)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: deploy.requirement(),
-    }
-    Deploy(deploy: client::Deploy) => {
-        response: Deployed,
-        permissions: [Verb::Deploy.on(&deploy.project.name)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: deploy.requirement(),
-    }
-    DeployedProject { project: Label } => {
-        response: orca_model::project::DeployedProject,
-        permissions: [Verb::Plan.on(project)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: requirement::PROJECT_RECORDS,
-    }
-    PlanSettings(settings: Settings) => {
-        response: Planned,
-        permissions: [Verb::Plan.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: requirement::spec::settings(settings),
-    }
-    SetSettings(settings: Settings) => {
-        response: Change,
-        permissions: [Verb::ChangeSettings.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::spec::settings(settings),
+        /// Returns the changes that a deploy would apply.
+        Plan(deploy: parameters::Deploy) => {
+            response: Planned,
+            permissions: [Verb::Plan.on(&deploy.project.name)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: deploy.requirement(),
+        }
+        Deploy(deploy: parameters::Deploy) => {
+            response: Deployed,
+            permissions: [Verb::Deploy.on(&deploy.project.name)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: deploy.requirement(),
+        }
+        /// The services and the record of a project, which need not exist.
+        DeployedProject { project: Label } => {
+            response: orca_model::project::DeployedProject,
+            permissions: [Verb::Plan.on(project)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::PROJECT_RECORDS,
+        }
+        /// Returns the changes that these settings would cause.
+        PlanSettings(settings: Settings) => {
+            response: Planned,
+            permissions: [Verb::Plan.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::spec::settings(settings),
+        }
+        SetSettings(settings: Settings) => {
+            response: Change,
+            permissions: [Verb::ChangeSettings.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::spec::settings(settings),
+        }
+
+        // Modules and images
+
+        /// Lists those of these modules that the cluster lacks, by hex SHA-256.
+        MissingModules { digests: Vec<String> } => {
+            response: output::MissingModules,
+            permissions: [Verb::UploadModule.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Uploads a module, which follows as `size` raw bytes.
+        PutModule { digest: String, size: u64 } => {
+            response: Change,
+            permissions: [Verb::UploadModule.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// The client is the sender of an [image transfer](super::image).
+        PushImage {
+            name: String,
+            /// The only project that may use the image.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            project: Option<Label>,
+        } => {
+            items: ImageMessage,
+            permissions: [Action::PUSH_IMAGES.on(Target::Cluster)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: if project.is_some() { requirement::IMAGE_OWNERS } else { requirement::IMAGE_COMMANDS },
+        }
+        /// Builds an image. The response is a stream of [`BuildMessage`]s.
+        Build(build: Box<BuildRequest>) => {
+            items: BuildMessage,
+            permissions: [build_permission(build)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::BUILDS,
+        }
+        /// Removes unused images. The response is a stream with one [`NodeCleanup`] per node.
+        Cleanup {
+            dry_run: bool,
+            /// Includes images that arrived in the last few minutes.
+            recent: bool,
+        } => {
+            items: NodeCleanup,
+            permissions: [Action::CLEAN_UP.on(Target::Cluster)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::IMAGE_COMMANDS,
+        }
+
+        // Status and diagnosis
+
+        Status { service: Option<ServiceName> } => {
+            response: status::Status,
+            permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Sends a [`Progress`] whenever one of these services changes, until the stream is closed. An empty list
+        /// selects all services, including those created later.
+        Watch {
+            services: Vec<ServiceName>,
+            /// After the first message, sends only the services that have changed.
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            changes: bool,
+        } => {
+            items: Progress,
+            permissions: watch_permissions(services),
+            effect: Effect::Streams,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Why { service: ServiceName } => {
+            response: Explanation,
+            permissions: [Verb::See.on(service)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        History { service: ServiceName } => {
+            response: output::History,
+            permissions: [Verb::See.on(service)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// The specification of a service's current revision.
+        Spec { service: ServiceName } => {
+            response: output::Spec,
+            permissions: [Action::EXPORT_SERVICES.on(service)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// The specification of any stored revision.
+        RevisionSpec { service: ServiceName, revision: Revision } => {
+            response: output::Spec,
+            permissions: [Action::EXPORT_SERVICES.on(service)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::new(ClusterVersion::V3, "the configuration of an earlier revision"),
+        }
+        /// The history of traffic and resource use. It has no HTTP route.
+        Metrics {
+            subject: MetricSubject,
+            #[serde(default, skip_serializing_if = "MetricPeriod::is_hour")]
+            period: MetricPeriod,
+        } => {
+            response: MetricHistory,
+            permissions: match subject {
+                MetricSubject::Service(service) => [Verb::See.on(service)],
+                MetricSubject::Cluster | MetricSubject::Node(_) => [Verb::See.on(Target::Cluster)],
+            },
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: Requirement::new(ClusterVersion::V2, "the metric history")
+                .max(Requirement::when(!period.is_hour(), ClusterVersion::V3, "a chart of more than one hour")),
+        }
+        Events(query: EventsQuery) => {
+            items: Event,
+            permissions: match &query.service {
+                Some(service) => [Verb::See.on(service)],
+                None => [Verb::See.on(Target::or_caller_scope(query.project.as_ref()))],
+            },
+            effect: Effect::Streams,
+            routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
+            version: Requirement::NONE,
+        }
+        Logs(query: LogsQuery) => {
+            items: LogLine,
+            permissions: [Verb::Logs.on(&query.service)],
+            effect: Effect::Streams,
+            routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
+            version: Requirement::NONE,
+        }
+        SearchLogs(search: Box<LogSearch>) => {
+            items: LogRecord,
+            permissions: log_permissions(&search.source),
+            effect: Effect::Streams,
+            routing: if search.selection.follow { Routing::Leader } else { Routing::LeaderOrStale },
+            version: Requirement::new(ClusterVersion::V3, "this log search"),
+        }
+        /// The results of the server's own health checks, for `orca doctor`.
+        Doctor => {
+            response: Vec<Finding>,
+            permissions: [Verb::Diagnose.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Local,
+            version: Requirement::NONE,
+        }
+        /// A natural-language question about the cluster.
+        Ask(question: Box<parameters::Ask>) => {
+            response: AskResponse,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Generates a service.toml from a description.
+        Generate(generate: parameters::Generate) => {
+            response: Generated,
+            permissions: [Verb::Plan.on(&generate.project)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// A read that the receiving server serves from its own state; see [`Request::allows_stale`]. The server sends
+        /// [`Response::Stale`](super::client::Response::Stale), and then the ordinary response.
+        Stale(read: Box<Request>) => {
+            response: Staleness,
+            // The permissions of the enclosed read are checked when it is dispatched.
+            permissions: [],
+            effect: Effect::Reads,
+            routing: Routing::Local,
+            version: Requirement::new(ClusterVersion::V2, "a stale read"),
+        }
+
+        // Services and jobs
+
+        Exec(exec: parameters::Exec) => {
+            items: ExecOutput,
+            permissions: [Verb::Exec.on(&exec.service)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: exec.requirement(),
+        }
+        /// A TCP connection to a replica. The stream has the format of [`Request::Exec`], and ends when the replica
+        /// closes the connection.
+        Connect(connect: parameters::Connect) => {
+            items: ExecOutput,
+            permissions: [Verb::Exec.on(&connect.service)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Copies files into or out of a replica. Both directions have [`CopyMessage`]s.
+        CopyFiles(copy: CopyRequest) => {
+            items: CopyMessage,
+            permissions: [Verb::Exec.on(&copy.service)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: COPY_FILES,
+        }
+        Scale {
+            service: ServiceName,
+            replicas: u32,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            allow_empty_volumes: bool,
+        } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Stop { service: ServiceName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Start { service: ServiceName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Restart { service: ServiceName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Like a restart, but pulls the image again.
+        Redeploy { service: ServiceName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Promote { service: ServiceName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Rollback {
+            service: ServiceName,
+            to: Option<Revision>,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            allow_empty_volumes: bool,
+        } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Undoes the project's last deploy.
+        RollbackProject { project: Label, allow_empty_volumes: bool } => {
+            response: Deployed,
+            permissions: [Verb::Operate.on(project)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::DEPLOY_RECORDS,
+        }
+        /// Returns the changes or the refusal of [`Request::Rollback`], and changes nothing.
+        PlanRollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
+            response: RollbackPreview,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: ROLLBACK_DRY_RUN,
+        }
+        /// Returns the changes or the refusal of [`Request::RollbackProject`], and changes nothing.
+        PlanProjectRollback { project: Label, allow_empty_volumes: bool } => {
+            response: RollbackPreview,
+            permissions: [Verb::Operate.on(project)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: ROLLBACK_DRY_RUN,
+        }
+        /// Turns maintenance mode on or off.
+        SetMaintenance { service: ServiceName, enabled: bool } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::MAINTENANCE,
+        }
+        /// Starts to exchange the roles of a database's primary and its standby.
+        SwitchOver {
+            service: ServiceName,
+            /// The epoch in the status on which the caller has decided. The request is refused in any other.
+            epoch: u64,
+        } => {
+            response: Change,
+            permissions: [Action::SWITCH_OVER.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::STANDBY,
+        }
+        /// Promotes a standby although it may lack commits.
+        ForcePromotion { service: ServiceName, epoch: u64 } => {
+            response: Change,
+            permissions: [Action::FORCE_PROMOTION.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::STANDBY,
+        }
+        Remove { service: ServiceName, volumes: bool } => {
+            response: Change,
+            permissions: [Verb::Remove.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Runs a job. With `command`, runs that command in a separate container with the image and settings of the
+        /// service.
+        RunOnce {
+            service: ServiceName,
+            command: Vec<String>,
+            /// The client will send [`Request::Attach`]. A cluster of version 1 ignores this; the attempt's status
+            /// shows whether it took effect.
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            attach: bool,
+            /// The client will send [`AttachInput`](super::agent::AttachInput)s to the command, if `attach` takes
+            /// effect.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            input: Option<InputMode>,
+        } => {
+            response: RequestedAttempt,
+            permissions: if command.is_empty() { [Verb::Operate.on(service)] } else { [Verb::Exec.on(service)] },
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: if matches!(input, Some(InputMode::Pipe)) { requirement::ATTACH } else { Requirement::NONE },
+        }
+        /// The output of an attempt, from its first byte. See [`AttachOutput`].
+        Attach {
+            service: ServiceName,
+            attempt: u64,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            resume: Option<Resume>,
+        } => {
+            items: AttachOutput,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Streams,
+            routing: Routing::Leader,
+            version: requirement::ATTACH,
+        }
+        /// Stops a running attempt.
+        StopAttempt { service: ServiceName, attempt: u64 } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Lists the attempts of jobs and one-off commands, for this service or for all.
+        Attempts { service: Option<ServiceName> } => {
+            response: Vec<ServiceAttempts>,
+            permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+
+        // Secrets and tokens
+
+        SetSecrets { secrets: Vec<SetSecret> } => {
+            response: Change,
+            permissions: secrets.iter().map(|secret| secret_permission(&secret.name)),
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::all(
+                secrets.iter().map(|secret| requirement::spec::secret_scope(&secret.name.scope()))
+            ),
+        }
+        /// Sets a secret whose value is not UTF-8.
+        SetBinarySecret { name: SecretName, value: OpaqueBytes } => {
+            response: Change,
+            permissions: [secret_permission(name)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::BINARY_SECRET,
+        }
+        ListSecrets { project: Option<Label> } => {
+            response: Secrets,
+            permissions: [Verb::ListSecrets.on(Target::or_caller_scope(project.as_ref()))],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        RemoveSecret { name: SecretName } => {
+            response: Change,
+            permissions: [secret_permission(name)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::spec::secret_scope(&name.scope()),
+        }
+        /// Reseals a scope's secrets under a new data key.
+        RotateSecrets { project: Option<Label> } => {
+            response: Change,
+            permissions: [Verb::ChangeSecrets.on(Target::or_cluster(project.as_ref()))],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        CreateToken(token: parameters::CreateToken) => {
+            response: CreatedToken,
+            permissions: [Verb::ChangeTokens.on(token.project.as_ref().map_or(Target::Cluster, Target::ProjectName))],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        ListTokens => {
+            response: output::Tokens,
+            permissions: [Verb::ListTokens.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        RevokeToken { id: TokenId } => {
+            response: Change,
+            permissions: [Verb::ChangeTokens.on(Target::TokenScope(id))],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        Whoami => {
+            response: output::Whoami,
+            permissions: [Verb::Whoami.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Local,
+            version: Requirement::NONE,
+        }
+
+        // Nodes
+
+        Nodes => {
+            response: Vec<NodeStatus>,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Adds a machine as a node. The machine authenticates with a join token, which permits no other request.
+        Join(join: Box<parameters::Join>) => {
+            response: JoinResponse,
+            // `Join` is authenticated by a join token, which has no role and therefore no permissions.
+            permissions: [],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::witness(join.witness),
+        }
+        /// Creates a token with which one machine can join.
+        CreateJoinToken { role: Option<NodeRole>, expires: Timestamp } => {
+            response: CreatedToken,
+            permissions: [Action::CREATE_JOIN_TOKENS.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Sets whether a node, given by name or ID, accepts replicas, is drained, or is drained and then removed.
+        #[serde(rename = "set_node_duty")]
+        SetNodeAvailability {
+            node: String,
+            #[serde(rename = "duty")]
+            availability: Availability,
+        } => {
+            response: Change,
+            permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Enables or disables eBPF load balancing of exposed ports on a node. The setting persists until it is
+        /// changed.
+        #[serde(rename = "turn_data_plane")]
+        SetDataPlane { node: String, on: bool } => {
+            response: DataPlane,
+            permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Removes a node immediately, regardless of its replicas.
+        RemoveNode { node: String } => {
+            response: Change,
+            permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// The moves that would even out the nodes' load.
+        PlanRebalance => {
+            response: status::rebalance::Rebalance,
+            permissions: [Verb::See.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::REBALANCE,
+        }
+        /// Starts these moves. The request is refused unless they match the current plan.
+        Rebalance { targets: SortedMap<ReplicaId, NodeId> } => {
+            response: Change,
+            permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::REBALANCE,
+        }
+        /// The progress of the last rebalance.
+        Moves => {
+            response: Vec<MoveStatus>,
+            permissions: [Verb::See.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::REBALANCE,
+        }
+        /// Returns the source of new Orca releases.
+        UpdateSource => {
+            response: Option<spec::Update>,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// A step of `orca update`. It has no HTTP route.
+        Update(step: UpdateRequest) => {
+            // The response to `UpdateRequest::Record` is a `Change` instead.
+            response: UpdateResponse,
+            permissions: [Action::UPDATE_ORCA.on(Target::Cluster)],
+            effect: if step.is_upload() { Effect::Runs } else { Effect::Changes },
+            routing: Routing::Leader,
+            version: Requirement::new(ClusterVersion::V2, "`orca update`"),
+        }
+
+        // Certificates, webhooks, previews and notifications
+
+        /// Lists the TLS certificates of the HTTP proxy.
+        Certificates => {
+            response: output::Certificates,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Orders a host's certificate now. Without a host, retries all certificates whose last order failed.
+        RetryCertificates { host: Option<String> } => {
+            response: Change,
+            permissions: [Action::RETRY_CERTIFICATES.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Adds a webhook that deploys the pushes to a repository.
+        AddWebhook(webhook: Box<NewWebhook>) => {
+            response: CreatedWebhook,
+            permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::all([
+                if webhook.previews.is_some() { requirement::PULL_REQUESTS } else { Requirement::NONE },
+                webhook.branch.requirement(),
+                webhook.filter.requirement(),
+            ]),
+        }
+        ListWebhooks => {
+            response: Vec<WebhookInfo>,
+            permissions: [Action::LIST_WEBHOOKS.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Changes a webhook, by its name or ID. Its URL and secret stay valid. It has no HTTP route.
+        EditWebhook { webhook: String, settings: Box<WebhookSettings> } => {
+            response: Change,
+            permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::WEBHOOK_EDIT,
+        }
+        /// Lets a service's admin webhook deploy it as an admin of the cluster.
+        ConfirmWebhook { webhook: String } => {
+            response: Change,
+            permissions: [Action::CONFIRM_WEBHOOKS.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::WEBHOOK_CONFIRMATION,
+        }
+        /// Selects how a webhook reports commit statuses. It has no HTTP route.
+        SetStatusReporting {
+            webhook: String,
+            reporting: StatusReporting,
+            /// The Git host to which the token belongs, if the user has named it.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            host: Option<String>,
+        } => {
+            response: Change,
+            permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: STATUS_REPORTING,
+        }
+        /// Removes a webhook, by its name or ID.
+        RemoveWebhook { webhook: String } => {
+            response: Change,
+            permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Returns the changes that a push would apply now. With `deploy`, also applies them.
+        TestWebhook { webhook: String, deploy: bool } => {
+            response: WebhookTested,
+            permissions: if *deploy {
+                [Action::TRIGGER_WEBHOOKS.on(Target::CallerScope)]
+            } else {
+                [Action::LIST_WEBHOOKS.on(Target::CallerScope)]
+            },
+            effect: if *deploy { Effect::Changes } else { Effect::Reads },
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Lists the preview environments.
+        Previews => {
+            response: Vec<PreviewInfo>,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Creates a preview, or recreates it and extends its lifetime.
+        PutPreview(preview: PreviewRequest) => {
+            response: Previewed,
+            permissions: [Verb::Deploy.on(&preview.params.from)],
+            effect: if preview.with_data { Effect::Runs } else { Effect::Changes },
+            routing: Routing::Leader,
+            version: requirement::preview_secrets(!preview.secrets.is_empty())
+                .max(requirement::preview_data(preview.with_data)),
+        }
+        /// Removes a preview, by the name of its project.
+        RemovePreview { project: Label } => {
+            response: Change,
+            permissions: [Action::REMOVE_PREVIEWS.on(project)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Sends a test message to all notification channels. The response is
+        /// [`Response::Doctor`](super::client::Response::Doctor).
+        TestNotify => {
+            response: Vec<Finding>,
+            permissions: [Action::TEST_NOTIFICATIONS.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+
+        // Long operations
+
+        /// Lists the active and the recently finished long operations.
+        Operations => {
+            response: Vec<OperationSummary>,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: OPERATION_COMMANDS,
+        }
+        /// Sends an [`OperationSummary`] whenever the operation changes. The last one has its result.
+        WatchOperation { id: OperationId } => {
+            items: OperationSummary,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Streams,
+            routing: Routing::Leader,
+            version: OPERATION_COMMANDS,
+        }
+        /// Starts to undo an operation, and responds without waiting for that.
+        CancelOperation { id: OperationId } => {
+            response: Change,
+            permissions: [Action::CANCEL_OPERATIONS.on(Target::CallerScope)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: OPERATION_COMMANDS,
+        }
+
+        // Backups and snapshots
+
+        /// Lists the backups.
+        Backups => {
+            response: BackupList,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// The response is a stream of [`BackupStep`]s. A backup, a restore or a drill continues if the client
+        /// disconnects.
+        CreateBackup {
+            service: Option<ServiceName>,
+            /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            exclude: Vec<String>,
+        } => {
+            items: BackupStep,
+            permissions: [Action::CREATE_BACKUPS.on(Target::or_cluster(service.as_ref()))],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: Requirement::when(!exclude.is_empty(), ClusterVersion::V2, "`--exclude`"),
+        }
+        /// Replaces a service's volumes with a backup: the newest, or the one with this ID prefix.
+        RestoreBackup {
+            service: ServiceName,
+            snapshot: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            target: Option<RestoreTarget>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            at: Option<RecoveryTarget>,
+        } => {
+            items: BackupStep,
+            permissions: [Action::RESTORE_BACKUPS.on(service)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: match (at, target) {
+                (Some(_), _) => Requirement::new(ClusterVersion::V3, "`--at`"),
+                (None, Some(_)) => requirement::VOLUME_COMMANDS,
+                (None, None) => Requirement::NONE,
+            },
+        }
+        /// Restores one volume or one path. The response is as for [`Request::RestoreBackup`].
+        RestoreVolume(restore: Box<VolumeRestore>) => {
+            items: BackupStep,
+            permissions: [
+                Action::RESTORE_BACKUPS.on(&restore.into.project),
+                Action::READ_BACKUPS.on(&restore.source.volume.project),
+            ],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_RESTORE,
+        }
+        /// Sends the files of a volume's backup; see [`DownloadMessage`].
+        DownloadBackup(source: Box<BackupSource>) => {
+            items: DownloadMessage,
+            permissions: [Action::READ_BACKUPS.on(&source.volume.project)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_RESTORE,
+        }
+        /// Tests the newest backups by restoring them temporarily.
+        DrillBackups { service: Option<ServiceName> } => {
+            items: BackupStep,
+            permissions: [Action::DRILL_BACKUPS.on(Target::or_cluster(service.as_ref()))],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Reads the whole backup repository, and sets aside what is corrupt.
+        RepairBackups => {
+            items: BackupStep,
+            permissions: [Action::REPAIR_BACKUPS.on(Target::Cluster)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::REPOSITORY_REPAIR,
+        }
+        /// Returns the key of the backup repository. With `set`, uses that key from now on.
+        BackupKey { set: Option<OpaqueBytes> } => {
+            response: output::BackupKey,
+            permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
+        /// Like [`Request::RestoreBackup`], but only for the volumes that have no data. It is safe to repeat.
+        RestoreLostVolumes { service: ServiceName } => {
+            items: BackupStep,
+            permissions: [Action::RESTORE_BACKUPS.on(service)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: Requirement::new(ClusterVersion::V3, "`--if-lost`"),
+        }
+        /// Returns the keys and the repository's credentials, which restore the cluster without any of its machines.
+        RecoveryFile => {
+            response: super::recovery::RecoveryFile,
+            permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: Requirement::new(ClusterVersion::V3, "a recovery file"),
+        }
+        /// Downloads the cluster state as one file. The response is
+        /// [`Response::Snapshot`](super::client::Response::Snapshot), then that many raw bytes.
+        SaveSnapshot => {
+            response: SnapshotHeader,
+            permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: Requirement::NONE,
+        }
+        /// Like [`Request::SaveSnapshot`], but reads a backup: the newest, or the one with this ID prefix.
+        ReadStateBackup { backup: Option<String> } => {
+            response: SnapshotHeader,
+            permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: Requirement::NONE,
+        }
     }
 
-    // Modules and images
+    nested: Volume(VolumeRequest),
+}
 
-    MissingModules { digests: Vec<String> } => {
-        response: output::MissingModules,
-        permissions: [Verb::UploadModule.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    PutModule { digest: String, size: u64 } => {
-        response: Change,
-        permissions: [Verb::UploadModule.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    PushImage { name: String, project: Option<Label> } => {
-        items: ImageMessage,
-        permissions: [Action::PUSH_IMAGES.on(Target::Cluster)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: if project.is_some() { requirement::IMAGE_OWNERS } else { requirement::IMAGE_COMMANDS },
-    }
-    Build(build: Box<BuildRequest>) => {
-        items: BuildMessage,
-        permissions: [build_permission(build)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::BUILDS,
-    }
-    Cleanup { dry_run: bool, recent: bool } => {
-        items: NodeCleanup,
-        permissions: [Action::CLEAN_UP.on(Target::Cluster)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::IMAGE_COMMANDS,
-    }
-
-    // Status and diagnosis
-
-    Status { service: Option<ServiceName> } => {
-        response: status::Status,
-        permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    Watch { services: Vec<ServiceName>, changes: bool } => {
-        items: Progress,
-        permissions: watch_permissions(services),
-        effect: Effect::Streams,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Why { service: ServiceName } => {
-        response: Explanation,
-        permissions: [Verb::See.on(service)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    History { service: ServiceName } => {
-        response: output::History,
-        permissions: [Verb::See.on(service)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    Spec { service: ServiceName } => {
-        response: output::Spec,
-        permissions: [Action::EXPORT_SERVICES.on(service)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    RevisionSpec { service: ServiceName, revision: Revision } => {
-        response: output::Spec,
-        permissions: [Action::EXPORT_SERVICES.on(service)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::new(ClusterVersion::V3, "the configuration of an earlier revision"),
-    }
-    Metrics { subject: MetricSubject, period: MetricPeriod } => {
-        response: MetricHistory,
-        permissions: match subject {
-            MetricSubject::Service(service) => [Verb::See.on(service)],
-            MetricSubject::Cluster | MetricSubject::Node(_) => [Verb::See.on(Target::Cluster)],
-        },
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: Requirement::new(ClusterVersion::V2, "the metric history")
-            .max(Requirement::when(!period.is_hour(), ClusterVersion::V3, "a chart of more than one hour")),
-    }
-    Events(query: EventsQuery) => {
-        items: Event,
-        permissions: match &query.service {
-            Some(service) => [Verb::See.on(service)],
-            None => [Verb::See.on(Target::or_caller_scope(query.project.as_ref()))],
-        },
-        effect: Effect::Streams,
-        routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
-        version: Requirement::NONE,
-    }
-    Logs(query: LogsQuery) => {
-        items: LogLine,
-        permissions: [Verb::Logs.on(&query.service)],
-        effect: Effect::Streams,
-        routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
-        version: Requirement::NONE,
-    }
-    SearchLogs(search: Box<LogSearch>) => {
-        items: LogRecord,
-        permissions: log_permissions(&search.source),
-        effect: Effect::Streams,
-        routing: if search.selection.follow { Routing::Leader } else { Routing::LeaderOrStale },
-        version: Requirement::new(ClusterVersion::V3, "this log search"),
-    }
-    Doctor => {
-        response: Vec<Finding>,
-        permissions: [Verb::Diagnose.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Local,
-        version: Requirement::NONE,
-    }
-    Ask(question: Box<client::Ask>) => {
-        response: AskResponse,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    Generate(generate: client::Generate) => {
-        response: Generated,
-        permissions: [Verb::Plan.on(&generate.project)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    // The permissions of the enclosed read are checked when it is dispatched.
-    Stale(read: Box<Request>) => {
-        response: Staleness,
-        permissions: [],
-        effect: Effect::Reads,
-        routing: Routing::Local,
-        version: Requirement::new(ClusterVersion::V2, "a stale read"),
-    }
-
-    // Services and jobs
-
-    Exec(exec: client::Exec) => {
-        items: ExecOutput,
-        permissions: [Verb::Exec.on(&exec.service)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: exec.requirement(),
-    }
-    Connect(connect: client::Connect) => {
-        items: ExecOutput,
-        permissions: [Verb::Exec.on(&connect.service)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    CopyFiles(copy: CopyRequest) => {
-        items: CopyMessage,
-        permissions: [Verb::Exec.on(&copy.service)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: COPY_FILES,
-    }
-    Scale { service: ServiceName, replicas: u32, allow_empty_volumes: bool } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Stop { service: ServiceName } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Start { service: ServiceName } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Restart { service: ServiceName } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Redeploy { service: ServiceName } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Promote { service: ServiceName } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Rollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    RollbackProject { project: Label, allow_empty_volumes: bool } => {
-        response: Deployed,
-        permissions: [Verb::Operate.on(project)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::DEPLOY_RECORDS,
-    }
-    PlanRollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
-        response: RollbackPreview,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: ROLLBACK_DRY_RUN,
-    }
-    PlanProjectRollback { project: Label, allow_empty_volumes: bool } => {
-        response: RollbackPreview,
-        permissions: [Verb::Operate.on(project)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: ROLLBACK_DRY_RUN,
-    }
-    SetMaintenance { service: ServiceName, enabled: bool } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::MAINTENANCE,
-    }
-    SwitchOver { service: ServiceName, epoch: u64 } => {
-        response: Change,
-        permissions: [Action::SWITCH_OVER.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::STANDBY,
-    }
-    ForcePromotion { service: ServiceName, epoch: u64 } => {
-        response: Change,
-        permissions: [Action::FORCE_PROMOTION.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::STANDBY,
-    }
-    Remove { service: ServiceName, volumes: bool } => {
-        response: Change,
-        permissions: [Verb::Remove.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    RunOnce { service: ServiceName, command: Vec<String>, attach: bool, input: Option<InputMode> } => {
-        response: RequestedAttempt,
-        permissions: if command.is_empty() { [Verb::Operate.on(service)] } else { [Verb::Exec.on(service)] },
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: if matches!(input, Some(InputMode::Pipe)) { requirement::ATTACH } else { Requirement::NONE },
-    }
-    Attach { service: ServiceName, attempt: u64, resume: Option<Resume> } => {
-        items: AttachOutput,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Streams,
-        routing: Routing::Leader,
-        version: requirement::ATTACH,
-    }
-    StopAttempt { service: ServiceName, attempt: u64 } => {
-        response: Change,
-        permissions: [Verb::Operate.on(service)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Attempts { service: Option<ServiceName> } => {
-        response: Vec<ServiceAttempts>,
-        permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-
-    // Secrets and tokens
-
-    SetSecrets { secrets: Vec<SetSecret> } => {
-        response: Change,
-        permissions: secrets.iter().map(|secret| secret_permission(&secret.name)),
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::all(secrets.iter().map(|secret| requirement::spec::secret_scope(&secret.name.scope()))),
-    }
-    SetBinarySecret { name: SecretName, value: OpaqueBytes } => {
-        response: Change,
-        permissions: [secret_permission(name)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::BINARY_SECRET,
-    }
-    ListSecrets { project: Option<Label> } => {
-        response: Secrets,
-        permissions: [Verb::ListSecrets.on(Target::or_caller_scope(project.as_ref()))],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    RemoveSecret { name: SecretName } => {
-        response: Change,
-        permissions: [secret_permission(name)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::spec::secret_scope(&name.scope()),
-    }
-    RotateSecrets { project: Option<Label> } => {
-        response: Change,
-        permissions: [Verb::ChangeSecrets.on(Target::or_cluster(project.as_ref()))],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    CreateToken(token: client::CreateToken) => {
-        response: CreatedToken,
-        permissions: [Verb::ChangeTokens.on(token.project.as_ref().map_or(Target::Cluster, Target::ProjectName))],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    ListTokens => {
-        response: output::Tokens,
-        permissions: [Verb::ListTokens.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    RevokeToken { id: TokenId } => {
-        response: Change,
-        permissions: [Verb::ChangeTokens.on(Target::TokenScope(id))],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Whoami => {
-        response: output::Whoami,
-        permissions: [Verb::Whoami.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Local,
-        version: Requirement::NONE,
-    }
-
-    // Nodes
-
-    Nodes => {
-        response: Vec<NodeStatus>,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    // `Join` is authenticated by a join token, which has no role and therefore no permissions.
-    Join(join: Box<client::Join>) => {
-        response: JoinResponse,
-        permissions: [],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::witness(join.witness),
-    }
-    CreateJoinToken { role: Option<NodeRole>, expires: Timestamp } => {
-        response: CreatedToken,
-        permissions: [Action::CREATE_JOIN_TOKENS.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    SetNodeAvailability { node: String, availability: Availability } => {
-        response: Change,
-        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    SetDataPlane { node: String, on: bool } => {
-        response: DataPlane,
-        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    RemoveNode { node: String } => {
-        response: Change,
-        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    PlanRebalance => {
-        response: status::rebalance::Rebalance,
-        permissions: [Verb::See.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: requirement::REBALANCE,
-    }
-    Rebalance { targets: SortedMap<ReplicaId, NodeId> } => {
-        response: Change,
-        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::REBALANCE,
-    }
-    Moves => {
-        response: Vec<MoveStatus>,
-        permissions: [Verb::See.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: requirement::REBALANCE,
-    }
-    UpdateSource => {
-        response: Option<spec::Update>,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    // The response to `UpdateRequest::Record` is a `Change` instead.
-    Update(step: UpdateRequest) => {
-        response: UpdateResponse,
-        permissions: [Action::UPDATE_ORCA.on(Target::Cluster)],
-        effect: if step.is_upload() { Effect::Runs } else { Effect::Changes },
-        routing: Routing::Leader,
-        version: Requirement::new(ClusterVersion::V2, "`orca update`"),
-    }
-
-    // Certificates, webhooks, previews and notifications
-
-    Certificates => {
-        response: output::Certificates,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    RetryCertificates { host: Option<String> } => {
-        response: Change,
-        permissions: [Action::RETRY_CERTIFICATES.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    AddWebhook(webhook: Box<NewWebhook>) => {
-        response: CreatedWebhook,
-        permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::all([
-            if webhook.previews.is_some() { requirement::PULL_REQUESTS } else { Requirement::NONE },
-            webhook.branch.requirement(),
-            webhook.filter.requirement(),
-        ]),
-    }
-    ListWebhooks => {
-        response: Vec<WebhookInfo>,
-        permissions: [Action::LIST_WEBHOOKS.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    EditWebhook { webhook: String, settings: Box<WebhookSettings> } => {
-        response: Change,
-        permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::WEBHOOK_EDIT,
-    }
-    ConfirmWebhook { webhook: String } => {
-        response: Change,
-        permissions: [Action::CONFIRM_WEBHOOKS.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::WEBHOOK_CONFIRMATION,
-    }
-    SetStatusReporting { webhook: String, reporting: StatusReporting, host: Option<String> } => {
-        response: Change,
-        permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: STATUS_REPORTING,
-    }
-    RemoveWebhook { webhook: String } => {
-        response: Change,
-        permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    TestWebhook { webhook: String, deploy: bool } => {
-        response: WebhookTested,
-        permissions: [if *deploy { Action::TRIGGER_WEBHOOKS } else { Action::LIST_WEBHOOKS }.on(Target::CallerScope)],
-        effect: if *deploy { Effect::Changes } else { Effect::Reads },
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    Previews => {
-        response: Vec<PreviewInfo>,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    PutPreview(preview: PreviewRequest) => {
-        response: Previewed,
-        permissions: [Verb::Deploy.on(&preview.params.from)],
-        effect: if preview.with_data { Effect::Runs } else { Effect::Changes },
-        routing: Routing::Leader,
-        version: requirement::preview_secrets(!preview.secrets.is_empty())
-            .max(requirement::preview_data(preview.with_data)),
-    }
-    RemovePreview { project: Label } => {
-        response: Change,
-        permissions: [Action::REMOVE_PREVIEWS.on(project)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    TestNotify => {
-        response: Vec<Finding>,
-        permissions: [Action::TEST_NOTIFICATIONS.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-
-    // Long operations
-
-    Operations => {
-        response: Vec<OperationSummary>,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: OPERATION_COMMANDS,
-    }
-    WatchOperation { id: OperationId } => {
-        items: OperationSummary,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Streams,
-        routing: Routing::Leader,
-        version: OPERATION_COMMANDS,
-    }
-    CancelOperation { id: OperationId } => {
-        response: Change,
-        permissions: [Action::CANCEL_OPERATIONS.on(Target::CallerScope)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: OPERATION_COMMANDS,
-    }
-
-    // Volumes
-
-    ListVolumes as VolumeRequest::List => {
-        response: Vec<ListedVolume>,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: requirement::VOLUME_COMMANDS,
-    }
-    RemoveVolume(deletion: Deletion) as VolumeRequest::Remove => {
-        response: Change,
-        permissions: [Action::REMOVE_VOLUMES.on(&deletion.volume.project)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COMMANDS,
-    }
-    RenameVolume { volume: VolumeName, to: Label } as VolumeRequest::Rename => {
-        response: Change,
-        permissions: [Action::RENAME_VOLUMES.on(&volume.project)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_RENAME,
-    }
-    UseVolumeCopies { volume: VolumeName, copies: Vec<CopyId> } as VolumeRequest::Use => {
-        response: Change,
-        permissions: [Action::SWITCH_VOLUMES.on(&volume.project)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COPIES,
-    }
-    PlanVolumeMove { volume: VolumeName, to: Option<String> } as VolumeRequest::PlanMove => {
-        response: MovePlan,
-        permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COMMANDS,
-    }
-    MoveVolume { volume: VolumeName, to: String } as VolumeRequest::Move => {
-        items: MoveStep,
-        permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COMMANDS,
-    }
-    FindVolumes { names: SortedSet<String> } as VolumeRequest::Find => {
-        items: FoundVolumes,
-        permissions: [Verb::Plan.on(Target::CallerScope)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COMMANDS,
-    }
-    SeedVolume(seed: Box<Seed>) as VolumeRequest::Seed => {
-        items: SeedMessage,
-        permissions: seed_permissions(seed),
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_COMMANDS,
-    }
-
-    // Backups and snapshots
-
-    Backups => {
-        response: BackupList,
-        permissions: [Verb::See.on(Target::CallerScope)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    CreateBackup { service: Option<ServiceName>, exclude: Vec<String> } => {
-        items: BackupStep,
-        permissions: [Action::CREATE_BACKUPS.on(Target::or_cluster(service.as_ref()))],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: Requirement::when(!exclude.is_empty(), ClusterVersion::V2, "`--exclude`"),
-    }
-    RestoreBackup {
-        service: ServiceName,
-        snapshot: Option<String>,
-        target: Option<RestoreTarget>,
-        at: Option<RecoveryTarget>
-    } => {
-        items: BackupStep,
-        permissions: [Action::RESTORE_BACKUPS.on(service)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: match (at, target) {
-            (Some(_), _) => Requirement::new(ClusterVersion::V3, "`--at`"),
-            (None, Some(_)) => requirement::VOLUME_COMMANDS,
-            (None, None) => Requirement::NONE,
-        },
-    }
-    RestoreVolume(restore: Box<VolumeRestore>) => {
-        items: BackupStep,
-        permissions: [
-            Action::RESTORE_BACKUPS.on(&restore.into.project),
-            Action::READ_BACKUPS.on(&restore.source.volume.project),
-        ],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_RESTORE,
-    }
-    DownloadBackup(source: Box<BackupSource>) => {
-        items: DownloadMessage,
-        permissions: [Action::READ_BACKUPS.on(&source.volume.project)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::VOLUME_RESTORE,
-    }
-    DrillBackups { service: Option<ServiceName> } => {
-        items: BackupStep,
-        permissions: [Action::DRILL_BACKUPS.on(Target::or_cluster(service.as_ref()))],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    RepairBackups => {
-        items: BackupStep,
-        permissions: [Action::REPAIR_BACKUPS.on(Target::Cluster)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: requirement::REPOSITORY_REPAIR,
-    }
-    BackupKey { set: Option<OpaqueBytes> } => {
-        response: output::BackupKey,
-        permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
-    }
-    RestoreLostVolumes { service: ServiceName } => {
-        items: BackupStep,
-        permissions: [Action::RESTORE_BACKUPS.on(service)],
-        effect: Effect::Runs,
-        routing: Routing::Leader,
-        version: Requirement::new(ClusterVersion::V3, "`--if-lost`"),
-    }
-    RecoveryFile => {
-        response: super::recovery::RecoveryFile,
-        permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
-        effect: Effect::Changes,
-        routing: Routing::Leader,
-        version: Requirement::new(ClusterVersion::V3, "a recovery file"),
-    }
-    SaveSnapshot => {
-        response: SnapshotHeader,
-        permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::LeaderOrStale,
-        version: Requirement::NONE,
-    }
-    ReadStateBackup { backup: Option<String> } => {
-        response: SnapshotHeader,
-        permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
-        effect: Effect::Reads,
-        routing: Routing::Leader,
-        version: Requirement::NONE,
+requests! {
+    /// A request about volumes. It is sent as [`Request::Volume`].
+    #[derive(Debug, Clone, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum VolumeRequest {
+        List as ListVolumes => {
+            response: Vec<ListedVolume>,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Reads,
+            routing: Routing::LeaderOrStale,
+            version: requirement::VOLUME_COMMANDS,
+        }
+        Remove(deletion: Deletion) as RemoveVolume => {
+            response: Change,
+            permissions: [Action::REMOVE_VOLUMES.on(&deletion.volume.project)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COMMANDS,
+        }
+        Rename { volume: VolumeName, to: Label } as RenameVolume => {
+            response: Change,
+            permissions: [Action::RENAME_VOLUMES.on(&volume.project)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_RENAME,
+        }
+        /// Makes a copy of `volume` current, with any copies of the project's other volumes.
+        Use { volume: VolumeName, copies: Vec<CopyId> } as UseVolumeCopies => {
+            response: Change,
+            permissions: [Action::SWITCH_VOLUMES.on(&volume.project)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COPIES,
+        }
+        /// Without a node, the server chooses one.
+        PlanMove { volume: VolumeName, to: Option<String> } as PlanVolumeMove => {
+            response: MovePlan,
+            permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COMMANDS,
+        }
+        /// The response is a stream of [`MoveStep`]s. Closing the stream cancels the move unless its services are
+        /// already stopped.
+        Move { volume: VolumeName, to: String } as MoveVolume => {
+            items: MoveStep,
+            permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COMMANDS,
+        }
+        /// Looks for Docker volumes with these names. The response is a stream of [`FoundVolumes`], one for each node.
+        Find { names: SortedSet<String> } as FindVolumes => {
+            items: FoundVolumes,
+            permissions: [Verb::Plan.on(Target::CallerScope)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COMMANDS,
+        }
+        /// The response is a stream of [`SeedMessage`]s.
+        Seed(seed: Box<Seed>) as SeedVolume => {
+            items: SeedMessage,
+            permissions: seed_permissions(seed),
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: requirement::VOLUME_COMMANDS,
+        }
     }
 }
 
@@ -891,10 +1060,10 @@ impl Request {
     }
 }
 
-impl client::Deploy {
+impl parameters::Deploy {
     /// The cluster version that the services and settings need.
     pub fn requirement(&self) -> Requirement {
-        let client::Deploy {
+        let parameters::Deploy {
             project,
             only: _,
             prune: _,
@@ -916,7 +1085,7 @@ impl client::Deploy {
     }
 }
 
-impl client::Exec {
+impl parameters::Exec {
     /// An older server or agent would drop these fields, and run the command without them.
     pub fn requirement(&self) -> Requirement {
         Requirement::all([
@@ -990,7 +1159,7 @@ mod tests {
     fn an_exec_as_another_user_is_not_sent_to_an_older_server() {
         let service = "shop/db".parse().unwrap();
         let command = vec!["id".to_owned()];
-        let plain = client::Exec {
+        let plain = parameters::Exec {
             service,
             replica: None,
             command,
@@ -999,7 +1168,7 @@ mod tests {
             user: None,
             environment: Default::default(),
         };
-        let as_user = client::Exec { user: Some("postgres".to_owned()), ..plain.clone() };
+        let as_user = parameters::Exec { user: Some("postgres".to_owned()), ..plain.clone() };
 
         assert!(Request::Exec(plain).requirement().check(ClusterVersion::V1).is_ok());
         assert!(Request::Exec(as_user).requirement().check(ClusterVersion::V2).is_err());

@@ -216,8 +216,8 @@ mod tests {
     use orca_model::volume::Location;
 
     use super::*;
-    use crate::message::client::tests::service;
     use crate::message::client::{Reason, Refused};
+    use crate::message::response::tests::service;
 
     fn event(kind: EventKind, at: Timestamp) -> Event {
         Event {

@@ -24,11 +24,11 @@ use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
 
 use super::backup::BackupList;
-use super::client::{
+use super::recovery::RecoveryFile;
+use super::response::{
     AskResponse, Generated, JoinResponse, JoinTokenInfo, PreviewInfo, Response, RevisionInfo, SecretInfo, Staleness,
     TokenInfo, WebhookInfo,
 };
-use super::recovery::RecoveryFile;
 use super::update::UpdateResponse;
 
 /// The content of a successful response.

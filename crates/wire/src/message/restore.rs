@@ -5,8 +5,6 @@ use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::volume::RestoreTarget;
-
 /// The files to restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackupSource {
@@ -26,6 +24,14 @@ pub struct VolumeRestore {
     pub target: Option<RestoreTarget>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<RecoveryTarget>,
+}
+
+/// The node that the user chose for restoring a backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    pub node: String,
+    /// Restores there even if the volumes are on another node that is still a member.
+    pub force: bool,
 }
 
 /// The moment up to which a restore replays the archived WAL of a PostgreSQL database.

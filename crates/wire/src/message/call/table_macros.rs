@@ -1,69 +1,118 @@
 //! The macros that expand the table of requests in the parent module.
 
-/// Defines a struct for each entry, and the methods of `Request` that look up the entry's properties. The expressions
-/// of an entry can use the request's fields by reference.
+/// Defines an enum with a variant for each entry, a typed request for each entry, and the methods that look up an
+/// entry's properties. The attributes of an entry and of its fields apply only to the variant.
+///
+/// `nested` adds a variant that contains the enum of another invocation. The methods delegate to that enum.
 macro_rules! requests {
-    ($(
-        $name:ident $(($payload:ident: $payload_type:ty))? $({ $($field:ident: $field_type:ty),* })?
-        $(as VolumeRequest::$volume_variant:ident)? => {
-            $(response: $output:ty,)?
-            $(items: $item:ty,)?
-            permissions: $permissions:expr,
-            effect: $effect:expr,
-            routing: $routing:expr,
-            version: $version:expr,
-        }
-    )*) => {
-        $(
-            request_struct!($name $(($payload_type))? $({ $($field: $field_type),* })?);
+    (
+        $(#[$enum_attribute:meta])*
+        pub enum $enum_name:ident {$(
+            $(#[$variant_attribute:meta])*
+            $variant:ident
+            $(($payload:ident: $payload_type:ty))?
+            $({ $($(#[$field_attribute:meta])* $field:ident: $field_type:ty),* $(,)? })?
+            $(as $alias:ident)? => {
+                $(response: $output:ty,)?
+                $(items: $item:ty,)?
+                permissions: $permissions:expr,
+                effect: $effect:expr,
+                routing: $routing:expr,
+                version: $version:expr,
+            }
+        )*}
 
-            impl From<$name> for Request {
-                fn from($name $(($payload))? $({ $($field),* })?: $name) -> Request {
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?)
+        $(nested: $nested_variant:ident($nested_enum:ty),)?
+    ) => {
+        $(#[$enum_attribute])*
+        pub enum $enum_name {
+            $(
+                $(#[$variant_attribute])*
+                $variant $(($payload_type))? $({ $($(#[$field_attribute])* $field: $field_type),* })?,
+            )*
+            $($nested_variant($nested_enum),)?
+        }
+
+        $(
+            impl From<$nested_enum> for $enum_name {
+                fn from(request: $nested_enum) -> Self {
+                    Self::$nested_variant(request)
                 }
             }
+        )?
 
-            $(impl Call for $name { type Output = $output; })?
-            $(impl StreamingCall for $name { type Item = $item; })?
+        $(
+            typed_request! {
+                $enum_name::$variant $(as $alias)?,
+                fields: [$(($payload: $payload_type))? $({ $($field: $field_type),* })?],
+                $(impl Call { type Output = $output; })?
+                $(impl StreamingCall { type Item = $item; })?
+            }
         )*
 
-        #[expect(unused_variables, reason = "each pattern binds all fields, so that a new field does not compile")]
-        impl Request {
-            /// The name of the request's entry in the table. It is safe to log, unlike the request's content.
+        #[expect(unused_variables, reason = "each pattern binds all fields, because any property may use them")]
+        impl $enum_name {
+            /// The name of the typed request. It is safe to log, unlike the request's content.
             pub fn kind(&self) -> &'static str {
-                match self {$(
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?) => stringify!($name),
-                )*}
+                match self {
+                    $(Self::$variant $(($payload))? $({ $($field),* })? => request_kind!($variant $(as $alias)?),)*
+                    $(Self::$nested_variant(request) => request.kind(),)?
+                }
             }
 
             /// The permissions that the request needs regardless of the cluster's state.
             pub fn permissions(&self) -> Vec<Permission<'_>> {
-                match self {$(
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?) => {
-                        Vec::from_iter($permissions)
-                    }
-                )*}
+                match self {
+                    $(Self::$variant $(($payload))? $({ $($field),* })? => Vec::from_iter($permissions),)*
+                    $(Self::$nested_variant(request) => request.permissions(),)?
+                }
             }
 
             /// The cluster version that a server must support to understand this request.
             pub fn requirement(&self) -> Requirement {
-                match self {$(
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?) => $version,
-                )*}
+                match self {
+                    $(Self::$variant $(($payload))? $({ $($field),* })? => $version,)*
+                    $(Self::$nested_variant(request) => request.requirement(),)?
+                }
             }
 
             fn effect(&self) -> Effect {
-                match self {$(
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?) => $effect,
-                )*}
+                match self {
+                    $(Self::$variant $(($payload))? $({ $($field),* })? => $effect,)*
+                    $(Self::$nested_variant(request) => request.effect(),)?
+                }
             }
 
             fn routing(&self) -> Routing {
-                match self {$(
-                    request_variant!($name $($volume_variant)?; $(($payload))? $({ $($field),* })?) => $routing,
-                )*}
+                match self {
+                    $(Self::$variant $(($payload))? $({ $($field),* })? => $routing,)*
+                    $(Self::$nested_variant(request) => request.routing(),)?
+                }
             }
         }
+    };
+}
+
+/// Defines the typed request of one entry, its conversion to `Request`, and the type of its response.
+macro_rules! typed_request {
+    // Without an alias, the struct has the name of the variant.
+    ($enum_name:ident::$variant:ident, $($rest:tt)*) => {
+        typed_request! { $enum_name::$variant as $variant, $($rest)* }
+    };
+    (
+        $enum_name:ident::$variant:ident as $name:ident,
+        fields: [$(($payload:ident: $payload_type:ty))? $({ $($field:ident: $field_type:ty),* })?],
+        impl $call_trait:ident { $response_type:item }
+    ) => {
+        request_struct!($name $(($payload_type))? $({ $($field: $field_type),* })?);
+
+        impl From<$name> for Request {
+            fn from($name $(($payload))? $({ $($field),* })?: $name) -> Request {
+                Request::from($enum_name::$variant $(($payload))? $({ $($field),* })?)
+            }
+        }
+
+        impl $call_trait for $name { $response_type }
     };
 }
 
@@ -83,10 +132,14 @@ macro_rules! request_struct {
     };
 }
 
-/// The variant of `Request` for an entry, as an expression or as a pattern.
-macro_rules! request_variant {
-    ($name:ident; $($fields:tt)?) => { Request::$name $($fields)? };
-    ($name:ident $volume_variant:ident; $($fields:tt)?) => { Request::Volume(VolumeRequest::$volume_variant $($fields)?) };
+/// The name of an entry's typed request, as a string.
+macro_rules! request_kind {
+    ($variant:ident) => {
+        stringify!($variant)
+    };
+    ($variant:ident as $alias:ident) => {
+        stringify!($alias)
+    };
 }
 
-pub(super) use {request_struct, request_variant, requests};
+pub(super) use {request_kind, request_struct, requests, typed_request};
