@@ -1,8 +1,9 @@
 //! Applies the entries of the Raft log to the [`State`]. [`orca_model::command`] defines the commands, and each
 //! submodule implements those for one kind of object.
 //!
-//! [`Apply`] reads no clock, is atomic, and gives the same result on every server. An invalid command changes nothing
-//! and results in [`CommandResult::Refused`].
+//! Every server applies the same log to its own copy of the state, and the copies must stay equal. [`Apply`] therefore
+//! depends only on the state and the entry: even the current time comes from the entry. It is also atomic: an invalid
+//! command changes nothing and results in [`CommandResult::Refused`].
 
 pub mod adopt;
 mod backup;
@@ -48,7 +49,9 @@ use crate::notify;
 /// The application of one command to the state. Collects the resulting events.
 pub(crate) struct StateChange<'a> {
     pub state: &'a mut State,
+    /// The index of the entry in the log.
     pub index: u64,
+    /// The time of the entry. See [`StateChange::wall_time`] for the time that users see.
     pub at: Timestamp,
     pub actor: Actor,
     pub source: Option<String>,
@@ -69,11 +72,14 @@ impl Apply for State {
 
         match change.execute(command) {
             Ok(Some(detail)) => {
+                // Many commands can affect standbys, overlay addresses and volumes, so these are updated here after
+                // every change instead of by each command.
                 change.retire_obsolete_standbys();
                 let now = change.wall_time();
                 self.allocate_overlay();
                 volume::protect_mounted_seeds(self);
                 volume::record_epochs(self, now);
+
                 self.generation.0 += 1;
                 CommandResult::Done { generation: self.generation, detail }
             }
@@ -144,13 +150,16 @@ impl StateChange<'_> {
         if self.state.cluster.is_some() {
             return Err(Refusal::AlreadyBootstrapped);
         }
+
         let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = config;
         self.state.version = version;
         self.emit(EventKind::ClusterBootstrapped, None, format!("cluster {name} bootstrapped"));
         self.state.cluster = Some(Cluster { id, name, created_at: self.wall_time(), ca_certificate, ca_key, root });
+
         // The data key starts with one use, because it seals the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
         self.state.tokens.insert(token.0, token.1);
+
         self.admit(node)
     }
 
@@ -158,26 +167,32 @@ impl StateChange<'_> {
         if self.state.settings == settings {
             return Ok(None);
         }
+
         let differences = change::settings(&self.state.settings, &settings);
         let before = std::mem::replace(&mut self.state.settings, settings);
+
         self.retry_certificates_after_settings_change(&before);
         self.reschedule_backups(&before);
         self.forget_repositories(&before);
         notify::sync_cursors(&mut self.state.notified, &self.state.settings, self.index);
+
         self.emit(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
         Ok(Some(CommandDetail::None))
     }
 
+    /// Records how far each receiver of notifications has been sent the events. A cursor never moves back.
     fn advance_delivery_cursors(&mut self, cursors: DeliveryCursors) -> Option<CommandDetail> {
-        let mut detail = None;
+        let mut has_advanced = false;
         for (key, index) in cursors {
             // A receiver that was removed in the meantime is not added back.
-            if let Some(cursor) = self.state.notified.get_mut(&key).filter(|cursor| **cursor < index) {
+            let Some(cursor) = self.state.notified.get_mut(&key) else { continue };
+            if *cursor < index {
                 *cursor = index;
-                detail = Some(CommandDetail::None);
+                has_advanced = true;
             }
         }
-        detail
+
+        has_advanced.then_some(CommandDetail::None)
     }
 
     /// The time shown to users. Durations are measured from [`StateChange::at`].
@@ -188,7 +203,8 @@ impl StateChange<'_> {
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
             self.emit_for_replica(kind, service.as_ref(), replica, text);
-            // This event is the only entry that `orca recover` applies to the state.
+
+            // `orca recover` applies no other entry than this announcement, so its effects are triggered here.
             if kind == EventKind::ClusterRecovered {
                 self.stop_pairs_after_recovery();
             }
@@ -223,6 +239,7 @@ impl StateChange<'_> {
             replica,
             text,
         };
+
         self.events += 1;
         event::append(&mut self.state.events, event);
     }

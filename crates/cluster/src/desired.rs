@@ -1,7 +1,8 @@
-//! Computes the desired state of a replica from the cluster state.
+//! Translates the stored revisions of a service into the specification that a node needs to run one replica.
 //!
-//! A *template* is the revision from which containers are created; later revisions that need no new containers share
-//! it.
+//! A replica combines two revisions. Its *template* is the revision from which its container is created, and provides
+//! settings such as the image and the environment. A later revision that needs no new containers, for example because
+//! it changes only a probe, shares that template, and its settings apply to the running replicas.
 
 #[cfg(test)]
 mod delta_tests;
@@ -31,6 +32,7 @@ pub(crate) fn desired_replica(
     let spec = &template.spec;
     let secret_names = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
     let secrets = secret_names.filter_map(|name| Some((name.to_owned(), resolve_secret(name)?))).collect();
+
     DesiredReplica {
         service: service.clone(),
         revision,
@@ -57,14 +59,20 @@ pub(crate) fn desired_replica(
 /// Adds the login of `[[registry]]` to a replica that may pull its image and has no credentials of its own.
 pub(crate) fn add_cluster_login(desired: &mut DesiredReplica, state: &State) {
     let Workload::Container(container) = &mut desired.workload else { return };
-    let is_local = container.content.is_some() && !container.pull;
-    if container.registry.is_none() && !is_local && container.options.pull_policy != PullPolicy::Never {
-        let login = state.registry_login(&desired.service.project, &container.image);
-        container.cluster_login = login.cloned().map(Box::new);
+
+    let has_own_login = container.registry.is_some();
+    let uses_local_image = container.content.is_some() && !container.pull;
+    let never_pulls = container.options.pull_policy == PullPolicy::Never;
+    if has_own_login || uses_local_image || never_pulls {
+        return;
     }
+
+    let login = state.registry_login(&desired.service.project, &container.image);
+    container.cluster_login = login.cloned().map(Box::new);
 }
 
-/// The desired state of an attempt, which is never probed or routed to, regardless of its service's settings.
+/// Turns the desired state of a replica into that of an attempt: one run of a job, a release command or a one-off
+/// command. An attempt is never probed or routed to. `command` replaces the service's command.
 pub(crate) fn desired_attempt(desired: DesiredReplica, command: Option<&[String]>) -> DesiredReplica {
     let mut workload = desired.workload;
     if let (Workload::Container(container), Some(command)) = (&mut workload, command) {
@@ -82,8 +90,9 @@ pub(crate) fn desired_attempt(desired: DesiredReplica, command: Option<&[String]
     }
 }
 
-/// How long a container waits for its client: long enough for a leader change. The wait counts towards a job's timeout, so
-/// it leaves half of that to a job whose client has gone.
+/// How long the start of a container waits for a client to attach to its output. The wait is long enough for a leader
+/// change. It counts towards a job's timeout, so it is limited to half of that: if the client has disconnected, the job
+/// still has time to run.
 pub(crate) fn attach_timeout(spec: &Service) -> Duration {
     const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
     spec.job.as_ref().map_or(ATTACH_TIMEOUT, |job| ATTACH_TIMEOUT.min(job.timeout / 2))
@@ -97,15 +106,21 @@ fn adapt_probe(probe: &Probe, spec: &Service) -> Probe {
     probe
 }
 
+/// The HTTP request that checks the start of a container that has routes but no readiness probe.
 fn startup_request(spec: &Service) -> Option<HttpRequest> {
     let is_needed = spec.readiness.is_none() && !spec.is_module() && spec.served_routes().next().is_some();
-    let mut request = is_needed.then(|| adapt_request(HttpRequest::default(), spec))?;
+    if !is_needed {
+        return None;
+    }
 
-    // The probed port needs no certificate for a domain that is routed to another port.
+    let mut request = adapt_request(HttpRequest::default(), spec);
+
+    // If the domain is routed to another port, the probed port may have no certificate for it, so the host is omitted.
     if spec.edge.protocol == Protocol::Https {
         let routes = &spec.edge.port_routes;
         request.host.take_if(|host| routes.iter().any(|route| route.domain.as_deref() == Some(host.as_str())));
     }
+
     Some(request)
 }
 
@@ -120,14 +135,20 @@ fn adapt_request(mut request: HttpRequest, spec: &Service) -> HttpRequest {
     request
 }
 
+/// The container or module of a revision. Fields that depend on the rest of the cluster state, such as the mounts and
+/// the GPUs, are left empty for the caller.
 pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
+    // Once the tag has been resolved to a digest, all replicas must run that image, so it is not resolved again.
+    let is_pull_requested = record.pull || spec.container.pull_policy == PullPolicy::Always;
+    let pull = is_pull_requested && record.digest.is_none();
+
     match &spec.source {
         Source::Image(image) => Workload::Container(Container {
             image: image.clone(),
             digest: record.digest.clone(),
             awaits_digest: false,
             content: record.local_image.as_ref().map(|local| local.content.clone()),
-            pull: (record.pull || spec.container.pull_policy == PullPolicy::Always) && record.digest.is_none(),
+            pull,
             image_user: None,
             registry: spec.registry.clone(),
             cluster_login: None,

@@ -1,12 +1,13 @@
 //! The leader's state machine for one term. It is created with the current state and an empty inventory when leadership
 //! is confirmed, and dropped when leadership is lost, so no data carries over between terms.
 //!
-//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`LeaderAction`]s. It sends
-//! no desired state and proposes nothing until every node has reported or timed out, because until then a healthy
-//! replica is indistinguishable from a missing one.
+//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`LeaderAction`]s:
+//! desired states for the nodes, and commands that it *proposes* for the Raft log. It produces neither until every node
+//! has reported or timed out, because until then a healthy replica is indistinguishable from a missing one.
 //!
-//! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived. It
-//! covers only the services that have [changed](crate::plan::changes) or are not [steady](crate::plan::steady).
+//! Inputs are only recorded. When the output is polled, one *decision* processes them, however many have arrived. It
+//! covers only the *active* services: those that have [changed](crate::plan::changes) or are not
+//! [steady](crate::plan::steady).
 
 mod announcement;
 mod desired_state;
@@ -47,6 +48,7 @@ const RECENT_PERIOD: Duration = Duration::from_secs(60);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// While nothing is in progress, unchanged reports trigger a decision at most this often.
 const IDLE_DECISION_INTERVAL: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub struct Leader {
     term: u64,
@@ -57,6 +59,7 @@ pub struct Leader {
     inventory: Inventory,
     /// Counts the desired states of this term.
     desired_state_count: u64,
+    /// The desired state last sent to each node. A node without an entry receives a newly built one.
     desired_states: SortedMap<NodeId, DesiredState>,
     table_cache: TableCache,
     change_tracker: ChangeTracker,
@@ -71,8 +74,9 @@ pub struct Leader {
     has_initial_reports: bool,
     /// The time of an input that may affect the next decision and has not been processed yet.
     decision_due: Option<Timestamp>,
-    /// A proposal is in flight. Its outcome must be known before the next is made.
-    proposing: bool,
+    /// The proposal in flight. Its outcome must be known before the next one is planned.
+    pending_proposal: Option<PendingProposal>,
+    /// The traffic counters of the last minute, oldest first.
     samples: VecDeque<Arc<TrafficSample>>,
     /// The oldest sample, if there is one.
     recent: Arc<dyn RecentTraffic>,
@@ -81,10 +85,20 @@ pub struct Leader {
     outages: Outages,
     spreader: Spreader,
     autoscaler: Autoscaler,
+    /// The events that have been announced for each replica, so that none is added to the history twice.
     announced: SortedMap<ReplicaId, Announced>,
-    /// The announcements of the proposal in flight, and the announced state before it.
-    announcing: Option<(Vec<Announcement>, SortedMap<ReplicaId, Announced>)>,
     actions: VecDeque<LeaderAction>,
+}
+
+/// The data that is needed to handle the outcome of a proposal.
+#[derive(Debug)]
+enum PendingProposal {
+    WithoutAnnouncements,
+    /// If the proposal is refused or lost, `announced_before` is restored, so that the announcements are repeated.
+    WithAnnouncements {
+        announcements: Vec<Announcement>,
+        announced_before: SortedMap<ReplicaId, Announced>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -112,7 +126,7 @@ impl Leader {
             secrets_sent: SortedMap::new(),
             has_initial_reports: false,
             decision_due: None,
-            proposing: false,
+            pending_proposal: None,
             samples: VecDeque::new(),
             recent: Arc::new(SortedMap::new()),
             last_decision: Timestamp::default(),
@@ -121,7 +135,6 @@ impl Leader {
             spreader: Spreader::default(),
             autoscaler: Autoscaler::default(),
             announced: SortedMap::new(),
-            announcing: None,
             actions: VecDeque::new(),
         }
     }
@@ -148,12 +161,19 @@ impl Leader {
 
     pub fn handle_state(&mut self, state: Arc<State>, now: Timestamp) {
         // A known state is delivered again when the proposal that produced it completes.
-        if !Arc::ptr_eq(&state, &self.state) {
-            let joined = state.nodes.keys().filter(|node| !self.state.nodes.contains_key(node));
-            joined.for_each(|node| self.inventory.record_contact(*node, now));
-            self.state = state;
-            self.decision_due = Some(now);
+        if Arc::ptr_eq(&state, &self.state) {
+            return;
         }
+
+        // A node that has just joined has sent no heartbeat yet, so its timeout starts now.
+        for node in state.nodes.keys() {
+            if !self.state.nodes.contains_key(node) {
+                self.inventory.record_contact(*node, now);
+            }
+        }
+
+        self.state = state;
+        self.decision_due = Some(now);
     }
 
     /// Records contact with a node's agent, which either follows this server or sent a heartbeat. A new leader receives
@@ -162,6 +182,7 @@ impl Leader {
         if !self.state.nodes.contains_key(&node) {
             return;
         }
+
         if self.inventory.is_unreachable(node, at) {
             self.decision_due = self.decision_due.max(Some(at));
         }
@@ -187,31 +208,39 @@ impl Leader {
         }
 
         let node_report = self.inventory.to_leader_time(node, node_report, now);
+
+        // The first report of a node, and the first one after it was unreachable, always count as a change.
         let before = self.inventory.node_report(node).filter(|_| !self.inventory.is_unreachable(node, now));
         let has_changed = before.is_none_or(|before| node_report.differs_for_planning(before));
 
         self.inventory.record(node, node_report, now);
         self.sample(now);
+
+        // Nodes also report periodically. While the cluster is idle, most such reports need no decision.
         let is_due = self.decision_due.is_some() || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL;
         if has_changed || is_due || !self.is_idle(now) {
             self.decision_due = Some(now);
         }
     }
 
-    /// Whether no operation in progress depends on time, counters or in-flight requests. A dead node may stay
-    /// unreachable for days, and its return counts as a change.
+    /// Whether no operation in progress depends on time, counters or in-flight requests.
     fn is_idle(&self, now: Timestamp) -> bool {
-        let is_up_to_date = |node| self.desired_states.contains_key(node) && !self.inventory.is_unreachable(*node, now);
-        !self.proposing
-            && self.waiting.is_empty()
-            && self.state.nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
-            && self.active_services(&self.state).into_iter().all(|(name, deployed)| {
-                let mut placements = self.state.placements_of(name);
-                let is_serving = placements
-                    .all(|(_, placement)| matches!(placement.state, PlacementState::Serve | PlacementState::Standby));
-                let is_complete = deployed.receipts.back().is_none_or(|receipt| receipt.after.is_some());
-                is_serving && is_complete && deployed.rollout.is_none() && deployed.removal.is_none()
-            })
+        if self.pending_proposal.is_some() || !self.waiting.is_empty() {
+            return false;
+        }
+
+        for (id, node) in &self.state.nodes {
+            // A dead node may stay unreachable for days, and its return counts as a change.
+            if node.dead {
+                continue;
+            }
+            if !self.desired_states.contains_key(id) || self.inventory.is_unreachable(*id, now) {
+                return false;
+            }
+        }
+
+        let active = self.active_services(&self.state);
+        active.into_iter().all(|(name, deployed)| is_service_idle(&self.state, name, deployed))
     }
 
     /// Handles a new connection from a node, which may have missed earlier messages.
@@ -223,14 +252,17 @@ impl Leader {
     /// The last proposal was applied, refused or lost. If it was applied, the resulting state has already been passed
     /// in.
     pub fn handle_proposed(&mut self, now: Timestamp) {
-        self.proposing = false;
-        // Announcements of a refused or lost proposal must be repeated.
-        if let Some((announcements, before)) = self.announcing.take()
-            && !announcements.iter().all(|announcement| self.is_in_history(announcement))
+        if let Some(PendingProposal::WithAnnouncements { announcements, announced_before }) =
+            self.pending_proposal.take()
         {
-            self.announced = before;
-            self.announced.retain(|replica, _| self.state.placements.contains_key(replica));
+            // If the history lacks the announcements, the proposal was refused or lost, and they must be repeated.
+            let was_applied = announcements.iter().all(|announcement| self.is_in_history(announcement));
+            if !was_applied {
+                self.announced = announced_before;
+                self.announced.retain(|replica, _| self.state.placements.contains_key(replica));
+            }
         }
+
         self.decision_due = Some(now);
     }
 
@@ -250,7 +282,8 @@ impl Leader {
     pub fn poll_timeout(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
         let view = self.view(now);
         let live_nodes = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
-        [
+
+        let deadlines = [
             self.decision_due.map(|at| (at, "a decision is pending")),
             self.inventory.deadline(live_nodes, now).map(|at| (at, "a node's heartbeat times out")),
             plan::deadline(view, &self.active_services(&self.state)),
@@ -260,10 +293,8 @@ impl Leader {
             self.outages.deadline(now),
             self.spreader.deadline(now),
             self.autoscaler.deadline(now),
-        ]
-        .into_iter()
-        .flatten()
-        .min_by_key(|(at, _)| *at)
+        ];
+        deadlines.into_iter().flatten().min_by_key(|(at, _)| *at)
     }
 
     pub fn state(&self) -> &Arc<State> {
@@ -306,6 +337,8 @@ impl Leader {
     /// Updates the tables and the desired states, and activates the services whose inputs have changed.
     fn apply_changes(&mut self, now: Timestamp) {
         let state = Arc::clone(&self.state);
+
+        // `self.view` would borrow the whole leader, including the two fields that are updated here.
         let recent_traffic = &*self.recent;
         let view = View { state: &state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic, now };
         let changes = self.change_tracker.advance(&state, view);
@@ -318,6 +351,7 @@ impl Leader {
                 self.active.remove(name);
             }
         }
+
         for replica in changes.placements.iter().filter(|replica| !state.placements.contains_key(replica)) {
             self.announced.remove(replica);
         }
@@ -327,6 +361,7 @@ impl Leader {
             self.assert_matches_full_tables(now);
         }
         let expected = self.compares_with_full_plan.then(|| self.full_desired_states(now));
+
         self.send_desired_states(&changes, &active, now);
         self.note_drains(&active, now);
 
@@ -335,6 +370,7 @@ impl Leader {
         }
     }
 
+    /// Sends the desired states that have changed, and makes at most one proposal.
     fn decide(&mut self, now: Timestamp) {
         if !self.has_initial_reports(now) {
             return;
@@ -342,24 +378,29 @@ impl Leader {
 
         self.last_decision = now;
         self.apply_changes(now);
-        if self.proposing {
-            // Do not plan the next proposal until the outcome of this one is known.
+
+        // The proposal in flight may change the state, which would make a new plan stale.
+        if self.pending_proposal.is_some() {
             return;
         }
 
         if let Some(to) = version::next(self.view(now)) {
-            self.proposing = true;
-            self.actions.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
+            let command = Command::RaiseVersion { parent: self.state.generation, to };
+            self.propose(command, PendingProposal::WithoutAnnouncements);
             return;
         }
 
+        // New replica counts are proposed separately, so that the next plan can use them.
         if let Some(command) = self.autoscale(now) {
-            // The next plan uses the new counts.
-            self.proposing = true;
-            self.actions.push_back(LeaderAction::Propose(command));
+            self.propose(command, PendingProposal::WithoutAnnouncements);
             return;
         }
 
+        self.propose_plan(now);
+    }
+
+    /// Plans the active services, and proposes the resulting steps and announcements, if there are any.
+    fn propose_plan(&mut self, now: Timestamp) {
         let state = Arc::clone(&self.state);
         let active = self.active_services(&state);
         let tables = self.table_cache.tables();
@@ -368,34 +409,41 @@ impl Leader {
             self.waiting = planned.waiting;
         }
 
+        // Outage and spread steps come first, because the plan may delete a service that they refer to. The view
+        // borrows the whole leader, so each of the two planners is moved out while it runs.
         let mut outages = std::mem::take(&mut self.outages);
-        // Outage and spread steps come first, because the plan may delete a service that they refer to.
         let mut steps = outages.next(self.view(now), &active);
         self.outages = outages;
 
         let mut spreader = std::mem::take(&mut self.spreader);
         steps.extend(spreader.next(self.view(now), &planned.steps));
         self.spreader = spreader;
+
         steps.extend(planned.steps);
 
-        let before = self.announced.clone();
+        let announced_before = self.announced.clone();
         let announcements = self.announcements(&active, now);
-        if announcements.is_empty() {
+        let pending = if announcements.is_empty() {
             self.deactivate_steady(&planned.converged, now);
+            PendingProposal::WithoutAnnouncements
         } else {
             // The services stay active, because the announcements are repeated if the proposal is lost.
-            self.announcing = Some((announcements.clone(), before));
-        }
-
-        let command = match (steps.is_empty(), announcements.is_empty()) {
-            (true, true) => return,
-            (true, false) => Command::Announce(announcements),
-            (false, _) => Command::ApplyPlan { parent: planned.parent, steps, announcements },
+            PendingProposal::WithAnnouncements { announcements: announcements.clone(), announced_before }
         };
-        self.proposing = true;
+
+        if !steps.is_empty() {
+            self.propose(Command::ApplyPlan { parent: planned.parent, steps, announcements }, pending);
+        } else if !announcements.is_empty() {
+            self.propose(Command::Announce(announcements), pending);
+        }
+    }
+
+    fn propose(&mut self, command: Command, pending: PendingProposal) {
+        self.pending_proposal = Some(pending);
         self.actions.push_back(LeaderAction::Propose(command));
     }
 
+    /// Excludes the services that need no more planning from later decisions, until one of their inputs changes.
     fn deactivate_steady(&mut self, converged: &[ServiceName], now: Timestamp) {
         for name in converged {
             let deployed = &self.state.services[name];
@@ -410,13 +458,14 @@ impl Leader {
         let mut autoscaler = std::mem::take(&mut self.autoscaler);
         let decision = autoscaler.next(self.view(now));
         self.autoscaler = autoscaler;
+
         let Decision { steps, evaluations } = decision?;
         self.inventory.note_evaluations(evaluations);
-        (!steps.is_empty()).then(|| Command::ApplyPlan {
-            parent: self.state.generation,
-            steps,
-            announcements: Vec::new(),
-        })
+        if steps.is_empty() {
+            return None;
+        }
+
+        Some(Command::ApplyPlan { parent: self.state.generation, steps, announcements: Vec::new() })
     }
 
     fn has_initial_reports(&mut self, now: Timestamp) -> bool {
@@ -439,11 +488,13 @@ impl Leader {
         if is_too_early || !self.has_initial_reports(now) {
             return;
         }
+
         let at = self.view(now).counters_read_at();
         let nodes = self.inventory.reports().map(|(node, node_report)| (node, Arc::clone(node_report))).collect();
         self.samples.push_back(Arc::new(TrafficSample { at, nodes }));
-        while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD)
-        {
+
+        // The oldest sample is dropped only when the next one is old enough to cover the whole period.
+        while self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD) {
             self.samples.pop_front();
         }
         self.recent = Arc::<TrafficSample>::clone(&self.samples[0]);
@@ -456,9 +507,23 @@ impl Leader {
 
     /// A service's traffic over the last one or two sample intervals.
     fn latest_traffic(&self, name: &ServiceName, now: Timestamp) -> Counters {
-        let Some(sample) = self.samples.iter().rev().take(2).next_back() else { return Counters::default() };
+        // The newest sample may have just been taken, so the one before it is used if it exists.
+        let index = self.samples.len().saturating_sub(2);
+        let Some(sample) = self.samples.get(index) else { return Counters::default() };
         self.view(now).traffic_since_reports(name, &sample.nodes, sample.at).counters
     }
+}
+
+/// Whether a service has no rollout or removal in progress, and all its replicas are placed to serve or as standbys.
+fn is_service_idle(state: &State, name: &ServiceName, deployed: &DeployedService) -> bool {
+    // The receipt of a rollout is completed with the traffic of the seconds after its end.
+    let has_incomplete_receipt = deployed.receipts.back().is_some_and(|receipt| receipt.after.is_none());
+    if deployed.rollout.is_some() || deployed.removal.is_some() || has_incomplete_receipt {
+        return false;
+    }
+
+    let mut placements = state.placements_of(name);
+    placements.all(|(_, placement)| matches!(placement.state, PlacementState::Serve | PlacementState::Standby))
 }
 
 /// The draining replicas of these services, with the generations that started their drains.
@@ -655,7 +720,7 @@ mod tests {
         assert!(second.number > first.number && second.replicas == first.replicas);
     }
 
-    /// The secrets that the node receives when a registry's password is granted to a project after a replica was placed.
+    /// The secrets that the node receives when a project is granted a registry's password after a replica was placed.
     fn secrets_after_grant(service_keys: &str, project: &str) -> Vec<String> {
         let mut fixture = Fixture::new(&format!("[[service]]\nname = 'web'\n{service_keys}"));
         fixture.place();

@@ -57,7 +57,7 @@ pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
     pub waiting: SortedMap<ServiceName, Vec<WaitReason>>,
-    /// Services were not planned, so `waiting` has no information about them.
+    /// Volume steps must be applied first, so services were not planned and `waiting` has no information about them.
     pub is_partial: bool,
     /// The services that were planned, and have neither a step nor a reason to wait.
     pub converged: Vec<ServiceName>,
@@ -78,16 +78,19 @@ pub fn plan_active<'a>(
     default_min_healthy: Duration,
 ) -> Plan {
     let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
+
     plan.update_nodes(view);
     if !plan.steps.is_empty() {
         // The next plan handles the effect on services, once the state contains the node change.
         return plan;
     }
+
     plan.update_clock(view);
     plan.update_tunnel_keys(view);
     plan.update_node_labels(view);
     plan.steps.extend(floating_address::next(view));
-    // A promotion comes first, because it also replaces a missing volume.
+
+    // The promotion of a standby also replaces a missing volume, so standby steps take precedence over volume steps.
     let mut volume_steps = standby::next(view);
     if volume_steps.is_empty() {
         volume_steps = volume::next(view);
@@ -97,9 +100,12 @@ pub fn plan_active<'a>(
         plan.is_partial = true;
         return plan;
     }
+
     plan.update_services(view, active, tables, explain, default_min_healthy);
     plan.steps.append(&mut route::next(view, tables));
-    // Must come last, because a removed service has no rollout for a step to refer to.
+
+    // These steps may remove the services of a preview. They come last, because a removed service has no rollout for
+    // another step to refer to.
     plan.steps.append(&mut preview::next(view));
     plan
 }
@@ -115,6 +121,7 @@ fn drained_replica(step: &Step) -> Option<ReplicaId> {
 }
 
 impl Plan {
+    /// Adds the steps and the wait reasons of these services.
     pub(crate) fn update_services<'a>(
         &mut self,
         view: View<'a>,
@@ -125,28 +132,32 @@ impl Plan {
     ) {
         let mut capacity = schedule::Capacity::new(view);
         for &(name, deployed) in services {
-            let step_count = self.steps.len();
-            let mut next = rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
+            let step_count_before = self.steps.len();
+            let mut rollout_plan =
+                rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
+            let leaving: SortedSet<ReplicaId> = rollout_plan.steps.iter().filter_map(drained_replica).collect();
 
-            let leaving: SortedSet<ReplicaId> = next.steps.iter().filter_map(drained_replica).collect();
-            // Report the outcomes of a service's runs before it is deleted.
+            // The rollout's steps may delete the service, so the outcomes of its runs and jobs are recorded first.
             self.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
-            let mut attempts = job::next(view, name, deployed, &mut capacity, explain);
-            self.steps.append(&mut attempts.steps);
-            self.steps.append(&mut next.steps);
+            let mut job_plan = job::next(view, name, deployed, &mut capacity, explain);
+            self.steps.append(&mut job_plan.steps);
+            self.steps.append(&mut rollout_plan.steps);
 
-            next.waiting.append(&mut attempts.waiting);
-            if !next.waiting.is_empty() {
-                self.waiting.insert(name.clone(), next.waiting);
-            } else if self.steps.len() == step_count {
+            let mut waiting = rollout_plan.waiting;
+            waiting.append(&mut job_plan.waiting);
+            if !waiting.is_empty() {
+                self.waiting.insert(name.clone(), waiting);
+            } else if self.steps.len() == step_count_before {
                 self.converged.push(name.clone());
             }
         }
     }
 
+    /// Records the offset of the leader's wall clock when it differs noticeably from the one in the state.
     fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
-        if Duration::from_millis(clock.offset_ms().abs_diff(view.state.wall_clock_offset_ms)) >= CLOCK_STEP_MIN {
+        let difference_ms = clock.offset_ms().abs_diff(view.state.wall_clock_offset_ms);
+        if Duration::from_millis(difference_ms) >= CLOCK_STEP_MIN {
             self.steps.push(Step::RecordClock { offset_ms: clock.offset_ms(), clock_step: clock.last_step() });
         }
     }
@@ -154,27 +165,37 @@ impl Plan {
     /// Only nodes with an overlay address block need a WireGuard key, and there are none before cluster version 2.
     fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
-            let reported = view.inventory.node_report(node).and_then(|node_report| node_report.facts.network.key);
-            if let Some(key) = reported.filter(|key| view.state.overlay.keys.get(&node) != Some(key)) {
+            let Some(report) = view.inventory.node_report(node) else { continue };
+            let Some(key) = report.facts.network.key else { continue };
+
+            if view.state.overlay.keys.get(&node) != Some(&key) {
                 self.steps.push(Step::SetTunnelKey { node, key });
             }
         }
     }
 
-    /// A recovery gives new machines the labels that are in the backup of the state.
+    /// Copies the labels that nodes report into the state. They are then part of its backup, from which a recovery
+    /// gives them to the new machines.
     fn update_node_labels(&mut self, view: View<'_>) {
         if view.state.version < ClusterVersion::V3 {
             return;
         }
 
         for node in view.state.nodes.keys().copied() {
-            let Some(labels) = view.inventory.node_report(node).map(|report| &report.facts.labels) else { continue };
-            if view.state.recovery.node_labels.get(&node).map_or(!labels.is_empty(), |recorded| recorded != labels) {
+            let Some(report) = view.inventory.node_report(node) else { continue };
+            let labels = &report.facts.labels;
+
+            let has_changed = match view.state.recovery.node_labels.get(&node) {
+                Some(recorded) => recorded != labels,
+                None => !labels.is_empty(),
+            };
+            if has_changed {
                 self.steps.push(Step::RecordNodeLabels { node, labels: labels.clone() });
             }
         }
     }
 
+    /// Marks nodes as dead or alive, and removes a node that is ready to leave the cluster.
     fn update_nodes(&mut self, view: View<'_>) {
         for (id, node) in &view.state.nodes {
             let is_reachable =
@@ -188,11 +209,11 @@ impl Plan {
         }
 
         // Remove one node at a time, so that the last server stays even if its removal was requested.
-        let leaving = view
-            .state
-            .nodes
-            .keys()
-            .find(|node| view.is_removable(**node) && !floating_address::delays_removal(view, **node));
-        self.steps.extend(leaving.map(|node| Step::Remove { node: *node }));
+        for node in view.state.nodes.keys().copied() {
+            if view.is_removable(node) && !floating_address::delays_removal(view, node) {
+                self.steps.push(Step::Remove { node });
+                break;
+            }
+        }
     }
 }

@@ -1,14 +1,19 @@
-//! The state machine of a node: it derives actions from the desired state and from the reports of the runtimes. It
-//! continues with the last desired state when no server is reachable, and ignores an outdated one. Where replicas share
-//! a volume, it stops the old one before it starts the new one. It reports why each replica has not reached its desired
-//! phase.
+//! The state machine that brings the replicas of one node to the state that the leader requests. It compares the
+//! desired state with the events of the runtimes (Docker for containers, this process for WebAssembly modules), and
+//! derives actions such as pulling an image or starting a container. It also reports why each replica has not reached
+//! its desired phase.
 //!
-//! Like the other state machines, it performs no I/O: `handle_*` methods supply inputs, [`Reconciler::poll_action`]
-//! returns actions, and [`Reconciler::poll_timeout`] returns when and why to call [`Reconciler::handle_timeout`].
+//! The node stores each desired state on disk as a *checkpoint*, and continues with it after a restart or while no
+//! server is reachable. Where replicas share a volume, it stops the old one before it starts the new one.
 //!
-//! Docker reassigns free addresses, so the node corrects the leader's routing tables with its own observations. A
-//! container that has exited or left its network is removed immediately. One with a new address returns once it has
-//! responded there.
+//! Like the other state machines, it performs no I/O. Its caller, the *driver*, supplies inputs through the `handle_*`
+//! methods and executes the actions of [`Reconciler::poll_action`]. [`Reconciler::poll_timeout`] returns when and why
+//! to call [`Reconciler::handle_timeout`].
+//!
+//! The desired state includes the routing *tables* of the node's proxy. Docker reassigns free addresses, so an outdated
+//! entry could send requests to the wrong container. The node therefore corrects the tables with its own observations:
+//! a container that has exited or left its network is removed immediately, and one with a new address returns once it
+//! has responded there.
 
 mod action;
 pub mod backoff;
@@ -33,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::desired::{DesiredPhase, DesiredState, Workload};
+use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId};
 pub use orca_model::report::replica::ProbeKind;
 use orca_model::report::replica::{Cause, Phase, PullProgress, ReplicaReport, ReplicaUsage};
@@ -58,8 +63,9 @@ use crate::inventory::REPORT_INTERVAL;
 /// How long a restarted node delays its first report while it rediscovers replicas. Reporting running replicas as
 /// unready would remove them from the routes.
 pub const DISCOVERY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long a restarting node's first tables wait for their modules when the delay is harmless, because connections are
-/// queued or a predecessor serves them. After an upgrade, each module may need recompiling, which takes about a second.
+/// How long a restarting node waits for its modules to load before it applies its first tables. After an upgrade, each
+/// module may need recompiling, which takes about a second. This limit applies only if the delay is harmless, because
+/// connections are queued or the previous Orca process serves them.
 const MODULE_WAIT_MAX: Duration = Duration::from_secs(45);
 /// See [`Reconciler::report_interval`].
 const DRAIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +91,9 @@ pub struct Reconciler {
     reconciled_at: Timestamp,
     /// The replica of each action in progress.
     pending_actions: SortedMap<ActionId, ReplicaId>,
+    /// The actions that the driver has not polled yet.
     actions: VecDeque<Action>,
+    /// The ID of the newest action.
     last_action: u64,
     /// The action that is applying tables, if one is in progress.
     apply_action: Option<ActionId>,
@@ -111,7 +119,9 @@ pub struct Reconciler {
     /// Discovery has finished or timed out. This is never reset, so that a later fetch does not suspend the node's
     /// reports again.
     has_discovered: bool,
+    /// The scheduled runs that are assigned to this node's replicas.
     runs: Runs,
+    /// The periodic scans of this node's volumes.
     scans: Scans,
     clock: WallClock,
     /// The proxy counters of the predecessor: the previous Orca process, which handed over to this one.
@@ -189,6 +199,7 @@ impl Reconciler {
         if self.has_desired_state && desired.number <= self.desired.number {
             return false;
         }
+
         self.set_desired_state(desired, now);
         self.reconcile(now);
         true
@@ -247,7 +258,7 @@ impl Reconciler {
                 self.applied_tables = (number, generation);
                 self.corrections = std::mem::take(&mut self.pending_corrections);
             } else {
-                // The failure may recur, and must not block later tables.
+                // The same tables may fail again. The retry uses the newest tables, so they do not block later ones.
                 self.apply_after = Some(now + APPLY_RETRY_DELAY);
             }
             self.changed = true;
@@ -259,10 +270,11 @@ impl Reconciler {
     /// Records the progress of pulls. It is sampled for each report but never triggers one, because it changes
     /// continuously.
     pub fn handle_pulls(&mut self, pulls: &SortedMap<ActionId, PullProgress>) {
-        for (action, pulling) in pulls {
-            let replica = self.pending_actions.get(action).and_then(|replica| self.replicas.get_mut(replica));
-            if let Some(replica) = replica {
-                replica.pulling = Some(*pulling);
+        for (action, progress) in pulls {
+            if let Some(id) = self.pending_actions.get(action)
+                && let Some(replica) = self.replicas.get_mut(id)
+            {
+                replica.pulling = Some(*progress);
             }
         }
     }
@@ -278,7 +290,9 @@ impl Reconciler {
 
     /// Records the state of a PostgreSQL server that has a role.
     pub fn handle_postgres_report(&mut self, id: ReplicaId, report: PostgresReport, now: Timestamp) {
-        let Some(before) = self.replicas.get(&id).map(|replica| replica.postgres.as_deref()) else { return };
+        // `get_mut` marks a replica as changed, so an unchanged report must be detected without it.
+        let Some(replica) = self.replicas.get(&id) else { return };
+        let before = replica.postgres.as_deref();
         if before == Some(&report) {
             return;
         }
@@ -290,8 +304,8 @@ impl Reconciler {
         self.reconcile(now);
     }
 
-    /// The scan of the node's volumes to begin now, if one is due. Drivers call this at least once per report interval, and
-    /// pass the result to [`handle_scan`](Reconciler::handle_scan).
+    /// The scan of the node's volumes to begin now, if one is due. Drivers call this at least once per report interval,
+    /// and pass the result to [`handle_scan`](Reconciler::handle_scan).
     pub fn poll_scan(&mut self, now: Timestamp) -> Option<DesiredVolumes> {
         if self.has_desired_state { self.scans.poll(now) } else { None }
     }
@@ -299,12 +313,16 @@ impl Reconciler {
     /// Handles the result of a scan, which is `None` if the scan failed.
     pub fn handle_scan(&mut self, result: Option<VolumeReport>, now: Timestamp) {
         let (has_changed, covered) = self.scans.finish(result, now);
-        // The leader waits for the scan of a replica only in these phases.
-        self.changed |= has_changed
-            || covered
-                .iter()
-                .filter_map(|id| self.replicas.get(id))
-                .any(|replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone));
+        if has_changed {
+            self.changed = true;
+            return;
+        }
+
+        // Even if the result is the same, the leader may be waiting for the confirmation that a replica was scanned. It
+        // does so only in these phases.
+        let mut scanned = covered.iter().filter_map(|id| self.replicas.get(id));
+        let is_awaited = scanned.any(|replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone));
+        self.changed |= is_awaited;
     }
 
     pub fn volumes(&self) -> VolumeReport {
@@ -332,17 +350,12 @@ impl Reconciler {
         let discovery = (!self.has_discovered).then_some((self.discovery_deadline, "the first report is due"));
         let holds_tables = self.waits_for_modules() || self.waits_for_addresses();
         let modules = holds_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
+        let node_deadlines = [self.runs.deadline(), discovery, modules, apply].into_iter().flatten();
 
-        self.replicas
-            .active()
-            .filter(|replica| !self.is_suspended(replica))
-            .filter_map(Replica::deadline)
-            .chain(self.replicas.idle_deadlines())
-            .chain(self.runs.deadline())
-            .chain(discovery)
-            .chain(modules)
-            .chain(apply)
-            .min_by_key(|(at, _)| *at)
+        let active = self.replicas.active().filter(|replica| !self.is_suspended(replica));
+        let replica_deadlines = active.filter_map(Replica::deadline).chain(self.replicas.idle_deadlines());
+
+        replica_deadlines.chain(node_deadlines).min_by_key(|(at, _)| *at)
     }
 
     /// Whether a reportable change has occurred since the last call.
@@ -366,14 +379,17 @@ impl Reconciler {
     /// The result shares the unchanged reports with the previous one, and the map if none has changed.
     pub fn report(&mut self) -> (ReplicaReports, (DesiredStateVersion, Generation)) {
         let mut stale = self.replicas.take_unreported();
-        // A run is removed only with a change of its replica.
+        // A run can progress without a change of its replica, so replicas with runs are always checked. The removal of
+        // a run does change its replica.
         stale.extend(self.runs.replicas());
 
         for id in stale {
             let report = self.replicas.get(&id).map(|replica| self.replica_report(replica));
-            if report.as_ref() == self.reports.get(&id).map(|previous| &**previous) {
+            let previous = self.reports.get(&id).map(|previous| &**previous);
+            if report.as_ref() == previous {
                 continue;
             }
+
             match report {
                 Some(report) => self.reports.insert(id, Arc::new(report)),
                 None => self.reports.remove(&id),
@@ -440,6 +456,7 @@ impl Reconciler {
             let is_busy = matches!(replica.stage, Stage::Busy(..));
             let action_count = self.pending_actions.values().filter(|owner| *owner == id).count();
             assert!(!is_busy || action_count > 0, "{id} is busy with nothing");
+
             for (other_id, other) in self.replicas.range((Bound::Excluded(id), Bound::Unbounded)) {
                 let shares_volume = replica.contended_volume(other).is_some();
                 assert!(
@@ -456,46 +473,62 @@ impl Reconciler {
     }
 
     fn set_desired_state(&mut self, desired: DesiredState, now: Timestamp) {
-        let is_first = !self.has_desired_state;
+        // These steps compare `desired` with `self.desired`, so that is replaced last.
+        self.update_desired_replicas(&desired, now);
+        self.retire_undesired_replicas(&desired);
+        self.runs.set_desired_state(&desired, &self.clock, now);
+        self.scans.set_desired_state(&desired.volumes);
+        self.update_backends(&desired);
+
+        self.desired = desired;
         self.has_desired_state = true;
-        // A new password of a registry affects replicas that have not changed.
+        self.changed = true;
+    }
+
+    /// Adds the new replicas of a desired state, and updates those whose settings have changed.
+    fn update_desired_replicas(&mut self, desired: &DesiredState, now: Timestamp) {
+        let awaits_discovery = !self.has_desired_state && !self.has_replica_list;
+
         let mut changed = changed_keys(&self.desired.replicas, &desired.replicas);
         if *self.secrets != desired.secrets {
             self.secrets = Arc::new(desired.secrets.clone());
+            // The secret may be a registry password, which also affects replicas whose settings have not changed.
             changed = desired.replicas.keys().collect();
         }
 
-        for (id, desired_replica) in changed.into_iter().filter_map(|id| desired.replicas.get_key_value(id)) {
-            let stage = match (&desired_replica.workload, desired_replica.phase) {
-                // A replica in the checkpoint may be running, so discover its state before acting.
-                (Workload::Container(_), _) if is_first && !self.has_replica_list => Stage::Unknown,
-                (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) => Stage::Pending,
-                // An unknown replica needs no stop. An earlier process may still have left a container, so cleanup runs
-                // anyway.
-                (Workload::Container(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Stopped,
-                (Workload::Module(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Gone,
-            };
+        for id in changed {
+            let Some(desired_replica) = desired.replicas.get(id) else { continue };
+
+            let stage = initial_stage(desired_replica, awaits_discovery);
             if matches!(stage, Stage::Unknown) {
                 self.scans.invalidate(*id);
             }
             let replica = self.replicas.get_or_insert_with(*id, || {
                 Replica::new(*id, desired_replica.service.clone(), desired_replica.revision, stage, now)
             });
+
+            // A pull that the registry has denied may succeed with other credentials.
             let login = desired_replica.cluster_login();
+            let has_new_login = replica.desired.as_ref().is_some_and(|previous| previous.cluster_login() != login);
             let password = login.and_then(RegistryLogin::secret);
-            if replica.desired.as_ref().is_some_and(|previous| previous.cluster_login() != login)
-                || password.is_some_and(|name| self.desired.secrets.get(name) != desired.secrets.get(name))
-            {
+            let has_new_password =
+                password.is_some_and(|name| self.desired.secrets.get(name) != desired.secrets.get(name));
+            if has_new_login || has_new_password {
                 replica.retry_fetch(now);
             }
+
             if replica.desired.as_ref() != Some(desired_replica) {
                 replica.desired = Some(Arc::clone(desired_replica));
                 replica.update_probes(now);
             }
         }
+    }
 
+    /// Marks the replicas that a desired state does not list for removal, and forgets those that are already gone.
+    fn retire_undesired_replicas(&mut self, desired: &DesiredState) {
         let undesired: Vec<ReplicaId> =
             self.replicas.keys().filter(|id| !desired.replicas.contains_key(*id)).copied().collect();
+
         for id in undesired {
             let Some(replica) = self.replicas.get_mut(&id) else { continue };
             replica.retire();
@@ -503,29 +536,30 @@ impl Reconciler {
                 self.replicas.remove(id);
             }
         }
+    }
 
-        self.runs.set_desired_state(&desired, &self.clock, now);
-        self.scans.set_desired_state(&desired.volumes);
-        let backends = desired.tables.services.values().flat_map(|upstream| upstream.replicas());
-        let addresses = backends.filter_map(|backend| Some((backend.replica, backend.location.address()?)));
+    /// Records which replicas the tables of a desired state route to, and the addresses that they list for local ones.
+    fn update_backends(&mut self, desired: &DesiredState) {
+        let all_backends = desired.tables.services.values().flat_map(|upstream| upstream.replicas());
+        let addresses = all_backends.filter_map(|backend| Some((backend.replica, backend.location.address()?)));
         self.table_addresses = addresses.filter(|(id, _)| desired.replicas.contains_key(id)).collect();
 
-        let backends = desired.tables.services.values().flat_map(|upstream| &upstream.backends);
-        let serving: SortedSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
+        let ready_backends = desired.tables.services.values().flat_map(|upstream| &upstream.backends);
+        let serving: SortedSet<ReplicaId> = ready_backends.map(|backend| backend.replica).collect();
+
+        // A replica that leaves the tables starts to drain, so it is no longer idle.
         for id in self.serving.difference(&serving) {
             self.replicas.activate(*id);
         }
         self.serving = serving;
-
-        self.desired = desired;
-        self.changed = true;
     }
 
     /// Handles a runtime's complete list of replicas. Unlisted replicas do not exist in that runtime.
     fn handle_replica_list(&mut self, discovered: Vec<DiscoveredReplica>, now: Timestamp) {
         self.has_replica_list = true;
-        let mut missing: SortedSet<ReplicaId> =
-            self.replicas.iter().filter(|(_, replica)| replica.is_container()).map(|(id, _)| *id).collect();
+
+        let containers = self.replicas.iter().filter(|(_, replica)| replica.is_container());
+        let mut missing: SortedSet<ReplicaId> = containers.map(|(id, _)| *id).collect();
 
         for replica in discovered {
             missing.remove(&replica.replica);
@@ -548,16 +582,21 @@ impl Reconciler {
         let discovered = self.with_monotonic_time(discovered, now);
         let DiscoveredReplica { replica: id, service, revision, digest, condition } = discovered;
         self.scans.invalidate(id);
+
         let replica = self.replicas.get_or_insert_with(id, || Replica::new(id, service, revision, Stage::Unknown, now));
         let is_from_checkpoint = matches!(replica.stage, Stage::Unknown);
         replica.handle_discovery(digest, condition, now);
 
+        // The previous Orca process routed requests to this replica. If it still runs at the same address, the restart
+        // of Orca should not take it out of service.
         if is_from_checkpoint
             && self.serving.contains(&id)
             && let Some(address) = self.table_addresses.get(&id)
         {
             replica.mark_routed_at(*address);
-            // Without the engine, a command probe has no result, and may take long to show that.
+
+            // The engine has not responded yet. A command probe needs the engine and may take long to fail without it,
+            // so the replica stays ready in the meantime.
             if !self.has_replica_list {
                 replica.keep_routed(now);
             }
@@ -573,16 +612,19 @@ impl Reconciler {
         }
 
         match &replica.stage {
-            Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_)
-                if matches!(replica.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce) =>
-            {
-                replica.handle_exit(exited, now);
+            Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_) => {
+                let should_be_running = matches!(replica.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce);
+                if should_be_running {
+                    replica.handle_exit(exited, now);
+                } else {
+                    replica.enter(Stage::Stopped, now);
+                }
             }
-            Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_) => replica.enter(Stage::Stopped, now),
             // The exit arrived before the result of a pending start or restart, and is handled with that result.
             Stage::Busy(_, PendingOperation::Starting | PendingOperation::Restarting) => {
                 replica.record_early_exit(exited)
             }
+            // A PostgreSQL server that is stopped for a switchover may be started again directly after the stop.
             Stage::Busy(_, PendingOperation::Stopping) if replica.may_start_after_stop() => {
                 replica.record_early_exit(exited)
             }
@@ -598,12 +640,16 @@ impl Reconciler {
         }
 
         let Some(replica) = self.replicas.get_mut(&id) else { return };
-        if matches!(result, ActionResult::Created | ActionResult::Failed(Cause::VolumeMissing { .. }))
-            && replica.is_container()
-            || matches!(result, ActionResult::Started { .. }) && replica.has_merges()
-        {
+
+        // These results may change what a scan of the volumes finds.
+        let tried_to_mount_volumes = replica.is_container()
+            && matches!(result, ActionResult::Created | ActionResult::Failed(Cause::VolumeMissing { .. }));
+        let has_started = matches!(result, ActionResult::Started { .. });
+        let may_change_merge_conflicts = has_started && replica.has_merges();
+        let has_ended = matches!(result, ActionResult::Ended(_) | ActionResult::Removed);
+        if tried_to_mount_volumes || may_change_merge_conflicts {
             self.scans.invalidate(id);
-        } else if matches!(result, ActionResult::Started { .. } | ActionResult::Ended(_) | ActionResult::Removed) {
+        } else if has_started || has_ended {
             self.scans.invalidate_unrecorded(id);
         }
 
@@ -633,26 +679,44 @@ impl Reconciler {
 
         self.apply_tables(now);
         self.reconciled_at = now;
+
         self.replicas.activate_due(now);
-        let ids: Vec<ReplicaId> = self.replicas.active().map(|replica| replica.id).collect();
-        for id in ids {
-            if self.replicas.get(&id).is_some_and(|replica| self.is_suspended(replica)) {
-                self.advance_shutdown(id, now);
-                continue;
-            }
+        let active: Vec<ReplicaId> = self.replicas.active().map(|replica| replica.id).collect();
+        for id in active {
+            self.reconcile_replica(id, now);
+        }
 
-            self.changed |= self.replicas.get_mut(&id).is_some_and(|replica| replica.mark_ready_after_uptime(now));
-            while let Some(operation) = self.replicas.get(&id).and_then(|replica| replica.next_operation(now)) {
-                if !self.dispatch(id, operation, now) {
-                    break;
-                }
-            }
+        self.start_due_runs(now);
 
-            if self.replicas.get(&id).is_some_and(|replica| self.is_idle(replica, now)) {
-                self.replicas.mark_idle(id);
+        // An operation that was just started may stop a container, whose address must then leave the tables.
+        self.apply_tables(now);
+    }
+
+    /// Starts the operations that one replica needs, until it needs none or has to wait.
+    fn reconcile_replica(&mut self, id: ReplicaId, now: Timestamp) {
+        if self.replicas.get(&id).is_some_and(|replica| self.is_suspended(replica)) {
+            self.advance_shutdown(id, now);
+            return;
+        }
+
+        if let Some(replica) = self.replicas.get_mut(&id) {
+            self.changed |= replica.mark_ready_after_uptime(now);
+        }
+
+        while let Some(operation) = self.replicas.get(&id).and_then(|replica| replica.next_operation(now)) {
+            let is_dispatched = self.dispatch(id, operation, now);
+            if !is_dispatched {
+                break;
             }
         }
 
+        if self.replicas.get(&id).is_some_and(|replica| self.is_idle(replica, now)) {
+            self.replicas.mark_idle(id);
+        }
+    }
+
+    /// Starts the scheduled runs that are due on ready replicas.
+    fn start_due_runs(&mut self, now: Timestamp) {
         let is_ready = |id| self.replicas.get(&id).is_some_and(|replica| replica.phase() == Phase::Ready);
         let (due_runs, has_expired_runs) = self.runs.poll_due(now, is_ready);
         self.changed |= has_expired_runs;
@@ -662,19 +726,32 @@ impl Reconciler {
             self.runs.mark_started(id, &cron, action);
             self.changed = true;
         }
-
-        // An operation that was just started may stop a container.
-        self.apply_tables(now);
     }
 
-    /// Queues an action. The result of an action for a replica is passed to that replica.
+    /// Queues an action. If it has an `owner`, `task` receives that replica's ID, and the replica later receives the
+    /// result. Otherwise `task` receives a placeholder.
     fn queue_action(&mut self, owner: Option<ReplicaId>, task: impl FnOnce(ReplicaId) -> Task) -> ActionId {
         self.last_action += 1;
         let id = ActionId(self.last_action);
+
         if let Some(replica) = owner {
             self.pending_actions.insert(id, replica);
         }
         self.actions.push_back(Action { id, task: task(owner.unwrap_or_default()) });
         id
+    }
+}
+
+/// The stage of a replica that the reconciler learns of from a desired state. `awaits_discovery` means that the node
+/// has just started, and does not know yet which containers exist.
+fn initial_stage(desired: &DesiredReplica, awaits_discovery: bool) -> Stage {
+    match (&desired.workload, desired.phase) {
+        // The container may have kept running while Orca was down, so discover its state before acting.
+        (Workload::Container(_), _) if awaits_discovery => Stage::Unknown,
+        (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) => Stage::Pending,
+        // This process never started the replica, so it needs no stop. An earlier process may have left a container,
+        // which must still be removed.
+        (Workload::Container(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Stopped,
+        (Workload::Module(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Gone,
     }
 }

@@ -1,4 +1,6 @@
-//! Applies the leader's plans. Each step fully specifies its change, so this module makes no decisions.
+//! Applies the leader's plans to the state. Only the leader has the reports of the nodes, but every server must reach
+//! the same state. Each [`Step`] therefore fully specifies its change, such as "place a replica on this node", and this
+//! module makes no decisions. The variants of [`Step`] document the meaning of each step.
 
 use std::mem::discriminant;
 use std::time::Duration;
@@ -40,11 +42,13 @@ impl StateChange<'_> {
         if parent != self.state.generation {
             return Err(Refusal::StalePlan { planned: parent, current: self.state.generation });
         }
+
         for step in steps {
             let failed_step = cfg!(debug_assertions).then(|| step.clone());
             let result = self.apply_step(step);
             debug_assert!(result.is_some(), "this step names what its parent does not have: {failed_step:?}");
         }
+
         self.announce(announcements)
     }
 
@@ -92,7 +96,7 @@ impl StateChange<'_> {
             Step::PlaceAttempt { service, number, node } => self.place_attempt(&service, number, node),
             Step::CancelAttempt { service, number, cancelled } => self.cancel_attempt(&service, number, cancelled),
             Step::EndAttempt { service, number, result } => self.end_attempt(&service, number, result),
-            Step::RecordClock { offset_ms: ahead, clock_step: set } => self.set_clock(ahead, set),
+            Step::RecordClock { offset_ms, clock_step } => self.set_clock(offset_ms, clock_step),
             Step::AssignRoute { route, service } => self.set_route(route, service),
             Step::Delete { service } => self.delete(&service),
             Step::AnnouncePreview { project } => self.announce_preview_expiry(&project),
@@ -122,6 +126,7 @@ impl StateChange<'_> {
         if deployed.spec().writes_named_volume() {
             deployed.data_node = Some(node);
         }
+
         self.assign_volumes(service, revision, node);
         self.place_revision(service, revision, node, state);
         Some(())
@@ -137,12 +142,10 @@ impl StateChange<'_> {
     fn place_standby(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let revision = self.state.services.get(service)?.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Standby);
+
         let name = self.state.node_name(node);
-        self.emit(
-            EventKind::RolloutStep,
-            Some(service),
-            format!("{replica} ({revision}) placed on {name} as the standby"),
-        );
+        let text = format!("{replica} ({revision}) placed on {name} as the standby");
+        self.emit(EventKind::RolloutStep, Some(service), text);
         Some(())
     }
 
@@ -152,6 +155,7 @@ impl StateChange<'_> {
         self.emit(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
     }
 
+    /// Assigns GPUs to the newest replica, which the preceding step has placed.
     fn assign_gpus(&mut self, gpus: Vec<GpuId>) -> Option<()> {
         let newest = ReplicaId(self.state.replicas_created);
         self.state.placements.get_mut(&newest)?.gpus = gpus;
@@ -172,23 +176,24 @@ impl StateChange<'_> {
         placement.state = PlacementState::Serve;
         // The readiness timeout starts here.
         placement.since = self.at;
+
         let service = placement.service.clone();
         let revision = placement.revision;
         self.emit(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
         Some(())
     }
 
+    /// A node erases volumes when it removes a replica. This node has no replica of the service, so one that never runs
+    /// is placed there.
     fn erase(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.data_node = None;
         let revision = deployed.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
+
         let name = self.state.node_name(node);
-        self.emit(
-            EventKind::RolloutStep,
-            Some(service),
-            format!("{replica} is erasing the service's volumes on {name}"),
-        );
+        let text = format!("{replica} is erasing the service's volumes on {name}");
+        self.emit(EventKind::RolloutStep, Some(service), text);
         Some(())
     }
 
@@ -210,35 +215,45 @@ impl StateChange<'_> {
     pub(super) fn drain(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get(&replica)?;
         let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
-        let others = || self.state.placements_of(&placement.service).filter(|(id, _)| *id != replica);
-        // No replica serves until the successor has its GPUs, so requests are held.
-        let hands_over_last_gpus = !placement.gpus.is_empty()
-            && others().any(|(_, other)| other.shares_gpu_with(placement))
-            && others().all(|(_, other)| other.state != PlacementState::Serve);
+        let hands_over_last_gpus = self.hands_over_last_gpus(replica, placement);
+
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
 
         // The generation that this command produces. Tables built from it no longer list the replica.
         let since = Generation(self.state.generation.0 + 1);
         placement.state = PlacementState::Drain { since, at: self.at };
+
         let service = placement.service.clone();
         let revision = placement.revision;
-        let template = deployed.template();
+        let is_outdated = revision != deployed.template();
         let stops_before_replacement =
             deployed.spec().stops_before_replacement() || has_exclusive_data || hands_over_last_gpus;
-        if let Some(rollout) = deployed.rollout.as_mut().filter(|_| stops_before_replacement && revision != template) {
-            rollout.downtime_start = rollout.downtime_start.or(Some(self.at));
-        }
-        if let Some(rollout) = &mut deployed.rollout
-            && revision != template
-            && rollout.direction == Direction::Forward
-        {
-            rollout.replaced += 1;
+        if is_outdated && let Some(rollout) = &mut deployed.rollout {
+            // If the successor can start only after this replica has stopped, the service is unavailable in between.
+            if stops_before_replacement && rollout.downtime_start.is_none() {
+                rollout.downtime_start = Some(self.at);
+            }
+            if rollout.direction == Direction::Forward {
+                rollout.replaced += 1;
+            }
         }
 
         self.hold_requests_of_waiting_writers(&service);
         self.emit(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
+    }
+
+    /// Whether another replica of the service waits for the GPUs of this one, and no other replica serves. Requests are
+    /// then held until the successor has those GPUs.
+    fn hands_over_last_gpus(&self, replica: ReplicaId, placement: &Placement) -> bool {
+        if placement.gpus.is_empty() {
+            return false;
+        }
+
+        let others = || self.state.placements_of(&placement.service).filter(|(id, _)| *id != replica);
+        let has_successor = others().any(|(_, other)| other.shares_gpu_with(placement));
+        has_successor && others().all(|(_, other)| other.state != PlacementState::Serve)
     }
 
     fn stop(&mut self, replica: ReplicaId, erase: bool) -> Option<()> {
@@ -269,9 +284,13 @@ impl StateChange<'_> {
 
     fn record_baseline(&mut self, service: &ServiceName, baseline: Baseline) -> Option<()> {
         let rollout = self.rollout(service)?;
-        if rollout.baseline.replace(baseline).is_some() {
+
+        // The planner may replace the baseline with a newer reading. The start of the rollout is reported only once.
+        let previous = rollout.baseline.replace(baseline);
+        if previous.is_some() {
             return Some(());
         }
+
         let text = match rollout.from {
             Some(from) => format!("rollout from {from} to {} started", rollout.to),
             None => format!("rollout of {} started", rollout.to),
@@ -284,8 +303,10 @@ impl StateChange<'_> {
         let deployed = self.deployed(service)?;
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
             record.digest = Some(digest.to_owned());
-            // A pull resolved the tag to a registry image, which supersedes the local one.
-            if record.local_image.take_if(|local| local.content != digest).is_some() {
+
+            // If a pull resolved the tag to another image than the local one, the image of the registry is used.
+            let superseded = record.local_image.take_if(|local| local.content != digest);
+            if superseded.is_some() {
                 record.built_on.clear();
             }
         }
@@ -314,6 +335,8 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// With a `receipt`, the rollout ends as failed, for example because no earlier revision exists. Without one, a
+    /// rollback starts.
     fn abort_rollout(
         &mut self,
         service: &ServiceName,
@@ -341,10 +364,13 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Ends a rollout and stores its receipt. A successful revision becomes the *settled* one, to which a later rollout
+    /// returns if it fails.
     fn settle(&mut self, service: &ServiceName, receipt: Receipt) -> Option<()> {
         let reports_errors = self.state.version >= ClusterVersion::V3 && receipt.failed_requests() > 0;
         let deployed = self.deployed(service)?;
         deployed.rollout = None;
+
         let revision = receipt.revision;
         let target = deployed.target;
         let (kind, text) = match receipt.outcome {
@@ -353,11 +379,7 @@ impl StateChange<'_> {
                 (EventKind::RolloutDone, format!("{revision} has completed"))
             }
             // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
-            Outcome::Done
-                if deployed.desired_replicas() == 0
-                    && !deployed.target_uses_settled_template()
-                    && deployed.spec().job.is_none() =>
-            {
+            Outcome::Done if awaits_first_start(deployed) => {
                 (EventKind::RolloutDone, format!("{revision} will run at the next start"))
             }
             Outcome::Done => {
@@ -408,22 +430,29 @@ impl StateChange<'_> {
 
     fn set_schedules(&mut self, service: &ServiceName, next: SortedMap<String, Option<Timestamp>>) -> Option<()> {
         let deployed = self.deployed(service)?;
+
+        // A removed schedule gets no further runs, but its record stays until its current run has finished.
         deployed.schedules.retain(|cron, record| next.contains_key(cron) || record.run.is_some());
         for (cron, record) in &mut deployed.schedules {
             if !next.contains_key(cron) {
                 record.next = None;
             }
         }
-        for (cron, next) in next {
+
+        // An existing schedule keeps its due time.
+        for (cron, first_due) in next {
             let record = deployed.schedules.entry(cron).or_default();
-            record.next = record.next.or(next);
+            record.next = record.next.or(first_due);
         }
+
         Some(())
     }
 
-    fn set_clock(&mut self, ahead: i64, set: Option<(Timestamp, Timestamp)>) -> Option<()> {
-        self.state.wall_clock_offset_ms = ahead;
-        if let Some((from, to)) = set {
+    /// If the wall clock was set, `clock_step` has its readings before and after that.
+    fn set_clock(&mut self, offset_ms: i64, clock_step: Option<(Timestamp, Timestamp)>) -> Option<()> {
+        self.state.wall_clock_offset_ms = offset_ms;
+
+        if let Some((from, to)) = clock_step {
             let direction = if to > from { "forward" } else { "back" };
             let text = format!(
                 "the clock of this server was set {direction}, from {} to {}; deadlines are not affected",
@@ -439,6 +468,7 @@ impl StateChange<'_> {
         let record = self.schedule_record(service, cron)?;
         record.decided_until = record.decided_until.max(record.next);
         record.next = Some(next);
+
         let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.format_utc_minute());
         self.emit(EventKind::ScheduleSkipped, Some(service), text);
         Some(())
@@ -468,11 +498,9 @@ impl StateChange<'_> {
         let record = self.schedule_record(service, cron)?;
         record.next = next;
         record.requested.take_if(|requested| *requested == due);
-        self.record_run_outcome(
-            service,
-            cron,
-            LastRun { due, replica: None, end_reason: RunOutcome::Skipped { reason } },
-        )
+
+        let skipped = LastRun { due, replica: None, end_reason: RunOutcome::Skipped { reason } };
+        self.record_run_outcome(service, cron, skipped)
     }
 
     /// Records and reports the outcome of a run. A repeated outcome is reported only periodically, so that a job that
@@ -481,10 +509,10 @@ impl StateChange<'_> {
         let at = self.at;
         let record = self.schedule_record(service, cron)?;
 
-        let is_repeated = record
-            .last
-            .as_ref()
-            .is_some_and(|before| discriminant(&before.end_reason) == discriminant(&last.end_reason));
+        // Only the kind of outcome is compared: two failures with different reasons count as a repetition.
+        let previous_kind = record.last.as_ref().map(|previous| discriminant(&previous.end_reason));
+        let is_repeated = previous_kind == Some(discriminant(&last.end_reason));
+
         let LastRun { due, replica, end_reason } = &last;
         let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
         let (kind, summary) = match end_reason {
@@ -497,10 +525,12 @@ impl StateChange<'_> {
         };
         let mut text = format!("`{cron}` due at {}: {summary}", due.format_utc_minute());
         record.last = Some(last);
+
         if is_repeated && at.since(record.last_reported_at) < REPEATED_OUTCOME_INTERVAL {
             record.unreported_runs += 1;
             return Some(());
         }
+
         record.last_reported_at = at;
         match std::mem::take(&mut record.unreported_runs) {
             0 => {}
@@ -519,11 +549,8 @@ impl StateChange<'_> {
         };
 
         if let (Some(from), Some(to)) = (before, service) {
-            self.emit(
-                EventKind::RolloutStep,
-                Some(&to),
-                format!("{} now routes to this service instead of {from}", route.0),
-            );
+            let text = format!("{} now routes to this service instead of {from}", route.0);
+            self.emit(EventKind::RolloutStep, Some(&to), text);
         }
 
         Some(())
@@ -536,13 +563,16 @@ impl StateChange<'_> {
         if deployed.data_node.is_some() && !is_erased {
             self.state.projects_with_kept_volumes.insert(service.project.clone());
         }
+
         self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;
+
         self.prune_project_record(&service.project);
         let now = self.wall_time();
         self.state.record_project_removal(&service.project, now);
         self.state.routes.retain(|_, holder| holder != service);
         self.state.spread_records.remove(service);
+
         self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())
     }
@@ -580,6 +610,12 @@ impl StateChange<'_> {
     fn schedule_record(&mut self, service: &ServiceName, cron: &str) -> Option<&mut ScheduleRecord> {
         self.deployed(service)?.schedules.get_mut(cron)
     }
+}
+
+/// Whether the target revision needs new containers, but none has run because the service has no replicas. Jobs are
+/// excluded, because they never have replicas between runs.
+fn awaits_first_start(deployed: &DeployedService) -> bool {
+    deployed.desired_replicas() == 0 && !deployed.target_uses_settled_template() && deployed.spec().job.is_none()
 }
 
 fn append_receipt(deployed: &mut DeployedService, receipt: Receipt) {

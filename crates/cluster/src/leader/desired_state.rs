@@ -1,5 +1,8 @@
-//! Updates the desired state of each node, and sends it when it has changed. The last one that was sent is updated in
-//! place, so only the replicas and table entries of changed services are built and compared.
+//! Updates the desired state of each node, and sends it when it has changed.
+//!
+//! A decision usually affects few services, so rebuilding every desired state would be wasteful. The leader keeps the
+//! last one that it sent to each node and updates it in place: only the replicas and routing table entries of changed
+//! services are built and compared.
 //!
 //! A *template* is the revision from which containers are created; later revisions that need no new containers share
 //! it.
@@ -13,7 +16,7 @@ use orca_model::desired::{
     Container, DesiredPhase, DesiredReplica, DesiredState, LogDestinations, ProbeTimeoutPolicy, ShutdownStep, Workload,
     copies_on, labels_on,
 };
-use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId};
+use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId, ServiceName};
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
 use orca_model::spec::image::is_mutable_tag;
@@ -32,7 +35,8 @@ use crate::plan::changes::Changes;
 use crate::plan::rollout::shutdown;
 use crate::plan::{ServiceList, probe_timeouts, route, volume};
 
-/// The settings of replicas that depend on traffic and acknowledgements, so that every decision computes them.
+/// The settings of replicas that depend on traffic and acknowledgements. [`Changes`] does not track those inputs, so
+/// every decision computes these settings again.
 #[derive(Debug)]
 pub(super) struct Instructions {
     timeout_policies: SortedMap<ReplicaId, ProbeTimeoutPolicy>,
@@ -46,7 +50,8 @@ impl Leader {
         let instructions = self.instructions(active, self.table_cache.tables(), now);
         let stale_replicas = self.stale_replicas(changes, active, &instructions);
         let newest_drain = drains(&state, active).into_iter().map(|(_, since)| since).max();
-        // The desired state of a removed node would miss the changes from now on.
+
+        // The loop below no longer updates the desired state of a removed node, so it would become outdated.
         self.desired_states.retain(|node, _| state.nodes.contains_key(node));
 
         for &node in state.nodes.keys() {
@@ -56,31 +61,42 @@ impl Leader {
 
             let (mut desired, mut has_changed) = match self.desired_states.remove(&node) {
                 Some(mut desired) => {
-                    let has_changed = self.update_desired_state(&mut desired, node, changes, now)
-                        | self.update_replicas(&mut desired, node, &stale_replicas, &instructions);
-                    (desired, has_changed)
+                    let settings_changed = self.update_settings_and_tables(&mut desired, node, changes, now);
+                    let replicas_changed = self.update_replicas(&mut desired, node, &stale_replicas, &instructions);
+                    (desired, settings_changed || replicas_changed)
                 }
                 None => (self.full_desired_state(node, self.table_cache.tables(), &instructions, now), true),
             };
 
+            // The values of secrets are added only when the desired state is sent, so compare their versions instead.
             if has_changed || changes.affects_all {
                 let secrets = self.secret_versions(&desired);
                 has_changed |= self.secrets_sent.get(&node) != Some(&secrets);
                 self.secrets_sent.insert(node, secrets);
             }
 
-            // Even if the tables are unchanged, only an acknowledgement of its generation confirms a drain.
-            if has_changed || newest_drain > self.sent.get(&node).map(|(_, generation)| *generation) {
-                self.desired_state_count += 1;
-                desired.number = DesiredStateVersion { term: self.term, count: self.desired_state_count };
-                desired.generation = state.generation;
-                desired.tables.number = desired.number;
-                desired.tables.generation = desired.generation;
-                self.sent.insert(node, (desired.number, desired.generation));
-                self.actions.push_back(LeaderAction::SendDesiredState(node, Box::new(desired.clone())));
+            // A drain is confirmed only when the nodes acknowledge the generation that started it. A node must
+            // therefore receive that generation even if its tables are unchanged.
+            let sent_generation = self.sent.get(&node).map(|(_, generation)| *generation);
+            let has_unsent_drain = newest_drain > sent_generation;
+            if has_changed || has_unsent_drain {
+                self.send_new_version(node, &mut desired);
             }
+
             self.desired_states.insert(node, desired);
         }
+    }
+
+    /// Gives a desired state the next version number and the current generation, and queues it for its node.
+    fn send_new_version(&mut self, node: NodeId, desired: &mut DesiredState) {
+        self.desired_state_count += 1;
+        desired.number = DesiredStateVersion { term: self.term, count: self.desired_state_count };
+        desired.generation = self.state.generation;
+        desired.tables.number = desired.number;
+        desired.tables.generation = desired.generation;
+
+        self.sent.insert(node, (desired.number, desired.generation));
+        self.actions.push_back(LeaderAction::SendDesiredState(node, Box::new(desired.clone())));
     }
 
     pub(super) fn instructions(&self, services: &ServiceList<'_>, tables: &Tables, now: Timestamp) -> Instructions {
@@ -99,15 +115,20 @@ impl Leader {
         instructions: &Instructions,
     ) -> SortedMap<ReplicaId, Option<NodeId>> {
         let state = &*self.state;
-        let changed = changes.services.iter().flat_map(|name| state.placements_of(name));
-        // The volumes that a replica erases depend on the other services that mount them.
-        let erasing = active.iter().flat_map(|(name, _)| state.placements_of(name));
-        let erasing = erasing.filter(|(_, placement)| placement.state == PlacementState::Stop { erase: true });
+        let of_changed_services = changes.services.iter().flat_map(|name| state.placements_of(name));
+
+        // The volumes that a replica erases depend on the other services that mount them, so it can become stale
+        // without a change of its own service.
+        let of_active_services = active.iter().flat_map(|(name, _)| state.placements_of(name));
+        let erasing =
+            of_active_services.filter(|(_, placement)| placement.state == PlacementState::Stop { erase: true });
+        let placed = of_changed_services.chain(erasing).map(|(id, placement)| (id, Some(placement.node)));
 
         let Instructions { timeout_policies, shutdown_steps } = instructions;
-        let others = changes.placements.iter().chain(timeout_policies.keys()).chain(shutdown_steps.keys());
-        let others = others.map(|id| (*id, state.placements.get(id).map(|placement| placement.node)));
-        changed.chain(erasing).map(|(id, placement)| (id, Some(placement.node))).chain(others).collect()
+        let other_ids = changes.placements.iter().chain(timeout_policies.keys()).chain(shutdown_steps.keys());
+        let others = other_ids.map(|id| (*id, state.placements.get(id).map(|placement| placement.node)));
+
+        placed.chain(others).collect()
     }
 
     /// Builds a node's desired state without reference to an earlier one. `tables` are the [`route::tables`].
@@ -145,7 +166,7 @@ impl Leader {
     }
 
     /// Updates everything except the replicas. Returns whether it has changed.
-    fn update_desired_state(
+    fn update_settings_and_tables(
         &self,
         desired: &mut DesiredState,
         node: NodeId,
@@ -157,6 +178,8 @@ impl Leader {
         let mut updated = DesiredState::default();
         let mut has_changed = false;
 
+        // The two large maps are updated entry by entry. They are moved out here, so that the comparison below covers
+        // only the remaining fields.
         let mut replicas = take(&mut desired.replicas);
         let mut services = take(&mut desired.tables.services);
         if self.state.is_witness(node) {
@@ -172,13 +195,15 @@ impl Leader {
 
         copy_versions(desired, &mut updated);
         has_changed |= updated != *desired;
+
         updated.replicas = replicas;
         updated.tables.services = services;
         *desired = updated;
         has_changed
     }
 
-    /// Returns whether a replica has changed.
+    /// Rebuilds the stale replicas that are placed on this node, and removes the other stale ones. Returns whether a
+    /// replica has changed.
     fn update_replicas(
         &self,
         desired: &mut DesiredState,
@@ -198,11 +223,8 @@ impl Leader {
 
     /// The versions of the secrets that a desired state refers to. Resealing does not change a version.
     pub(super) fn secret_versions(&self, desired: &DesiredState) -> SortedMap<SecretName, u32> {
-        desired
-            .secret_names()
-            .into_iter()
-            .filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version)))
-            .collect()
+        let names = desired.secret_names().into_iter();
+        names.filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version))).collect()
     }
 
     /// A replica's part of its node's desired state. Apart from the instructions, it may depend only on the inputs that
@@ -237,52 +259,41 @@ impl Leader {
         };
 
         let resolve_secret = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
+
         // Includes removed schedules: a started run is tracked to completion, so that it is not repeated if the
         // schedule is added again.
         let assigned = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.run?)));
         let runs = assigned.filter(|(_, run)| run.replica == id).map(|(cron, run)| (cron.clone(), run.due)).collect();
+
         let mut desired =
             desired_replica(&placement.service, placement.revision, phase, template, newest, resolve_secret, runs);
         add_cluster_login(&mut desired, &self.state);
 
-        if let (DesiredPhase::StopAndErase, Workload::Container(container)) = (phase, &mut desired.workload) {
-            container.volumes.retain(|volume| match &volume.source {
-                // A volume with a record is deleted through its record.
-                VolumeSource::Named(name) => {
-                    !self.state.is_volume_shared(&placement.service, name)
-                        && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
-                        && self
-                            .state
-                            .volume_at(&Location::of_named_volume(&VolumeName::of(&placement.service, name)))
-                            .is_none()
-                }
-                VolumeSource::Host(_) | VolumeSource::Nfs(_) => true,
-            });
-        }
-
-        if let Workload::Container(container) = &mut desired.workload {
-            // The planner pins a digest only for the current template. Before version 2, nodes cannot copy that image.
-            container.awaits_digest = container.digest.is_none()
-                && is_mutable_tag(&container.image)
-                && (container.content.is_none() || container.pull)
-                && placement.revision == deployed.template()
-                && self.state.version >= ClusterVersion::V2;
-            image::set_image_user(container, &self.state, &placement.service);
-        }
-
+        // An attempt is one run of a job, a release command or a one-off command.
         let attempt = deployed.attempts.of(id);
         let purpose = attempt.map(|attempt| &attempt.purpose);
-        desired.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
-        desired.input = attempt.and_then(|attempt| attempt.input);
+        if let Some(attempt) = attempt {
+            desired.attach_timeout = attempt.attached.then(|| attach_timeout(&template.spec));
+            desired.input = attempt.input;
+        }
 
         if let Workload::Container(container) = &mut desired.workload {
+            // The node erases the named volumes that the replica lists, so omit those that must survive it.
+            if phase == DesiredPhase::StopAndErase {
+                container.volumes.retain(|volume| !self.is_exempt_from_erase(&placement.service, &volume.source));
+            }
+
+            container.awaits_digest = self.awaits_digest(container, deployed, placement);
+            image::set_image_user(container, &self.state, &placement.service);
+            container.gpus.clone_from(&placement.gpus);
+            container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
+
             if let Some(attempt) = attempt {
                 container.omit_volumes(&attempt.omitted_volumes);
             }
-            container.gpus.clone_from(&placement.gpus);
-            container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
+
             if attempt.is_none() {
                 container.wal = self.state.wal_archiving(&placement.service, &template.spec).map(Box::new);
                 self.set_postgres_role(container, placement, &template.spec);
@@ -298,6 +309,34 @@ impl Leader {
                 desired_attempt(desired, release.map(|release| release.command.as_slice()))
             }
         }
+    }
+
+    /// Whether this is a named volume that a replica of `service` must not erase.
+    fn is_exempt_from_erase(&self, service: &ServiceName, source: &VolumeSource) -> bool {
+        let label = match source {
+            VolumeSource::Named(label) => label,
+            VolumeSource::Host(_) | VolumeSource::Nfs(_) => return false,
+        };
+        if self.state.is_volume_shared(service, label) {
+            return true;
+        }
+
+        // A volume with a record is deleted through that record, which may have another name for the same storage.
+        let name = VolumeName::of(service, label);
+        self.state.volumes.contains_key(&name) || self.state.volume_at(&Location::of_named_volume(&name)).is_some()
+    }
+
+    /// Whether the node must not create the container until the planner has pinned the digest of its image. Two nodes
+    /// could otherwise resolve a tag such as `latest` to different images.
+    fn awaits_digest(&self, container: &Container, deployed: &DeployedService, placement: &Placement) -> bool {
+        let has_unresolved_tag = container.digest.is_none() && is_mutable_tag(&container.image);
+        let uses_local_image = container.content.is_some() && !container.pull;
+        if !has_unresolved_tag || uses_local_image {
+            return false;
+        }
+
+        // The planner pins a digest only for the current template. Before version 2, nodes cannot copy that image.
+        placement.revision == deployed.template() && self.state.version >= ClusterVersion::V2
     }
 
     /// Gives a primary or a standby its role. A replica that stops gets none, because it may be a replaced primary.
@@ -321,8 +360,10 @@ impl Leader {
 
 /// Gives `to` the versions of `from`, so that a comparison of the two covers only their content.
 pub(super) fn copy_versions(from: &DesiredState, to: &mut DesiredState) {
-    (to.number, to.generation) = (from.number, from.generation);
-    (to.tables.number, to.tables.generation) = (from.tables.number, from.tables.generation);
+    to.number = from.number;
+    to.generation = from.generation;
+    to.tables.number = from.tables.number;
+    to.tables.generation = from.tables.generation;
 }
 
 /// Sets or removes an entry, and returns whether it has changed. An equal value keeps its pointer.

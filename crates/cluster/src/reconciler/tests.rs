@@ -1,3 +1,5 @@
+//! Tests the reconciler through its inputs and actions. Each test acts as the driver, and supplies the results.
+
 use orca_model::desired::{Container, DesiredReplica, RUN_START_DELAY_MAX};
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::report::replica::ProbeFailure;
@@ -7,12 +9,14 @@ use orca_model::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
 use super::run::tests::module_replica;
 use super::*;
 
+/// An empty desired state with this version number.
 fn desired(count: u64) -> DesiredState {
     let number = DesiredStateVersion { term: 1, count };
     let tables = Tables { number, ..Tables::default() };
     DesiredState { number, generation: Generation(count), tables, ..DesiredState::default() }
 }
 
+/// A container replica that writes to the volume `data`.
 pub(super) fn container() -> DesiredReplica {
     let volume = Volume {
         path: "/data".to_owned(),
@@ -56,6 +60,7 @@ fn unreadable() -> Condition {
     Condition::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() }
 }
 
+/// The ID of the next action and the version of the tables that it applies. Panics if it is another kind of action.
 fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)> {
     let Action { id, task } = node.poll_action()?;
     let Task::Apply { tables, .. } = task else { panic!("{task:?}") };
@@ -162,9 +167,8 @@ fn a_denied_pull_is_retried_immediately_when_its_login_changes() {
     node.handle_runtime_event(RuntimeEvent::ReplicaList(Vec::new()), now);
 
     let granted = Some(Box::new(RegistryLogin::DockerLogin));
-    for (number, login, is_pulled) in
-        [(1, None, true), (2, None, false), (3, granted.clone(), true), (4, granted, false)]
-    {
+    let cases = [(1, None, true), (2, None, false), (3, granted.clone(), true), (4, granted, false)];
+    for (number, login, is_pulled) in cases {
         let mut replica = container();
         if let Workload::Container(container) = &mut replica.workload {
             container.volumes.clear();
@@ -184,22 +188,19 @@ fn socket(address: &str) -> Option<SocketAddr> {
     Some(address.parse().unwrap())
 }
 
+/// Adds a container without volumes as the only replica of a new service, and routes to it at `address`.
 pub(super) fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) {
-    let template = DesiredReplica { port: Some(8080), ..container() };
-    let template = match &template.workload {
-        Workload::Container(container) => {
-            let container = Container { volumes: Vec::new(), ..container.clone() };
-            DesiredReplica { workload: Workload::Container(container), ..template }
-        }
-        Workload::Module(_) => unreachable!("it is a container"),
-    };
+    let mut template = DesiredReplica { port: Some(8080), ..container() };
+    if let Workload::Container(container) = &mut template.workload {
+        container.volumes.clear();
+    }
 
     let replica = ReplicaId(replica);
     let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(&format!("web-{replica}")).unwrap());
     let revision = Revision(1);
-    let reach = BackendLocation::Local(address.parse().unwrap());
+    let location = BackendLocation::Local(address.parse().unwrap());
     let backend =
-        Backend { replica, revision, location: reach, overlay_address: None, weight: 1, protocol: Default::default() };
+        Backend { replica, revision, location, overlay_address: None, weight: 1, protocol: Default::default() };
     let upstream = Upstream {
         backends: vec![backend],
         no_backend_reason: NoBackendReason::Failing,
@@ -277,6 +278,8 @@ fn a_restart_without_the_engine_keeps_running_containers_in_service() {
     let mut checkpoint = desired(1);
     add_serving_replica(&mut checkpoint, 1, FIRST_ADDRESS);
     add_serving_replica(&mut checkpoint, 2, SECOND_ADDRESS);
+
+    // The second replica was not ready before the restart.
     let upstream = Arc::make_mut(checkpoint.tables.services.values_mut().last().unwrap());
     upstream.unready = std::mem::take(&mut upstream.backends);
 
@@ -377,6 +380,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
         assert_eq!(report.current_error.map(|error| error.cause), Some(cause));
     }
     assert!(harness.routed().is_empty());
+
     // A disconnected replica is not probed, so it is neither marked unhealthy nor restarted.
     let later = now + Duration::from_secs(60);
     harness.node.handle_timeout(later);
@@ -478,8 +482,9 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
     harness.node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
-    let mut start = None;
 
+    // Apply the tables, but withhold the result of the start.
+    let mut start = None;
     while let Some(Action { id, task }) = harness.node.poll_action() {
         match task {
             Task::Apply { tables, generation, .. } => {
@@ -566,12 +571,13 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     assert!(matches!(action.task, Task::Fetch { .. }), "{:?}", action.task);
     assert!(node.poll_action().is_none(), "the module cannot respond yet");
 
-    // It takes longer to compile than a first report waits.
+    // The module is still compiling when the first report is due.
     let (reports, _reason) = node.poll_timeout().unwrap();
     assert_eq!(reports, start + DISCOVERY_WAIT_MAX);
     node.handle_timeout(reports);
     assert!(node.is_ready_to_report(reports) && node.poll_action().is_none());
     let later = reports + Duration::from_secs(10);
+
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
     let pulling = PullProgress::transfer(1, Some(2));
@@ -583,6 +589,7 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
         later,
     );
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, None);
+
     let created = node.poll_action().expect("the module is created");
     node.handle_results([(created.id, ActionResult::Created)], later);
     let started = node.poll_action().expect("it is started");
@@ -594,7 +601,9 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
 fn a_module_that_never_loads_delays_the_tables_only_until_a_timeout() {
     let start = Timestamp(1_000);
     let container = container();
-    // Running containers wait for a module no longer than for a first report. Otherwise a longer wait is harmless.
+
+    // Containers get no requests until the tables are applied, so the wait is short if there are any. The long wait
+    // applies if there are none, or if the predecessor still routes to them.
     for (other_replica, predecessor, longest) in [
         (None, false, MODULE_WAIT_MAX),
         (Some(container.clone()), false, DISCOVERY_WAIT_MAX),
@@ -632,6 +641,7 @@ fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler
     (node, probe)
 }
 
+/// The ID of the next action. Panics unless it queries the health check of the image.
 fn next_probe(node: &mut Reconciler) -> Option<ActionId> {
     let Action { id, task } = node.poll_action()?;
     let Task::Probe { probe, purpose: ProbeKind::Readiness, .. } = task else { panic!("{task:?}") };
@@ -792,32 +802,39 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     }
 }
 
-/// An agent with a one-off container that is either in its checkpoint or newly assigned.
-fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
+/// Starts a node with a one-off container that is either in its checkpoint or newly assigned, and executes all actions.
+/// `condition` is the state in which the engine lists the container, if it exists. Also returns the names of the tasks
+/// that were executed for the container.
+fn run_one_off(is_in_checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
     let now = Timestamp(1_000_000);
     let mut desired = desired(1);
     desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::RunOnce, ..container() }));
-    let mut node = Reconciler::new(checkpoint.then(|| desired.clone()), now);
-    node.handle_runtime_event(
-        RuntimeEvent::ReplicaList(condition.map(|condition| discovered(1, condition)).into_iter().collect()),
-        now,
-    );
-    node.handle_desired_state(desired, now);
-    let mut tasks = Vec::new();
 
+    let mut node = Reconciler::new(is_in_checkpoint.then(|| desired.clone()), now);
+    let existing = condition.map(|condition| discovered(1, condition));
+    node.handle_runtime_event(RuntimeEvent::ReplicaList(existing.into_iter().collect()), now);
+    node.handle_desired_state(desired, now);
+
+    let mut tasks = Vec::new();
     while let Some(Action { id, task }) = node.poll_action() {
-        let (name, result) = match task {
-            Task::Apply { tables, generation, .. } => ("", ActionResult::Applied { number: tables.number, generation }),
+        let result = match task {
+            Task::Apply { tables, generation, .. } => ActionResult::Applied { number: tables.number, generation },
             Task::Fetch { .. } => {
-                ("fetch", ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None })
+                tasks.push("fetch".to_owned());
+                ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None }
             }
-            // The container was created earlier and no longer exists.
-            Task::Create { .. } if checkpoint => ("create", ActionResult::Failed(Cause::Lost)),
-            Task::Create { .. } => ("create", ActionResult::Created),
-            Task::Start { .. } => ("start", ActionResult::Started { address: None, has_healthcheck: true }),
+            Task::Create { .. } => {
+                tasks.push("create".to_owned());
+                // A container from the checkpoint was created earlier and no longer exists.
+                if is_in_checkpoint { ActionResult::Failed(Cause::Lost) } else { ActionResult::Created }
+            }
+            Task::Start { .. } => {
+                tasks.push("start".to_owned());
+                ActionResult::Started { address: None, has_healthcheck: true }
+            }
             other => panic!("{other:?}"),
         };
-        tasks.extend(Some(name.to_owned()).filter(|name| !name.is_empty()));
+
         node.handle_results([(id, result)], now);
         node.assert_invariants();
     }

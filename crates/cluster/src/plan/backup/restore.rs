@@ -1,5 +1,7 @@
-//! The node and the volumes of a restore, the services that it stops, and the check container of a drill
-//! (a test restore).
+//! Plans the restore of a service's volumes from backups: which volumes are restored, on which node, and which services
+//! must stop meanwhile. A service needs all its volumes on one node, so a restore that would separate them is refused.
+//!
+//! This module also plans a *drill*, a test restore that runs the service's `check` command on the restored copies.
 
 pub mod node;
 pub mod recovery;
@@ -16,7 +18,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::Workload;
 use orca_model::desired::drill::Check;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::spec::ServiceBackup;
+use orca_model::spec::{Service, ServiceBackup};
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::volume::VolumeStatus;
@@ -40,52 +42,73 @@ pub struct Restore {
 /// the default is the only node that can run the service, if there is exactly one.
 pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupBlocker> {
     let deployed = state.services.get(name).ok_or_else(|| BackupBlocker::NoService(name.clone()))?;
-    let mut volumes = state.backed_up_volumes(name);
-    if volumes.is_empty() {
-        return Err(BackupBlocker::NoVolume(name.clone()));
-    }
-    volumes.retain(|volume| volume_node(state, volume).is_some());
-    if volumes.is_empty() {
-        return Err(BackupBlocker::NeverPlaced(name.clone()));
-    }
+    let volumes = restorable_volumes(state, name)?;
 
-    // A deploy copies such a volume again, so it must not prevent the restore of the others.
-    if !volumes.iter().all(|volume| is_lost_seed_without_backup(state, volume)) {
-        volumes.retain(|volume| !is_lost_seed_without_backup(state, volume));
-    }
+    let node = node.or_else(|| default_node(state, name, deployed.spec(), &volumes));
+    // A witness only votes in Raft, and runs no services.
+    let Some(node) = node.filter(|node| !state.is_witness(*node)) else {
+        return Err(BackupBlocker::NoNode(name.clone()));
+    };
 
-    let pinned = state.effective_pin(name, deployed.spec()).cloned();
-    let candidates: Vec<NodeId> = state
-        .nodes
-        .keys()
-        .copied()
-        .filter(|id| !state.is_witness(*id))
-        .filter(|id| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id)))
-        .collect();
-    let only_candidate = if let [only] = candidates[..] { Some(only) } else { None };
-    let mut volume_nodes = volumes.iter().filter_map(|volume| volume_node(state, volume));
-    let node = node.or_else(|| volume_nodes.find(|node| state.nodes.contains_key(node))).or(only_candidate);
-    let node = node.filter(|node| !state.is_witness(*node)).ok_or_else(|| BackupBlocker::NoNode(name.clone()))?;
-
-    if let Some(volume) =
-        state.volumes_of(name).into_iter().find(|volume| stays_on_other_node(state, volume, &volumes, node))
-    {
-        return Err(BackupBlocker::Immovable(volume));
+    // A service whose volumes are on two nodes can run on neither, so none of its volumes may stay behind.
+    for volume in state.volumes_of(name) {
+        if stays_on_other_node(state, &volume, &volumes, node) {
+            return Err(BackupBlocker::Immovable(volume));
+        }
     }
 
-    // A service whose volumes are on two nodes can run on neither.
-    let group = state.volume_group(&volumes);
-    let shared = group.volumes.into_iter().find(|volume| stays_on_other_node(state, volume, &volumes, node));
-    if let Some(volume) = shared.filter(|_| volumes.iter().any(|volume| is_on_other_node(state, volume, node))) {
-        return Err(BackupBlocker::SharedVolume(volume));
+    // If a volume moves, the same applies to the other services that mount it.
+    let moves_volumes = volumes.iter().any(|volume| is_on_other_node(state, volume, node));
+    if moves_volumes {
+        for volume in state.volume_group(&volumes).volumes {
+            if stays_on_other_node(state, &volume, &volumes, node) {
+                return Err(BackupBlocker::SharedVolume(volume));
+            }
+        }
     }
 
     let required = volumes.iter().filter(|volume| lacks_data_on(state, volume, node)).cloned().collect();
     Ok(Restore { node, volumes, required })
 }
 
+/// The volumes of a service that have backups enabled and have been placed on a node.
+fn restorable_volumes(state: &State, name: &ServiceName) -> Result<SortedSet<VolumeName>, BackupBlocker> {
+    let mut volumes = state.backed_up_volumes(name);
+    if volumes.is_empty() {
+        return Err(BackupBlocker::NoVolume(name.clone()));
+    }
+
+    volumes.retain(|volume| volume_node(state, volume).is_some());
+    if volumes.is_empty() {
+        return Err(BackupBlocker::NeverPlaced(name.clone()));
+    }
+
+    // The next deploy fills a lost seed again, so its missing backup must not prevent the restore of the other volumes.
+    let has_other_volumes = volumes.iter().any(|volume| !is_lost_seed_without_backup(state, volume));
+    if has_other_volumes {
+        volumes.retain(|volume| !is_lost_seed_without_backup(state, volume));
+    }
+
+    Ok(volumes)
+}
+
+/// Whether a lost volume without a backup is a *seed*: a deploy filled it from existing data, and services only
+/// read it.
 fn is_lost_seed_without_backup(state: &State, volume: &VolumeName) -> bool {
-    state.is_lost_seed(volume) && state.backups.volumes.get(volume).is_none_or(|record| record.last.is_none())
+    state.is_lost_seed(volume) && newest_backup(state, volume).is_none()
+}
+
+/// The node for a restore that does not specify one. See [`plan`].
+fn default_node(state: &State, name: &ServiceName, spec: &Service, volumes: &SortedSet<VolumeName>) -> Option<NodeId> {
+    let mut volume_nodes = volumes.iter().filter_map(|volume| volume_node(state, volume));
+    if let Some(node) = volume_nodes.find(|node| state.nodes.contains_key(node)) {
+        return Some(node);
+    }
+
+    let pin = state.effective_pin(name, spec);
+    let can_run_service = |id: NodeId| !state.is_witness(id) && pin.is_none_or(|pin| *pin == state.node_name(id));
+    let candidates: Vec<NodeId> = state.nodes.keys().copied().filter(|id| can_run_service(*id)).collect();
+    if let [only] = candidates[..] { Some(only) } else { None }
 }
 
 fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool {
@@ -94,7 +117,9 @@ fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool 
 
 /// Whether a volume would remain on another node after the volumes in `restored` were restored on `target`.
 fn stays_on_other_node(state: &State, volume: &VolumeName, restored: &SortedSet<VolumeName>, target: NodeId) -> bool {
+    // A restore can move only a volume that has a record.
     let is_movable = restored.contains(volume) && state.volumes.contains_key(volume);
+
     // A volume that is lost anyway does not prevent the restore of the others.
     is_on_other_node(state, volume, target) && !is_movable && state.backup_skip_reason(volume).is_none()
 }
@@ -110,10 +135,14 @@ impl Restore {
         let mut stops = Vec::new();
         for name in services_using_any(state, &self.volumes) {
             let Some(deployed) = state.services.get(&name) else { continue };
-            // A rollout that waits for a volume cannot finish before the restore.
-            if deployed.rollout.is_some() && self.required.is_empty() {
+
+            // A rollout normally has to finish first. If data is missing on the node, however, the rollout may be
+            // waiting for this restore.
+            let is_data_missing = !self.required.is_empty();
+            if deployed.rollout.is_some() && !is_data_missing {
                 return Err(BackupBlocker::RolloutInProgress(name));
             }
+
             if !deployed.stopped && deployed.removal.is_none() {
                 stops.push(name);
             }
@@ -122,36 +151,47 @@ impl Restore {
         Ok(stops)
     }
 
-    /// Warnings for a restore of the newest backups. `snapshots` is the content of the node's repository, which lacks
-    /// the backups of other nodes if each has its own directory, and those from before a change of `repository`.
+    /// A warning for each volume whose newest backup is not in `snapshots`, the content of the node's repository. This
+    /// happens if each node has its own repository directory, or if the `repository` setting has changed.
     pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Vec<String> {
-        let recorded = self.volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
-        let absent = recorded
-            .filter(|last| !snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.at >= last.at));
-        let warnings = absent.map(|last| {
-            format!(
+        let mut warnings = Vec::new();
+        for volume in &self.volumes {
+            let Some(last) = newest_backup(state, volume) else { continue };
+            let is_available =
+                snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.at >= last.at);
+            if is_available {
+                continue;
+            }
+
+            warnings.push(format!(
                 "the newest backup of {} is {}, taken {}, but the repository on {} does not have it; an older one is \
                  used",
                 last.volume,
                 last.short_id(),
                 last.at.format_utc_minute(),
                 state.node_name(self.node)
-            )
-        });
+            ));
+        }
 
-        warnings.collect()
+        warnings
     }
 
     /// A warning for each volume whose standby probably has newer data than any backup.
     pub fn standby_warnings(&self, state: &State) -> Vec<String> {
-        let warnings = self.required.iter().filter_map(|volume| {
-            let copy = state.volumes.get(volume)?.standby.copy.as_ref().filter(|copy| copy.has_data)?;
-            Some(format!(
-                "the standby of {volume} may have newer data than the backup; the restore retains it as {}",
-                state.describe_copy(copy.node, &copy.location)
-            ))
-        });
-        warnings.collect()
+        let mut warnings = Vec::new();
+        for volume in &self.required {
+            let Some(record) = state.volumes.get(volume) else { continue };
+            if let Some(copy) = &record.standby.copy
+                && copy.has_data
+            {
+                warnings.push(format!(
+                    "the standby of {volume} may have newer data than the backup; the restore retains it as {}",
+                    state.describe_copy(copy.node, &copy.location)
+                ));
+            }
+        }
+
+        warnings
     }
 
     /// A notice for each service that runs on the node of the restore although it is pinned to another one.
@@ -160,10 +200,13 @@ impl Restore {
         let mut notices = Vec::new();
         for name in services_using_any(state, &self.volumes) {
             let Some(spec) = state.services.get(&name).map(|deployed| deployed.spec()) else { continue };
-            if let Some(pin) = spec.placement.node.as_ref().filter(|_| state.effective_pin(&name, spec).is_none()) {
+            let Some(pin) = &spec.placement.node else { continue };
+
+            let is_overridden = state.effective_pin(&name, spec).is_none();
+            if is_overridden {
                 notices.push(format!(
-                    "{name} is pinned to the lost node {pin}, and now runs with its data on {node}; set `node = \"{node}\"` \
-                     in [service.placement] when convenient"
+                    "{name} is pinned to the lost node {pin}, and now runs with its data on {node}; set \
+                     `node = \"{node}\"` in [service.placement] when convenient"
                 ));
             }
         }
@@ -171,26 +214,34 @@ impl Restore {
         notices
     }
 
-    /// A volume that was lost in `planned`, and whose own data has been found since. That data is newer than the backup.
+    /// A volume that was lost in the state `planned`, and whose own data has been found since. That data is newer than
+    /// the backup.
     pub fn recovered_volume(&self, planned: &State, current: &State) -> Option<&VolumeName> {
         self.required.iter().find(|volume| {
-            planned.backup_skip_reason(volume).is_some()
-                && current.volumes.get(*volume).is_some_and(|record| record.status == VolumeStatus::Ready)
+            let was_lost = planned.backup_skip_reason(volume).is_some();
+            let is_ready = current.volumes.get(*volume).is_some_and(|record| record.status == VolumeStatus::Ready);
+            was_lost && is_ready
         })
     }
 
-    /// Whether the volumes can be replaced. Replicas on another node that is dead are ignored.
+    /// Whether the volumes can be replaced, because the services that mount them have no replicas left. A dead node
+    /// cannot confirm the removal of its replicas, so those are ignored unless it is the node of the restore.
     pub fn can_replace_volumes(&self, state: &State) -> bool {
-        services_using_any(state, &self.volumes).iter().all(|name| {
-            state.placements_of(name).all(|(_, placement)| {
-                placement.node != self.node && state.nodes.get(&placement.node).is_none_or(|node| node.dead)
-            })
-        })
+        for name in services_using_any(state, &self.volumes) {
+            for (_, placement) in state.placements_of(&name) {
+                let is_node_alive = state.nodes.get(&placement.node).is_some_and(|node| !node.dead);
+                if placement.node == self.node || is_node_alive {
+                    return false;
+                }
+            }
+        }
+
+        true
     }
 }
 
-/// Whether a backup was stored after a restore was requested in the state `requested`, while that restore was queued. It
-/// has the data that the user wants to replace.
+/// Whether a backup was stored while a restore was queued. Such a backup has the data that the user wants to replace,
+/// so it must not be restored. `requested` is the state at the time of the request.
 pub fn is_newer_than_request(snapshot: &Snapshot, requested: &State, current: &State) -> bool {
     let Some(newest) = newest_backup(current, &snapshot.volume) else { return false };
     match newest_backup(requested, &snapshot.volume) {
@@ -207,11 +258,13 @@ fn newest_backup<'a>(state: &'a State, volume: &VolumeName) -> Option<&'a Snapsh
 pub fn recreated_volume_warning(selected: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
     let id = selected.volume_id()?;
     let cluster = &selected.origin.as_ref()?.cluster;
-    let earlier = snapshots
-        .iter()
-        .filter(|other| other.volume == selected.volume && other.volume_id().is_some_and(|other| other != id))
-        .filter(|other| other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster))
-        .max_by_key(|other| other.at)?;
+
+    let is_of_deleted_volume = |other: &Snapshot| {
+        let has_other_id = other.volume_id().is_some_and(|other_id| other_id != id);
+        let is_same_cluster = other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster);
+        other.volume == selected.volume && has_other_id && is_same_cluster
+    };
+    let earlier = snapshots.iter().filter(|other| is_of_deleted_volume(other)).max_by_key(|other| other.at)?;
 
     Some(format!(
         "{} was deleted and created again before backup {}; the last backup of the deleted volume is `--snapshot {}`, \
@@ -232,16 +285,23 @@ pub fn drill_snapshots(
     cluster: &str,
 ) -> Result<SortedMap<VolumeName, String>, Unavailable> {
     snapshots.retain(|snapshot| !state.is_backup_of_earlier_project(snapshot));
-    let required: SortedSet<_> =
-        snapshots.iter().map(|snapshot| &snapshot.volume).filter(|volume| volumes.contains(*volume)).cloned().collect();
+
+    let backed_up = snapshots.iter().map(|snapshot| &snapshot.volume);
+    let required: SortedSet<_> = backed_up.filter(|volume| volumes.contains(*volume)).cloned().collect();
+
     let selection = set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
     Ok(selection.snapshots.into_iter().map(|snapshot| (snapshot.volume, snapshot.id)).collect())
 }
 
-/// The check of a service that has a `check` command.
+/// The container in which a drill runs the `check` command of a service, if it has one.
 pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
-    let backup = state.services.get(name)?.spec().backup.as_ref().filter(|backup| !backup.check.is_empty())?;
-    temporary_container(state, name, backup.check.clone(), backup.check_timeout.unwrap_or(ServiceBackup::CHECK_TIMEOUT))
+    let backup = state.services.get(name)?.spec().backup.as_ref()?;
+    if backup.check.is_empty() {
+        return None;
+    }
+
+    let timeout = backup.check_timeout.unwrap_or(ServiceBackup::CHECK_TIMEOUT);
+    temporary_container(state, name, backup.check.clone(), timeout)
 }
 
 /// A container with the image of a service, which runs a command on restored copies of its volumes.
@@ -254,6 +314,8 @@ fn temporary_container(state: &State, name: &ServiceName, command: Vec<String>, 
     let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));
     let detected = state.detected_volumes(name, spec);
     let detected = detected.filter_map(|(volume, record)| Some((record.kind.path()?.to_owned(), volume.clone())));
+
+    // The container receives no secrets, so variables that refer to one are omitted.
     let env = spec.env.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.resolve(|_| None).ok()?)));
 
     Some(Check {
