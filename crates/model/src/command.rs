@@ -1,5 +1,8 @@
 //! The entries of the Raft log and their results. A command is the only way to change the
 //! [`State`](crate::state::State), and `orca_cluster::apply` executes it.
+//!
+//! Every server applies every entry, and must reach the same state. An [`Entry`] therefore contains all inputs of its
+//! command, including the time. A log can contain entries of earlier releases, so their commands remain here.
 
 pub mod claim;
 pub mod image;
@@ -33,12 +36,6 @@ use crate::state::{Availability, JoinToken, NodeRole, Token};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::webhook::WebhookUpdate;
-
-impl From<VolumeRefusal> for Refusal {
-    fn from(refusal: VolumeRefusal) -> Refusal {
-        Refusal::Volume(refusal)
-    }
-}
 
 /// A command with the inputs that must be identical on every server: the proposer's time and the actor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -452,6 +449,12 @@ pub enum Refusal {
     Several(Vec<Refusal>),
 }
 
+impl From<VolumeRefusal> for Refusal {
+    fn from(refusal: VolumeRefusal) -> Refusal {
+        Refusal::Volume(refusal)
+    }
+}
+
 /// The hint for a wildcard domain whose certificate would have to come from a CA.
 pub const WILDCARD_HINT: &str =
     "add the zone to [[acme.dns]] in cluster.toml, list each host in `domains`, or give `tls` your own certificate";
@@ -461,9 +464,12 @@ struct Joined<'a, T>(&'a [T], &'a str);
 
 impl<T: std::fmt::Display> std::fmt::Display for Joined<'_, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (index, item) in self.0.iter().enumerate() {
-            let separator = if index > 0 { self.1 } else { "" };
-            write!(f, "{separator}{item}")?;
+        let Joined(items, separator) = self;
+        for (index, item) in items.iter().enumerate() {
+            if index > 0 {
+                f.write_str(separator)?;
+            }
+            write!(f, "{item}")?;
         }
         Ok(())
     }
@@ -489,7 +495,8 @@ impl std::fmt::Display for MissingSecrets<'_> {
 }
 
 impl Limits {
-    /// Wraps a user's command in these limits if it can increase usage.
+    /// Wraps a user's command in these limits if it can increase usage, so that the limits are checked when the command
+    /// is applied. Any other command is returned unchanged.
     pub fn wrap_command(&self, command: Command) -> Command {
         match command {
             Command::PutServices(_)

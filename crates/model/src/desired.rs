@@ -1,5 +1,6 @@
-//! The desired state of one node. It is complete and numbered, so delivery is idempotent and an outdated one is
-//! rejected. Its secrets are sealed to the node's key, so the node's checkpoint contains no plaintext secrets.
+//! The desired state of one node, which the leader sends to the node's agent. A message may be repeated or arrive late,
+//! so each desired state is complete and numbered: applying it twice changes nothing, and an outdated one is rejected.
+//! The node stores it on disk, so its secrets are sealed to the node's key.
 //!
 //! This module defines the types; `orca_cluster::desired` computes them. A session first carries the complete desired
 //! state, and then only deltas.
@@ -69,11 +70,13 @@ pub struct DesiredState {
 }
 
 impl DesiredState {
-    /// The secrets that it refers to.
+    /// The secrets that the replicas, the routing tables and the log destinations refer to.
     pub fn secret_names(&self) -> SortedSet<&SecretName> {
         let replica_secrets = self.replicas.values().flat_map(|replica| replica.secret_names());
         let table_secrets = self.tables.services.values().flat_map(|upstream| upstream.secrets.values());
-        replica_secrets.chain(table_secrets).chain(self.log_destinations.secrets.values()).collect()
+        let log_secrets = self.log_destinations.secrets.values();
+
+        replica_secrets.chain(table_secrets).chain(log_secrets).collect()
     }
 }
 
@@ -234,7 +237,9 @@ pub struct DesiredModule {
 impl Container {
     /// Whether it writes to a volume or a host directory that outlives it.
     pub fn has_data(&self) -> bool {
-        self.volumes.iter().any(|volume| !volume.read_only) || self.mounts.values().any(|mount| mount.exclusive)
+        let has_writable_volume = self.volumes.iter().any(|volume| !volume.read_only);
+        let has_exclusive_mount = self.mounts.values().any(|mount| mount.exclusive);
+        has_writable_volume || has_exclusive_mount
     }
 }
 
@@ -243,12 +248,14 @@ impl DesiredReplica {
         self.phase == DesiredPhase::Run
     }
 
-    /// The secrets that its node needs for it. The password of `[[registry]]` is not in `secrets`, where the replica's
-    /// templates could refer to it.
+    /// The secrets that the node needs to run this replica. The password of `[[registry]]` is added separately: if it
+    /// were in `secrets`, the replica's variables could refer to it.
     pub fn secret_names(&self) -> impl Iterator<Item = &SecretName> {
-        self.secrets.values().chain(self.cluster_login().and_then(RegistryLogin::secret))
+        let registry_password = self.cluster_login().and_then(RegistryLogin::secret);
+        self.secrets.values().chain(registry_password)
     }
 
+    /// The login that `[[registry]]` in `cluster.toml` grants for the replica's image.
     pub fn cluster_login(&self) -> Option<&RegistryLogin> {
         match &self.workload {
             Workload::Container(container) => container.cluster_login.as_deref(),
@@ -259,10 +266,12 @@ impl DesiredReplica {
     /// The secrets that a node needs to pull its image.
     pub fn pull_secret_names(&self) -> Vec<&SecretName> {
         let Workload::Container(container) = &self.workload else { return Vec::new() };
+
         let templates = container.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
         let own_login = templates.flat_map(Template::secrets).filter_map(|name| self.secrets.get(name));
+        let cluster_login = self.cluster_login().and_then(RegistryLogin::secret);
 
-        own_login.chain(container.cluster_login.as_deref().and_then(RegistryLogin::secret)).collect()
+        own_login.chain(cluster_login).collect()
     }
 
     /// The secrets in its variables, arguments and files; see

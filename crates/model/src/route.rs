@@ -89,25 +89,32 @@ pub struct Ingress {
 }
 
 impl Tables {
-    /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
-    /// is not exposed.
+    /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the
+    /// port is not exposed.
     pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
         let Exposed { service, exposure, .. } = self.exposed.get(&port)?;
-        let overrides = self.services.get(service).and_then(|upstream| upstream.revision_overrides.get(&revision));
-        Some(
-            overrides
-                .and_then(|overrides| overrides.proxy_protocol.get(&port).copied())
-                .unwrap_or(exposure.proxy_protocol),
-        )
+
+        // `exposure` has the setting of the target revision. During a rollout, an older revision may have the opposite.
+        if let Some(upstream) = self.services.get(service)
+            && let Some(overrides) = upstream.revision_overrides.get(&revision)
+            && let Some(expects_header) = overrides.proxy_protocol.get(&port)
+        {
+            return Some(*expects_header);
+        }
+
+        Some(exposure.proxy_protocol)
     }
 
     /// Whether any replica behind an exposed port expects a PROXY header, which the kernel cannot send.
     pub fn needs_proxy_header(&self, port: ExposedPort) -> bool {
         let Some(Exposed { service, exposure, .. }) = self.exposed.get(&port) else { return false };
-        let mut revision_overrides =
-            self.services.get(service).into_iter().flat_map(|upstream| upstream.revision_overrides.values());
-        exposure.proxy_protocol
-            || revision_overrides.any(|overrides| overrides.proxy_protocol.get(&port) == Some(&true))
+        if exposure.proxy_protocol {
+            return true;
+        }
+
+        // The target revision expects no header, but replicas of another revision may.
+        let Some(upstream) = self.services.get(service) else { return false };
+        upstream.revision_overrides.values().any(|overrides| overrides.proxy_protocol.get(&port) == Some(&true))
     }
 }
 
@@ -229,8 +236,11 @@ pub struct Upstream {
 impl Upstream {
     /// The port at which replicas of this revision serve TLS, if the service has `tls_passthrough`.
     pub fn passthrough_port(&self, revision: Revision) -> Option<u16> {
-        let port = self.edge.tls_passthrough?;
-        Some(self.revision_overrides.get(&revision).and_then(|overrides| overrides.tls_passthrough).unwrap_or(port))
+        let target_port = self.edge.tls_passthrough?;
+        let overrides = self.revision_overrides.get(&revision);
+        let revision_port = overrides.and_then(|overrides| overrides.tls_passthrough);
+
+        Some(revision_port.unwrap_or(target_port))
     }
 
     /// The ready and the unready replicas.
@@ -268,24 +278,34 @@ pub struct RevisionOverrides {
 impl RevisionOverrides {
     /// The settings of `spec`, if they differ from those of `target`.
     pub fn between(spec: &Service, target: &Service) -> Option<RevisionOverrides> {
-        let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
-        let proxy_protocol: SortedMap<ExposedPort, bool> = ports
-            .filter(|(port, is_enabled)| {
-                target.expose.get(port).is_some_and(|exposure| exposure.proxy_protocol != *is_enabled)
-            })
-            .collect();
+        // A port that the target does not expose needs no override.
+        let mut proxy_protocol: SortedMap<ExposedPort, bool> = SortedMap::new();
+        for (port, exposure) in &spec.expose {
+            let Some(target_exposure) = target.expose.get(port) else { continue };
+            if exposure.proxy_protocol != target_exposure.proxy_protocol {
+                proxy_protocol.insert(*port, exposure.proxy_protocol);
+            }
+        }
+
         let strip_prefix = &spec.edge.strip_prefix;
         let headers = &spec.edge.headers.request;
-        let port_routes = (spec.edge.port_routes != target.edge.port_routes).then(|| spec.edge.port_routes.clone());
-        let tls_passthrough =
-            spec.edge.tls_passthrough.filter(|port| target.edge.tls_passthrough.is_some_and(|other| other != *port));
+        let has_other_port_routes = spec.edge.port_routes != target.edge.port_routes;
+        let port_routes = has_other_port_routes.then(|| spec.edge.port_routes.clone());
+        let tls_passthrough = match (spec.edge.tls_passthrough, target.edge.tls_passthrough) {
+            (Some(port), Some(target_port)) if port != target_port => Some(port),
+            _ => None,
+        };
 
         let is_same = *strip_prefix == target.edge.strip_prefix
             && *headers == target.edge.headers.request
             && proxy_protocol.is_empty()
             && port_routes.is_none()
             && tls_passthrough.is_none();
-        (!is_same).then(|| RevisionOverrides {
+        if is_same {
+            return None;
+        }
+
+        Some(RevisionOverrides {
             strip_prefix: strip_prefix.clone(),
             headers: headers.clone(),
             proxy_protocol,
@@ -378,7 +398,13 @@ struct StoredBackend {
 impl From<StoredBackend> for Backend {
     fn from(stored: StoredBackend) -> Backend {
         let StoredBackend { replica, revision, location, address, overlay_address, weight, protocol } = stored;
-        let location = location.unwrap_or_else(|| address.map_or(BackendLocation::Module, BackendLocation::Local));
+        let location = match (location, address) {
+            (Some(location), _) => location,
+            // Version 0.1 stored only an address, and none for a module.
+            (None, Some(address)) => BackendLocation::Local(address),
+            (None, None) => BackendLocation::Module,
+        };
+
         Backend { replica, revision, location, overlay_address, weight, protocol }
     }
 }
@@ -426,14 +452,20 @@ pub struct RouteKeyError(String);
 
 impl TryFrom<String> for RouteKey {
     type Error = RouteKeyError;
+
+    /// Parses a host that is directly followed by a path, such as `*.example.com/api`.
     fn try_from(text: String) -> Result<RouteKey, RouteKeyError> {
-        let slash = text.find('/').ok_or_else(|| RouteKeyError(text.clone()))?;
+        let Some(slash) = text.find('/') else { return Err(RouteKeyError(text)) };
         let (host, path) = text.split_at(slash);
-        let host = match (host, host.strip_prefix("*.")) {
-            ("*", _) => Host::Any,
-            (_, Some(rest)) => Host::Wildcard(rest.to_owned()),
-            (exact, None) => Host::Exact(exact.to_owned()),
+
+        let host = if host == "*" {
+            Host::Any
+        } else if let Some(domain) = host.strip_prefix("*.") {
+            Host::Wildcard(domain.to_owned())
+        } else {
+            Host::Exact(host.to_owned())
         };
+
         Ok(RouteKey(Route { host, path: path.to_owned() }))
     }
 }

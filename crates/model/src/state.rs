@@ -467,34 +467,29 @@ impl<'a> ClaimedRoutes<'a> {
 }
 
 impl State {
-    /// The latest timestamp from which a duration in the state is measured. The monotonic clock resumes from it, so that
-    /// it does not go backwards in a process that starts after the wall clock was set back.
+    /// The latest timestamp from which a duration in the state is measured. A process may start after the wall clock
+    /// was set back. Its monotonic clock resumes from this timestamp, so that no such duration starts in the future.
     pub fn latest_timestamp(&self) -> Timestamp {
-        let placements = self.placements.values().flat_map(|placement| {
-            let drained = match placement.state {
-                PlacementState::Drain { at, .. } => Some(at),
-                PlacementState::Prepare
-                | PlacementState::Serve
-                | PlacementState::Standby
-                | PlacementState::Stop { .. }
-                | PlacementState::RunOnce { .. } => None,
-            };
-            [Some(placement.since), drained]
-        });
+        let mut latest = Timestamp::default();
 
-        let services = self.services.values().flat_map(|deployed| {
-            let rollout = deployed.rollout.as_ref();
-            let reported = deployed.schedules.values().map(|record| Some(record.last_reported_at));
-            [rollout.map(|rollout| rollout.started), rollout.and_then(|rollout| Some(rollout.trial.as_ref()?.since))]
-                .into_iter()
-                .chain([rollout.and_then(|rollout| Some(rollout.verification.as_ref()?.started))])
-                .chain(reported)
-                .chain(deployed.attempts.all.iter().map(|attempt| Some(attempt.requested_at)))
-        });
+        for placement in self.placements.values() {
+            latest = latest.max(placement.since);
+            if let PlacementState::Drain { at, .. } = placement.state {
+                latest = latest.max(at);
+            }
+        }
 
-        let previews = self.previews.values().map(|preview| Some(preview.since));
-        let standbys = self.volumes.values().map(|record| Some(record.standby.since));
-        placements.chain(services).chain(previews).chain(standbys).flatten().max().unwrap_or_default()
+        for deployed in self.services.values() {
+            latest = latest.max(deployed.latest_timestamp());
+        }
+        for preview in self.previews.values() {
+            latest = latest.max(preview.since);
+        }
+        for volume in self.volumes.values() {
+            latest = latest.max(volume.standby.since);
+        }
+
+        latest
     }
 
     pub fn placements_of<'a>(&'a self, service: &'a ServiceName) -> impl Iterator<Item = (ReplicaId, &'a Placement)> {
@@ -528,22 +523,36 @@ impl State {
     /// The node of another service that only reads this volume, and that was placed before any service that writes to
     /// it.
     pub fn reader_of_volume(&self, service: &ServiceName, volume: &Label) -> Option<NodeId> {
-        let mut others = self.users_of_volume(&service.project, volume).filter(|(name, _)| *name != service);
-        others.find_map(|(name, _)| self.placements_of(name).next().map(|(_, placement)| placement.node))
+        for (name, _) in self.users_of_volume(&service.project, volume) {
+            if name == service {
+                continue;
+            }
+            if let Some((_, placement)) = self.placements_of(name).next() {
+                return Some(placement.node);
+            }
+        }
+        None
     }
 
     /// Whether a volume must be kept when this service is removed, because another service uses it and is not being
     /// removed with its volumes.
     pub fn is_volume_shared(&self, service: &ServiceName, volume: &Label) -> bool {
-        self.users_of_volume(&service.project, volume)
-            .any(|(name, deployed)| name != service && deployed.removal.as_ref().is_none_or(|removal| !removal.volumes))
+        self.users_of_volume(&service.project, volume).any(|(name, deployed)| {
+            let is_removed_with_volumes = deployed.removal.is_some_and(|removal| removal.volumes);
+            name != service && !is_removed_with_volumes
+        })
     }
 
     /// The services that claim each route, except those that are being removed.
     pub fn claimed_routes(&self) -> ClaimedRoutes<'_> {
         let mut claimed: SortedMap<&Route, Vec<&ServiceName>> = SortedMap::new();
-        for (name, deployed) in self.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
+        for (name, deployed) in &self.services {
+            if deployed.removal.is_some() {
+                continue;
+            }
+
             for route in deployed.claimed() {
+                // A route appears twice if both the target and the settled revision have it.
                 let owners = claimed.entry(route).or_default();
                 if owners.last() != Some(&name) {
                     owners.push(name);
@@ -556,11 +565,17 @@ impl State {
     /// The service other than `except` that exposes this port, in its target revision or in the one that a failed
     /// rollout returns to.
     pub fn port_owner(&self, port: ExposedPort, except: &ServiceName) -> Option<&ServiceName> {
-        let mut others = self.services.iter().filter(|(name, deployed)| *name != except && deployed.removal.is_none());
-        let owner = others.find(|(_, deployed)| {
-            deployed.target_and_fallback_records().any(|record| record.spec.expose.contains_key(&port))
-        });
-        owner.map(|(name, _)| name)
+        for (name, deployed) in &self.services {
+            if name == except || deployed.removal.is_some() {
+                continue;
+            }
+
+            let mut records = deployed.target_and_fallback_records();
+            if records.any(|record| record.spec.expose.contains_key(&port)) {
+                return Some(name);
+            }
+        }
+        None
     }
 
     /// Asserts the invariants of a state. Tests and the simulator call it after each command.
@@ -611,13 +626,15 @@ impl DeployedService {
     fn claimed(&self) -> impl Iterator<Item = &Route> {
         let may_return = self.rollout.is_some() || !self.target_uses_settled_template();
         let fallback = self.settled_record().filter(|_| may_return);
-        self.spec().routes.iter().chain(fallback.into_iter().flat_map(|record| &record.spec.routes))
+        let fallback_routes = fallback.into_iter().flat_map(|record| &record.spec.routes);
+
+        self.spec().routes.iter().chain(fallback_routes)
     }
 
     /// The target, and the revision to which the current rollout returns if it fails.
     pub fn target_and_fallback_records(&self) -> impl Iterator<Item = &RevisionRecord> {
         let fallback = self.settled_record().filter(|_| self.rollout.is_some());
-        [Some(self.target_record()), fallback].into_iter().flatten()
+        std::iter::once(self.target_record()).chain(fallback)
     }
 
     /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
@@ -625,13 +642,13 @@ impl DeployedService {
         self.revisions.values().any(|record| !record.spec.requested_host_access().is_empty())
     }
 
-    /// The revisions that a rollback, to this revision or to any, could restore and whose host access differs from that
-    /// of the target, which is already allowed.
+    /// The specifications that a rollback could restore, and whose host access must be checked first. Without `to`, a
+    /// rollback may restore any revision. The host access of the target is already allowed, so revisions that have the
+    /// same are omitted.
     pub fn rollback_specs_with_other_host_access(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
         let candidates = self.revisions.iter().filter(move |(revision, _)| to.is_none_or(|to| to == **revision));
-        candidates
-            .map(|(_, record)| &record.spec)
-            .filter(|spec| spec.requested_host_access() != self.spec().requested_host_access())
+        let specs = candidates.map(|(_, record)| &record.spec);
+        specs.filter(|spec| spec.requested_host_access() != self.spec().requested_host_access())
     }
 
     pub fn settled_record(&self) -> Option<&RevisionRecord> {
@@ -652,20 +669,35 @@ impl DeployedService {
     /// without new replicas, so the target takes precedence, and then the settled revision. If neither has this
     /// template, it is the newest revision that does, which may have been abandoned.
     pub fn revision_for_template(&self, template: Revision) -> Option<&RevisionRecord> {
-        let mut records = [Some(self.target_record()), self.settled_record()]
-            .into_iter()
-            .flatten()
-            .chain(self.revisions.values().rev());
-        records.find(|record| record.template == template)
+        let target = self.target_record();
+        if target.template == template {
+            return Some(target);
+        }
+
+        if let Some(settled) = self.settled_record()
+            && settled.template == template
+        {
+            return Some(settled);
+        }
+
+        self.revisions.values().rev().find(|record| record.template == template)
     }
 
     /// The desired number of replicas. Those that have completed are no longer desired.
     pub fn desired_replicas(&self) -> u32 {
-        if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
-            0
-        } else {
-            self.replicas_of(self.spec()).saturating_sub(self.completed_replicas())
+        if self.is_stopped_or_being_removed() {
+            return 0;
         }
+        // A job runs as attempts, and has no permanent replicas.
+        if self.spec().job.is_some() {
+            return 0;
+        }
+
+        self.replicas_of(self.spec()).saturating_sub(self.completed_replicas())
+    }
+
+    fn is_stopped_or_being_removed(&self) -> bool {
+        self.stopped || self.removal.is_some()
     }
 
     /// The replica count of one of its revisions, after autoscaling.
@@ -679,7 +711,7 @@ impl DeployedService {
     /// Whether the service's schedules are active.
     pub fn is_scheduled(&self) -> bool {
         match self.spec().job {
-            Some(_) => !self.stopped && self.removal.is_none(),
+            Some(_) => !self.is_stopped_or_being_removed(),
             None => self.desired_replicas() > 0,
         }
     }
@@ -697,6 +729,30 @@ impl DeployedService {
     /// Whether the target has the template of the settled revision, whose replicas are known to become ready.
     pub fn target_uses_settled_template(&self) -> bool {
         self.settled_record().is_some_and(|record| record.template == self.template())
+    }
+
+    /// This service's part of [`State::latest_timestamp`].
+    fn latest_timestamp(&self) -> Timestamp {
+        let mut latest = Timestamp::default();
+
+        if let Some(rollout) = &self.rollout {
+            latest = latest.max(rollout.started);
+            if let Some(trial) = &rollout.trial {
+                latest = latest.max(trial.since);
+            }
+            if let Some(verification) = &rollout.verification {
+                latest = latest.max(verification.started);
+            }
+        }
+
+        for schedule in self.schedules.values() {
+            latest = latest.max(schedule.last_reported_at);
+        }
+        for attempt in &self.attempts.all {
+            latest = latest.max(attempt.requested_at);
+        }
+
+        latest
     }
 }
 

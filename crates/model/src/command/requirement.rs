@@ -1,5 +1,8 @@
-//! The cluster version that each command and each step of the leader needs. Each function returns the requirement of
-//! the type that it is named after.
+//! The cluster version that each command and each step of the leader needs. During an upgrade, an older server could
+//! not decode a new command and would drop a new field, so the command is refused until every node supports it.
+//!
+//! Each function returns the requirement of the type that it is named after, which is the strictest requirement of its
+//! fields. `field: _` means that the field needs no newer version than the type that contains it.
 //!
 //! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
 //! stops the build.
@@ -39,6 +42,7 @@ pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an i
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "building a module");
 pub const MODULE_RUNS: Requirement = Requirement::new(ClusterVersion::V3, "starting a scheduled module");
+pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const REPOSITORY_REPAIR: Requirement = Requirement::new(ClusterVersion::V3, "`orca backup repair`");
@@ -53,8 +57,10 @@ pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`or
 pub const WEBHOOK_CONFIRMATION: Requirement = Requirement::new(ClusterVersion::V3, "confirming a webhook");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
 
-/// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
-/// newer than the version that they need to be proposed.
+/// The oldest version whose nodes can read a log entry with this command.
+///
+/// It differs from [`command`] only for the commands that set the version. For example, a raise to version 3 is
+/// proposed while the cluster has version 2, but only a node that supports version 3 can read it.
 pub fn format(value: &Command) -> ClusterVersion {
     if let Command::RaiseVersion { parent: _, to } = value {
         return *to;
@@ -75,9 +81,10 @@ pub fn command(value: &Command) -> Requirement {
         Command::Rebalance { parent: _, targets: _ } => REBALANCE,
         Command::SetSettings(settings) => spec::settings(settings),
         Command::PutServices(put) => put_services(put),
-        Command::ApplyPlan { parent: _, steps, announcements } => {
-            Requirement::all(steps.iter().map(step).chain(announcements.iter().map(announcement)))
-        }
+        Command::ApplyPlan { parent: _, steps, announcements } => Requirement::all([
+            Requirement::all(steps.iter().map(step)),
+            Requirement::all(announcements.iter().map(announcement)),
+        ]),
         Command::CreateToken { id: _, token } => self::token(token),
         Command::NewDataKey { key, rotates: _ } => spec::secret_scope(&key.id.scope),
         Command::ResealSecrets { key, values: _ } | Command::FinishRotation { key } => spec::secret_scope(&key.scope),
@@ -155,7 +162,7 @@ fn step(value: &Step) -> Requirement {
         Step::StartVerification { service: _, verification: _ } | Step::PassVerification { service: _ } => VERIFICATION,
         Step::StartTrial { service: _, trial } => self::trial(trial),
         Step::AbortRollout { service: _, failure, receipt } => {
-            self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))
+            Requirement::all([self::failure(failure), Requirement::all(receipt.as_deref().map(self::receipt))])
         }
         Step::Settle { service: _, receipt } => self::receipt(receipt),
         Step::Complete { service: _, revision: _, after } => window(after),
@@ -247,8 +254,6 @@ fn role(value: &Role) -> Requirement {
     }
 }
 
-pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
-
 fn put_services(value: &PutServices) -> Requirement {
     let PutServices {
         project: _,
@@ -260,16 +265,16 @@ fn put_services(value: &PutServices) -> Requirement {
         cancels_removal: _,
         images: _,
         built_images: _,
-        resolved_images: resolved,
+        resolved_images,
         allocates_addresses: _,
         record,
         secrets,
     } = value;
 
+    let records_inputs = record.is_some() || secrets.is_some();
     Requirement::all([
-        Requirement::all(record.as_ref().map(|_| PROJECT_RECORDS)),
-        Requirement::all(secrets.as_ref().map(|_| PROJECT_RECORDS)),
-        Requirement::all(resolved.values().map(resolved_image)),
+        if records_inputs { PROJECT_RECORDS } else { Requirement::NONE },
+        Requirement::all(resolved_images.values().map(resolved_image)),
         Requirement::all(services.values().map(spec::service)),
         Requirement::all(settings.as_deref().map(spec::settings)),
     ])
@@ -305,7 +310,7 @@ pub const fn preview_data(is_used: bool) -> Requirement {
 
 fn put_preview(value: &PutPreview) -> Requirement {
     let PutPreview { name: _, from: _, lifetime: _, limit: _, put, secrets, volumes } = value;
-    put_services(put).max(preview_secrets(!secrets.is_empty())).max(preview_data(!volumes.is_empty()))
+    Requirement::all([put_services(put), preview_secrets(!secrets.is_empty()), preview_data(!volumes.is_empty())])
 }
 
 fn announcement(value: &Announcement) -> Requirement {
@@ -365,7 +370,11 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
         | webhook::WebhookUpdate::AcceptPush { id: _, delivery: _, push: _ }
         | webhook::WebhookUpdate::RequestSync { id: _ } => Requirement::NONE,
         webhook::WebhookUpdate::Finish { id: _, since: _, handled } => {
-            Requirement::all(handled.failed_after_apply.then_some(DEPLOY_RECORDS))
+            if handled.failed_after_apply {
+                DEPLOY_RECORDS
+            } else {
+                Requirement::NONE
+            }
         }
     }
 }

@@ -52,17 +52,22 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// The report as it would be on a clock that is `millis` behind. Only `at` and the proxy's start time, which
-    /// identifies the proxy, are unchanged, because they are never compared with other times.
+    /// Subtracts `millis` from the report's timestamps. The leader uses this to convert the report of a node whose
+    /// clock differs from its own. `at` and the proxy's start time, which identifies the proxy, are unchanged, because
+    /// they are never compared with other times.
     #[must_use]
     pub fn shifted_back(mut self, millis: i64) -> NodeReport {
         for report in self.replicas.values_mut() {
             let report = Arc::make_mut(report);
             shift_back(&mut report.since, millis);
-            report.last_exit.iter_mut().for_each(|exit| shift_back(&mut exit.at, millis));
+            if let Some(exit) = &mut report.last_exit {
+                shift_back(&mut exit.at, millis);
+            }
             if let Some(error) = &mut report.current_error {
                 shift_back(&mut error.at, millis);
-                error.retry_at.iter_mut().for_each(|retry_at| shift_back(retry_at, millis));
+                if let Some(retry_at) = &mut error.retry_at {
+                    shift_back(retry_at, millis);
+                }
             }
         }
 
@@ -73,15 +78,21 @@ impl NodeReport {
         }
 
         shift_back(&mut self.traffic.at, millis);
-        self.traffic.defects.values_mut().for_each(|defects| shift_back(&mut defects.last, millis));
+        for defects in self.traffic.defects.values_mut() {
+            shift_back(&mut defects.last, millis);
+        }
+
         self
     }
 
     /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
     pub fn differs_for_planning(&self, before: &NodeReport) -> bool {
         let NodeReport { at: _, symptoms: _, replicas: _, acknowledged, traffic, facts, volumes } = self;
+        let proxy_restarted = traffic.started != before.traffic.started;
+
         *acknowledged != before.acknowledged
-            || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
+            || proxy_restarted
+            || traffic.gaps != before.traffic.gaps
             || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
             || !self.replicas_changed_for_planning(before).is_empty()
@@ -89,12 +100,17 @@ impl NodeReport {
 
     /// The replicas that only one report has, or whose reports differ in more than continuous measurements.
     pub fn replicas_changed_for_planning(&self, before: &NodeReport) -> Vec<ReplicaId> {
-        let changed = changed_keys(&before.replicas, &self.replicas).into_iter().copied();
-        let relevant = changed.filter(|id| {
-            let reports = self.replicas.get(id).zip(before.replicas.get(id));
-            reports.is_none_or(|(report, before)| report.differs_for_planning(before))
-        });
-        relevant.collect()
+        let mut changed = Vec::new();
+        for id in changed_keys(&before.replicas, &self.replicas) {
+            let is_relevant = match (self.replicas.get(id), before.replicas.get(id)) {
+                (Some(report), Some(previous)) => report.differs_for_planning(previous),
+                (None, _) | (_, None) => true,
+            };
+            if is_relevant {
+                changed.push(*id);
+            }
+        }
+        changed
     }
 }
 
@@ -112,7 +128,7 @@ impl HostFacts {
         self.memory_used().0.saturating_mul(100) / self.memory.0.max(1)
     }
 
-    /// Whether they differ in more than continuous measurements.
+    /// Whether the facts differ in more than continuous measurements, such as the available memory.
     pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
         // Of the network, only the key, the paths to peers and the floating address affect the plan.
         let network = NetworkReport {
@@ -121,6 +137,8 @@ impl HostFacts {
             floating_address: self.network.floating_address.clone(),
             ..before.network.clone()
         };
+
+        // The measurements are copied from `before`, so that the comparison finds only the other differences.
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
@@ -168,11 +186,9 @@ impl ReplicaReport {
             return 0;
         }
 
-        match &self.current_error {
-            Some(ReplicaError {
-                cause: Cause::ProbeFailing { probe_failure: ProbeFailure::TimedOut, tries, .. },
-                ..
-            }) => *tries,
+        let Some(error) = &self.current_error else { return 0 };
+        match &error.cause {
+            Cause::ProbeFailing { probe_failure: ProbeFailure::TimedOut, tries, .. } => *tries,
             _ => 0,
         }
     }
@@ -211,17 +227,28 @@ impl ReplicaReport {
             registry_error: _,
         } = self;
 
-        (service, revision, phase, since, address, digest)
-            != (&before.service, &before.revision, &before.phase, &before.since, &before.address, &before.digest)
-            || (restarts, failures, last_exit, current_error)
-                != (&before.restarts, &before.failures, &before.last_exit, &before.current_error)
-            || (pulled, ready_after_ms, is_probe_unconfirmed, runs)
-                != (&before.pulled, &before.ready_after_ms, &before.is_probe_unconfirmed, &before.runs)
+        let postgres_differs = match (postgres, &before.postgres) {
+            (Some(postgres), Some(previous)) => postgres.differs_for_planning(previous),
+            (Some(_), None) | (None, Some(_)) => true,
+            (None, None) => false,
+        };
+
+        *service != before.service
+            || *revision != before.revision
+            || *phase != before.phase
+            || *since != before.since
+            || *address != before.address
+            || *digest != before.digest
+            || *restarts != before.restarts
+            || *failures != before.failures
+            || *last_exit != before.last_exit
+            || *current_error != before.current_error
+            || *pulled != before.pulled
+            || *ready_after_ms != before.ready_after_ms
             || *start_period_ms != before.start_period_ms
-            || match (postgres, &before.postgres) {
-                (Some(postgres), Some(before)) => postgres.differs_for_planning(before),
-                (postgres, before) => postgres != before,
-            }
+            || *is_probe_unconfirmed != before.is_probe_unconfirmed
+            || *runs != before.runs
+            || postgres_differs
     }
 }
 
@@ -535,23 +562,32 @@ impl PullProgress {
 }
 
 impl fmt::Display for PullProgress {
-    /// Writes `pulling 12.4 of 80.1 MB`, `unpacking 80.1 MB` when the download is complete, or `compiling 13.5 MB, 40%`.
+    /// Writes `pulling 12.4 of 80.1 MB`, then `unpacking 80.1 MB` when the download is complete. For a module, writes
+    /// `compiling 13.5 MB, 40%`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, name, digits) = match self.total.unwrap_or(self.bytes) {
+        // Both numbers have the unit that suits the total.
+        let (unit_bytes, unit, digits) = match self.total.unwrap_or(self.bytes) {
             0..=999_999 => (1e3, "kB", 0),
             1_000_000..=999_999_999 => (1e6, "MB", 1),
             _ => (1e9, "GB", 1),
         };
-        let bytes = self.bytes as f64 / unit;
-        match self.total {
-            None if self.compiling => write!(f, "waiting to be compiled"),
-            Some(total) if self.compiling => {
-                let percent = self.bytes.saturating_mul(100).checked_div(total).unwrap_or(0);
-                write!(f, "compiling {:.digits$} {name}, {percent}%", total as f64 / unit)
+        let done = self.bytes as f64 / unit_bytes;
+
+        let Some(total_bytes) = self.total else {
+            if self.compiling {
+                return write!(f, "waiting to be compiled");
             }
-            None => write!(f, "pulling, {bytes:.digits$} {name} so far"),
-            Some(total) if self.bytes >= total => write!(f, "unpacking {bytes:.digits$} {name}"),
-            Some(total) => write!(f, "pulling {bytes:.digits$} of {:.digits$} {name}", total as f64 / unit),
+            return write!(f, "pulling, {done:.digits$} {unit} so far");
+        };
+        let total = total_bytes as f64 / unit_bytes;
+
+        if self.compiling {
+            let percent = self.bytes.saturating_mul(100).checked_div(total_bytes).unwrap_or(0);
+            write!(f, "compiling {total:.digits$} {unit}, {percent}%")
+        } else if self.bytes >= total_bytes {
+            write!(f, "unpacking {done:.digits$} {unit}")
+        } else {
+            write!(f, "pulling {done:.digits$} of {total:.digits$} {unit}")
         }
     }
 }

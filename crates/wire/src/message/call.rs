@@ -1036,7 +1036,9 @@ requests! {
 impl Request {
     /// The lowest role that has all the [`permissions`](Request::permissions) of the request.
     pub fn minimum_role(&self) -> Role {
-        self.permissions().iter().map(|permission| permission.action.verb.minimum_role()).max().unwrap_or(Role::Viewer)
+        let permissions = self.permissions();
+        let roles = permissions.iter().map(|permission| permission.action.verb.minimum_role());
+        roles.max().unwrap_or(Role::Viewer)
     }
 
     /// Whether the request may have side effects, so that it must not be repeated after a lost response.
@@ -1078,50 +1080,55 @@ impl parameters::Deploy {
         } = self;
 
         let Project { name: _, services } = project;
-        let service_requirements = services.values().map(requirement::spec::service);
-        let settings = settings.iter().map(requirement::spec::settings);
-        let inputs = inputs.iter().map(|_| requirement::PROJECT_RECORDS);
-        Requirement::all(service_requirements.chain(settings).chain(inputs))
-    }
-}
-
-impl parameters::Exec {
-    /// An older server or agent would drop these fields, and run the command without them.
-    pub fn requirement(&self) -> Requirement {
         Requirement::all([
-            Requirement::when(self.user.is_some(), ClusterVersion::V3, "`orca exec --user`"),
-            Requirement::when(!self.environment.variables.is_empty(), ClusterVersion::V3, "`orca exec --env`"),
-            Requirement::when(
-                self.environment.working_directory.is_some(),
-                ClusterVersion::V3,
-                "`orca exec --workdir`",
-            ),
+            Requirement::all(services.values().map(requirement::spec::service)),
+            Requirement::all(settings.iter().map(requirement::spec::settings)),
+            if inputs.is_some() { requirement::PROJECT_RECORDS } else { Requirement::NONE },
         ])
     }
 }
 
-/// Even a dry run sends the repository's credential to a host of the caller's choice.
+impl parameters::Exec {
+    /// The cluster version that the options need. An older server or agent would drop them, and run the command as
+    /// another user or in another environment.
+    pub fn requirement(&self) -> Requirement {
+        let has_variables = !self.environment.variables.is_empty();
+        let has_working_directory = self.environment.working_directory.is_some();
+
+        Requirement::all([
+            Requirement::when(self.user.is_some(), ClusterVersion::V3, "`orca exec --user`"),
+            Requirement::when(has_variables, ClusterVersion::V3, "`orca exec --env`"),
+            Requirement::when(has_working_directory, ClusterVersion::V3, "`orca exec --workdir`"),
+        ])
+    }
+}
+
+/// A dry run needs only the permission to plan, unless the repository has a credential. Even a dry run sends that
+/// credential to a host of the caller's choice, so it then needs the permission to deploy.
 fn build_permission(build: &BuildRequest) -> Permission<'_> {
     let has_credential = build.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
     let verb = if build.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
     verb.on(&build.service)
 }
 
+/// An empty list selects all services that the caller can see.
 fn watch_permissions(services: &[ServiceName]) -> Vec<Permission<'_>> {
-    match services.is_empty() {
-        true => vec![Verb::See.on(Target::CallerScope)],
-        false => services.iter().map(|service| Verb::See.on(service)).collect(),
+    if services.is_empty() {
+        return vec![Verb::See.on(Target::CallerScope)];
     }
+    services.iter().map(|service| Verb::See.on(service)).collect()
 }
 
 fn log_permissions(source: &LogSource) -> Vec<Permission<'_>> {
-    match source {
-        LogSource::Output(targets) | LogSource::Requests(targets) => match targets.is_empty() {
-            true => vec![Verb::Logs.on(Target::CallerScope)],
-            false => targets.iter().map(|target| Verb::Logs.on(target.project())).collect(),
-        },
-        LogSource::Node(_) => vec![Action::READ_NODE_LOGS.on(Target::Cluster)],
+    let targets = match source {
+        LogSource::Output(targets) | LogSource::Requests(targets) => targets,
+        LogSource::Node(_) => return vec![Action::READ_NODE_LOGS.on(Target::Cluster)],
+    };
+
+    if targets.is_empty() {
+        return vec![Verb::Logs.on(Target::CallerScope)];
     }
+    targets.iter().map(|target| Verb::Logs.on(target.project())).collect()
 }
 
 /// A secret in the settings scope is part of the settings.
@@ -1130,7 +1137,7 @@ fn secret_permission(name: &SecretName) -> Permission<'_> {
     verb.on(Target::or_cluster(name.project()))
 }
 
-/// Copying a Docker volume of a node is host access.
+/// A seed with a `source` reads a Docker volume of a node. That is host access, so it needs a second permission.
 fn seed_permissions(seed: &Seed) -> Vec<Permission<'_>> {
     let mut permissions = vec![Verb::Deploy.on(&seed.volume.project)];
     if seed.source.is_some() {

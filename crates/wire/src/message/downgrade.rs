@@ -22,7 +22,8 @@ pub trait Downgrade: Sized {
     /// Replaces the variants that version 2 lacks.
     fn downgrade_to_v2(&mut self) {}
 
-    /// The message for a client that supports this version.
+    /// The message for a client that supports this version. The downgrade goes one version at a time, so a substitute
+    /// from version 2 is replaced again if version 1 lacks it.
     #[must_use]
     fn for_client(mut self, version: ClusterVersion) -> Self {
         if version < ClusterVersion::V3 {
@@ -37,35 +38,44 @@ pub trait Downgrade: Sized {
 
 impl Downgrade for Response {
     fn downgrade_to_v2(&mut self) {
-        if let Response::Status(status) = self {
-            status.services.iter_mut().for_each(Downgrade::downgrade_to_v2);
-        } else if let Response::Why { service, diagnosis, .. } = self {
-            service.downgrade_to_v2();
-            diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
-        } else if let Response::Spec { spec, .. } = self {
-            for volume in &mut spec.volumes {
-                // The address is not a valid host path, so the client cannot deploy the substitute by mistake.
-                if let VolumeSource::Nfs(export) = &volume.source {
-                    volume.source = VolumeSource::Host(export.address.clone());
+        match self {
+            Response::Status(status) => status.services.iter_mut().for_each(Downgrade::downgrade_to_v2),
+            Response::Why { service, diagnosis, .. } => {
+                service.downgrade_to_v2();
+                diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
+            }
+            Response::Spec { spec, .. } => {
+                for volume in &mut spec.volumes {
+                    // Version 2 has no NFS volumes. The address of the export is not a valid host path, so the client
+                    // cannot deploy the substitute by mistake.
+                    if let VolumeSource::Nfs(export) = &volume.source {
+                        volume.source = VolumeSource::Host(export.address.clone());
+                    }
                 }
             }
-        } else if let Response::Refused(refused) = self
-            && refused.conflicts.iter().any(|conflict| matches!(conflict, Refusal::ClaimRefused(_)))
-        {
-            // Without conflicts to locate, the client shows the message, which describes all of them.
-            refused.conflicts.clear();
+            Response::Refused(refused) => {
+                // Version 2 cannot decode a refused claim. A client that receives no conflicts shows the message
+                // instead, which describes all of them.
+                let has_refused_claim =
+                    refused.conflicts.iter().any(|conflict| matches!(conflict, Refusal::ClaimRefused(_)));
+                if has_refused_claim {
+                    refused.conflicts.clear();
+                }
+            }
+            _ => {}
         }
     }
 
     fn downgrade_to_v1(&mut self) {
-        if let Response::Status(status) = self {
-            status.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
-        } else if let Response::Why { service, diagnosis, .. } = self {
-            service.downgrade_to_v1();
-            diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
-        } else if let Response::Webhooks { webhooks } = self {
+        match self {
+            Response::Status(status) => status.services.iter_mut().for_each(Downgrade::downgrade_to_v1),
+            Response::Why { service, diagnosis, .. } => {
+                service.downgrade_to_v1();
+                diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
+            }
             // Version 1 has no webhooks for preview environments, and any substitute would misdescribe them.
-            webhooks.retain(|webhook| !webhook.target.targets_previews());
+            Response::Webhooks { webhooks } => webhooks.retain(|webhook| !webhook.target.targets_previews()),
+            _ => {}
         }
     }
 }
@@ -84,16 +94,20 @@ impl Downgrade for Progress {
 
 impl Downgrade for BackupStep {
     fn downgrade_to_v2(&mut self) {
-        if let BackupStep::ImageCreated(backup) = self {
-            *self = BackupStep::Note(format!("image {} is backed up as {}", backup.image, backup.short_id()));
-        } else if let BackupStep::ImageFailed { image, reason } = self {
-            *self = BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") };
-        } else if let BackupStep::ImageDrilled { image, drill } = self {
-            *self = match &drill.reason {
+        // Version 2 has no steps for the backup of an image, so they become notes and failures without a volume.
+        *self = match &*self {
+            BackupStep::ImageCreated(backup) => {
+                BackupStep::Note(format!("image {} is backed up as {}", backup.image, backup.short_id()))
+            }
+            BackupStep::ImageFailed { image, reason } => {
+                BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") }
+            }
+            BackupStep::ImageDrilled { image, drill } => match &drill.reason {
                 Some(reason) => BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") },
                 None => BackupStep::Note(format!("image {image} can be restored")),
-            };
-        }
+            },
+            _ => return,
+        };
     }
 
     fn downgrade_to_v1(&mut self) {}
@@ -101,24 +115,20 @@ impl Downgrade for BackupStep {
 
 impl Downgrade for Event {
     fn downgrade_to_v2(&mut self) {
-        if matches!(self.kind, EventKind::HostRepaired | EventKind::PublicAddressChanged) {
-            self.kind = EventKind::SettingsChanged;
-        }
-        if matches!(
-            self.kind,
-            EventKind::StandbyProtected
-                | EventKind::StandbyLost
-                | EventKind::StandbyChanged
-                | EventKind::PrimaryChanged
-        ) {
-            self.kind = EventKind::SettingsChanged;
-        }
-        if matches!(self.kind, EventKind::BackupDeleted | EventKind::BackupRepaired) {
-            self.kind = EventKind::Executed;
-        }
-        if matches!(self.kind, EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled) {
-            self.kind = EventKind::Executed;
-        }
+        self.kind = match self.kind {
+            EventKind::HostRepaired
+            | EventKind::PublicAddressChanged
+            | EventKind::StandbyProtected
+            | EventKind::StandbyLost
+            | EventKind::StandbyChanged
+            | EventKind::PrimaryChanged => EventKind::SettingsChanged,
+            EventKind::BackupDeleted
+            | EventKind::BackupRepaired
+            | EventKind::PortForwarded
+            | EventKind::BackupRequested
+            | EventKind::OperationCancelled => EventKind::Executed,
+            known => known,
+        };
     }
 
     fn downgrade_to_v1(&mut self) {
@@ -130,10 +140,12 @@ impl Downgrade for Event {
             | EventKind::VolumeAdopted
             | EventKind::VolumeRetained
             | EventKind::VolumeMoved
-            | EventKind::VolumeRemoved => EventKind::SettingsChanged,
-            EventKind::VolumeMissing | EventKind::VolumeMoveFailed | EventKind::NodeCloned => EventKind::Refused,
-            EventKind::ProblemFound => EventKind::Refused,
-            EventKind::ProblemCleared => EventKind::SettingsChanged,
+            | EventKind::VolumeRemoved
+            | EventKind::ProblemCleared => EventKind::SettingsChanged,
+            EventKind::VolumeMissing
+            | EventKind::VolumeMoveFailed
+            | EventKind::NodeCloned
+            | EventKind::ProblemFound => EventKind::Refused,
             known => known,
         };
     }
@@ -141,6 +153,7 @@ impl Downgrade for Event {
 
 impl Downgrade for ServiceStatus {
     fn downgrade_to_v2(&mut self) {
+        // Version 2 has no equivalent of these wait reasons.
         self.waiting
             .retain(|waiting| !matches!(waiting, WaitReason::ForMinHealthy { .. } | WaitReason::ForStandby { .. }));
         self.diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v2);
@@ -150,29 +163,37 @@ impl Downgrade for ServiceStatus {
         // Version 1 has no equivalent of these wait reasons. The service's diagnosis still explains the wait.
         self.waiting
             .retain(|waiting| !matches!(waiting, WaitReason::ForVolume { .. } | WaitReason::ForImageCopy { .. }));
+
         for waiting in &mut self.waiting {
-            if let WaitReason::ForReady { current_error: Some(current_error), .. } = waiting {
-                current_error.downgrade_to_v1();
-            } else if let WaitReason::ForCapacity { refused } = waiting {
-                refused.values_mut().for_each(Downgrade::downgrade_to_v1);
+            match waiting {
+                WaitReason::ForReady { current_error: Some(error), .. } => error.downgrade_to_v1(),
+                WaitReason::ForCapacity { refused } => refused.values_mut().for_each(Downgrade::downgrade_to_v1),
+                _ => {}
             }
         }
 
-        self.replicas
-            .iter_mut()
-            .filter_map(|replica| replica.current_error.as_mut())
-            .for_each(Downgrade::downgrade_to_v1);
+        for replica in &mut self.replicas {
+            if let Some(error) = &mut replica.current_error {
+                error.downgrade_to_v1();
+            }
+        }
+
         self.diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
     }
 }
 
 impl Downgrade for NodeRejection {
     fn downgrade_to_v1(&mut self) {
-        if let NodeRejection::Architecture { required, has } = self {
-            *self = NodeRejection::Label { key: "arch".to_owned(), required: required.clone(), has: Some(has.clone()) };
-        } else if let NodeRejection::Gpu(shortage) = self {
-            *self = NodeRejection::Label { key: "gpu".to_owned(), required: shortage.required.to_string(), has: None };
-        }
+        // Version 1 knows neither architectures nor GPUs, so they are described as labels that the node lacks.
+        *self = match &*self {
+            NodeRejection::Architecture { required, has } => {
+                NodeRejection::Label { key: "arch".to_owned(), required: required.clone(), has: Some(has.clone()) }
+            }
+            NodeRejection::Gpu(shortage) => {
+                NodeRejection::Label { key: "gpu".to_owned(), required: shortage.required.to_string(), has: None }
+            }
+            _ => return,
+        };
     }
 }
 
@@ -249,9 +270,9 @@ mod tests {
         let older = response.for_client(ClusterVersion::V2);
 
         assert!(matches!(current, Response::Refused(refused) if refused.conflicts.len() == 1));
-        assert!(
-            matches!(older, Response::Refused(refused) if refused.conflicts.is_empty() && refused.message == text.message)
-        );
+        let Response::Refused(older) = older else { panic!("the response is no longer a refusal") };
+        assert!(older.conflicts.is_empty());
+        assert_eq!(older.message, text.message);
     }
 
     #[test]

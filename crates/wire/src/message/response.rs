@@ -310,16 +310,26 @@ pub struct Progress {
 impl Progress {
     /// Merges this message into the previous complete status, and returns the new complete status.
     pub fn after(self, previous: Option<Progress>) -> Progress {
+        // Only a message that contains changes has `removed`. Any other message is already complete.
         let (Some(removed), Some(previous)) = (&self.removed, previous) else {
             return Progress { removed: None, ..self };
         };
 
         let mut changed: SortedMap<ServiceName, ServiceStatus> =
             self.services.into_iter().map(|service| (service.name.clone(), service)).collect();
-        let remaining = previous.services.into_iter().filter(|service| !removed.contains(&service.name));
-        let mut services: Vec<ServiceStatus> =
-            remaining.map(|service| changed.remove(&service.name).unwrap_or(service)).collect();
+
+        let mut services = Vec::new();
+        for service in previous.services {
+            if removed.contains(&service.name) {
+                continue;
+            }
+            let update = changed.remove(&service.name);
+            services.push(update.unwrap_or(service));
+        }
+
+        // The changed services that remain were not in the previous status.
         services.extend(changed.into_values());
+
         Progress { services, removed: None, ..self }
     }
 }
@@ -432,8 +442,11 @@ impl WebhookInfo {
     /// Whether a push is being deployed and has no result yet. A push that waits for an unreadable repository does not
     /// count.
     pub fn is_deploying(&self) -> bool {
-        let is_repository_unreadable = matches!(self.target, WebhookTarget::Infra { .. })
-            && self.last.as_ref().is_some_and(|last| last.status == PushOutcome::Failed && last.commit.is_none());
+        let deploys_projects = matches!(self.target, WebhookTarget::Infra { .. });
+        let failed_without_commit =
+            self.last.as_ref().is_some_and(|last| last.status == PushOutcome::Failed && last.commit.is_none());
+        let is_repository_unreadable = deploys_projects && failed_without_commit;
+
         self.busy && !is_repository_unreadable
     }
 

@@ -1,5 +1,8 @@
-//! The cluster version that each key of `cluster.toml` and `service.toml` needs. Each function returns the requirement
-//! of the type that it is named after.
+//! The cluster version that each key of `cluster.toml` and `service.toml` needs. During an upgrade, an older node would
+//! ignore a key that it does not know, so the key is refused until every node supports it.
+//!
+//! Each function returns the requirement of the type that it is named after, which is the strictest requirement of its
+//! fields. `field: _` means that the field needs no newer version than the type that contains it.
 //!
 //! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
 //! stops the build.
@@ -85,8 +88,16 @@ const ACME: Requirement = Requirement::new(ClusterVersion::V2, "`[acme]`");
 
 fn acme(value: &Acme) -> Requirement {
     let Acme { eab, dns } = value;
-    let eab = eab.iter().map(|ExternalAccount { key_id: _, hmac_key: _ }| ACME);
-    ACME.max(Requirement::all(eab.chain(dns.iter().map(dns_zone))))
+    Requirement::all([
+        ACME,
+        Requirement::all(eab.iter().map(external_account)),
+        Requirement::all(dns.iter().map(dns_zone)),
+    ])
+}
+
+fn external_account(value: &ExternalAccount) -> Requirement {
+    let ExternalAccount { key_id: _, hmac_key: _ } = value;
+    ACME
 }
 
 fn dns_zone(value: &DnsZone) -> Requirement {
@@ -122,8 +133,10 @@ fn allowance(value: &Allowance) -> Requirement {
 
 fn gitops(value: &GitOps) -> Requirement {
     let GitOps { repo: _, branch, path: _, interval_secs: _, credential, prune: _, allow_hosts: _ } = value;
-    let credential = credential.iter().map(|name| secret_scope(&name.scope()));
-    Requirement::all(credential.chain(branch.iter().map(|branch| branch.requirement())))
+    Requirement::all([
+        Requirement::all(credential.iter().map(|name| secret_scope(&name.scope()))),
+        Requirement::all(branch.iter().map(|branch| branch.requirement())),
+    ])
 }
 
 pub fn secret_scope(value: &Scope) -> Requirement {
@@ -161,19 +174,17 @@ fn backup(value: &BackupSettings) -> Requirement {
         allow_local,
         skips_images,
     } = value;
-    let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
-    let allow_local = Requirement::when(*allow_local, ClusterVersion::V3, "`[backup] allow_local`");
-    let images = Requirement::when(*skips_images, ClusterVersion::V3, "`[backup] images`");
-    let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
-    let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
+
+    let keys = access_key.iter().chain(secret_key);
+    let schedules = schedule.iter().chain(drill);
     Requirement::all([
         self::repository(repository),
         retention_policy(keep),
-        pause,
-        allow_local,
-        images,
-        keys,
-        schedules,
+        Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`"),
+        Requirement::when(*allow_local, ClusterVersion::V3, "`[backup] allow_local`"),
+        Requirement::when(*skips_images, ClusterVersion::V3, "`[backup] images`"),
+        Requirement::all(keys.map(template)),
+        Requirement::all(schedules.map(String::as_str).map(cron)),
     ])
 }
 
@@ -330,6 +341,9 @@ pub fn service(value: &Service) -> Requirement {
         standby,
     } = value;
 
+    let has_inline_dockerfile = build.as_ref().is_some_and(|build| build.dockerfile_inline.is_some());
+    let build_repo = build.as_ref().and_then(|build| build.repo.as_ref());
+
     Requirement::all([
         self::source(source),
         Requirement::all(autoscale.as_deref().map(self::autoscale)),
@@ -357,12 +371,8 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::all(conditions.values().map(condition)),
         Requirement::all(backup.iter().map(service_backup)),
         Requirement::when(build.is_some(), ClusterVersion::V2, "`build`"),
-        Requirement::when(
-            build.as_ref().is_some_and(|build| build.dockerfile_inline.is_some()),
-            ClusterVersion::V3,
-            "`dockerfile_inline`",
-        ),
-        Requirement::all(build.iter().filter_map(|build| Some(build.repo.as_ref()?.branch.requirement()))),
+        Requirement::when(has_inline_dockerfile, ClusterVersion::V3, "`dockerfile_inline`"),
+        Requirement::all(build_repo.map(|repo| repo.branch.requirement())),
         Requirement::when(*standby, ClusterVersion::V3, "`standby`"),
     ])
 }
@@ -370,18 +380,17 @@ pub fn service(value: &Service) -> Requirement {
 fn source(value: &Source) -> Requirement {
     match value {
         Source::Image(_) => Requirement::NONE,
-        Source::Module(module @ Module { path: _, digest: _, built_from, files, files_digest: _ }) => {
-            Requirement::all([
-                Requirement::when(
-                    module.registry_reference().is_some(),
-                    ClusterVersion::V3,
-                    "a module from a registry",
-                ),
-                Requirement::when(!files.is_empty(), ClusterVersion::V3, "a module with files"),
-                built_from.as_ref().map_or(Requirement::NONE, |_| super::MODULE_BUILDS),
-            ])
-        }
+        Source::Module(module) => self::module(module),
     }
+}
+
+fn module(value: &Module) -> Requirement {
+    let Module { path: _, digest: _, built_from, files, files_digest: _ } = value;
+    Requirement::all([
+        Requirement::when(value.registry_reference().is_some(), ClusterVersion::V3, "a module from a registry"),
+        Requirement::when(!files.is_empty(), ClusterVersion::V3, "a module with files"),
+        if built_from.is_some() { super::MODULE_BUILDS } else { Requirement::NONE },
+    ])
 }
 
 fn route(value: &Route) -> Requirement {
@@ -736,14 +745,13 @@ fn condition(value: &Condition) -> Requirement {
 fn service_backup(value: &ServiceBackup) -> Requirement {
     let ServiceBackup { pre_backup_command: _, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
         value;
+    let has_wal_keys = *archives_wal || wal_spool_max.is_some();
+    let has_check_keys = !check.is_empty() || check_timeout.is_some();
+
     Requirement::all([
-        Requirement::when(
-            *archives_wal || wal_spool_max.is_some(),
-            ClusterVersion::V3,
-            "`[service.backup] archive_wal`",
-        ),
+        Requirement::when(has_wal_keys, ClusterVersion::V3, "`[service.backup] archive_wal`"),
         Requirement::when(*is_disabled, ClusterVersion::V3, "`[service.backup] enabled`"),
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
-        Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),
+        Requirement::when(has_check_keys, ClusterVersion::V2, "`[service.backup] check`"),
     ])
 }
