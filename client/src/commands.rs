@@ -2,6 +2,7 @@
 //! that they share: connecting to the cluster and printing common results.
 
 pub mod client;
+mod dashboard;
 pub mod diagnostics;
 pub mod image;
 pub mod integrations;

@@ -11,6 +11,7 @@ use clap::Args;
 use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::status::{ServiceState, ServiceStatus};
+use orca_tui::labels;
 use serde::Serialize;
 
 use super::service::change;
@@ -101,7 +102,7 @@ fn project_row(screen: &Screen, project: &Project<'_>) -> Vec<Text> {
         .unsettled_services
         .iter()
         .map(|(name, state)| {
-            let (_, _, word) = crate::output::status::state_appearance(*state);
+            let (_, _, word) = labels::state(*state);
             format!("{name} {word}")
         })
         .collect();

@@ -11,7 +11,7 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{self, Cause, Phase};
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
-use orca_tui::labels::PREPARING;
+use orca_tui::labels::{self, PREPARING};
 use orca_wire::message::client::Progress;
 
 use super::text::{Align, Text, TextStyle, table};
@@ -271,8 +271,8 @@ impl TrackedRollout {
         let indent = if has_several { 4 } else { 2 };
         if has_several {
             let (style, symbol, word) = match service.job {
-                true => status::service_appearance(service),
-                false => status::state_appearance(service.state),
+                true => labels::service(service),
+                false => labels::state(service.state),
             };
             lines.push(
                 Text::styled(style, format!("  {symbol} "))

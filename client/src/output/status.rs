@@ -21,12 +21,12 @@ use orca_model::report::replica::{Cause, Engine, HostFacts, Phase};
 use orca_model::report::waiting::{StandbyWait, WaitReason};
 use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
-use orca_model::state::{Availability, Evidence, LastRun, NodeRole, Run, RunOutcome, ScheduleRecord, Window};
+use orca_model::state::{Evidence, LastRun, Run, RunOutcome, ScheduleRecord, Window};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::standby::StandbyStatus;
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
-use orca_tui::labels::{PREPARING, pull_progress};
+use orca_tui::labels::{self, PREPARING, pull_progress};
 use orca_wire::message::client::RevisionInfo;
 
 use super::load::load_text;
@@ -38,7 +38,6 @@ use crate::time;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
 const REVISIONS_SHOWN: usize = 5;
-const JOB_LABEL: &str = "job";
 
 /// The whole cluster on one screen.
 pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
@@ -229,7 +228,7 @@ fn service_notes(service: &ServiceStatus) -> Vec<Text> {
 }
 
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
-    let (style, symbol, word) = service_appearance(service);
+    let (style, symbol, word) = labels::service(service);
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
 
     let mut row = vec![
@@ -237,7 +236,7 @@ fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -
         Text::styled(style, word),
         match service.job || service.is_completed() {
             true => Text::new(),
-            false => Text::styled(ready_style, ready_count(service)),
+            false => Text::styled(ready_style, labels::ready_count(service)),
         },
         Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
@@ -285,7 +284,7 @@ fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
     if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
         return Vec::new();
     }
-    let (style, _, _) = service_appearance(service);
+    let (style, _, _) = labels::service(service);
     let mut lines =
         vec![Text::styled(style, format!("    {}: ", service.name.service)).append(TextStyle::Plain, &diagnosis.cause)];
     if let Some(fix) = &diagnosis.fix {
@@ -294,52 +293,17 @@ fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
     lines
 }
 
-/// `2/3`, or `?/3` if the number of ready replicas is unknown.
-pub fn ready_count(service: &ServiceStatus) -> String {
-    match service.state {
-        ServiceState::Unknown => format!("?/{}", service.desired_replicas),
-        _ => format!("{}/{}", service.ready, service.desired_replicas),
-    }
-}
-
 /// The name, the state and, except for a job, the number of ready replicas.
 pub fn service_heading(service: &ServiceStatus) -> Text {
-    let (style, symbol, word) = service_appearance(service);
+    let (style, symbol, word) = labels::service(service);
     let heading = Text::styled(TextStyle::Bold, service.name.to_string()).append(style, format!("  {symbol} {word}"));
 
-    if service.job && word != JOB_LABEL {
-        heading.append(TextStyle::Plain, format!(" {JOB_LABEL}"))
+    if service.job && word != labels::JOB {
+        heading.append(TextStyle::Plain, format!(" {}", labels::JOB))
     } else if service.job || service.is_completed() {
         heading
     } else {
-        heading.append(TextStyle::Plain, format!("  {} ready", ready_count(service)))
-    }
-}
-
-pub fn service_appearance(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
-    match service.displayed_state() {
-        _ if service.is_completed() && !service.job => (TextStyle::Dim, "○", "completed"),
-        ServiceState::Running if service.is_unhealthy() => {
-            (TextStyle::Yellow, "▲", if service.job { JOB_LABEL } else { "running" })
-        }
-        ServiceState::Running if service.job => (TextStyle::Dim, "○", JOB_LABEL),
-        state => state_appearance(state),
-    }
-}
-
-pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
-    match state {
-        ServiceState::Running => (TextStyle::Green, "●", "running"),
-        ServiceState::Starting => (TextStyle::Cyan, "◐", "starting"),
-        ServiceState::Updating => (TextStyle::Cyan, "◐", "updating"),
-        ServiceState::RollingBack => (TextStyle::Yellow, "◑", "rolling back"),
-        ServiceState::Canary => (TextStyle::Magenta, "◇", "canary"),
-        ServiceState::Degraded => (TextStyle::Yellow, "▲", "degraded"),
-        ServiceState::Failing => (TextStyle::Red, "✖", "failing"),
-        ServiceState::CrashLooping => (TextStyle::Red, "✖", "crash-looping"),
-        ServiceState::Stopped => (TextStyle::Dim, "■", "stopped"),
-        ServiceState::Unknown => (TextStyle::Yellow, "?", "unknown"),
-        ServiceState::Removing => (TextStyle::Dim, "◌", "removing"),
+        heading.append(TextStyle::Plain, format!("  {} ready", labels::ready_count(service)))
     }
 }
 
@@ -434,7 +398,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition_text(screen, node),
-            role_text(node),
+            Text::plain(labels::role(node)),
             address_text(node),
             Text::plain(screen.count_cell(node.replicas, "replica")),
             Text::styled(TextStyle::Dim, last_contact),
@@ -469,40 +433,8 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
 }
 
 pub fn condition_text(screen: &Screen, node: &NodeStatus) -> Text {
-    let (style, word) = match node.condition {
-        NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::NotReported if node.restarting => {
-            (TextStyle::Yellow, "restarting".to_owned())
-        }
-        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::NotReported if node.cut_off => {
-            let problem = if node.is_leader { "not reporting" } else { "no link to the leader" };
-            (TextStyle::Yellow, format!("running, {problem}"))
-        }
-        NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
-        NodeCondition::Suspect => (TextStyle::Yellow, describe_unreachable(screen, node)),
-        NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", describe_unreachable(screen, node))),
-        NodeCondition::Unknown => (TextStyle::Yellow, "unknown".to_owned()),
-        NodeCondition::NotReported => (TextStyle::Yellow, "no report yet".to_owned()),
-    };
-
-    let availability = match (node.availability, node.replicas) {
-        (Availability::Serve, _) => return Text::styled(style, word),
-        (Availability::Drain, 0) => "drained",
-        (Availability::Drain, _) => "draining",
-        (Availability::Leave, _) => "leaving",
-    };
-    Text::styled(style, word).append(TextStyle::Yellow, format!(", {availability}"))
-}
-
-pub fn role_text(node: &NodeStatus) -> Text {
-    match node.role {
-        NodeRole::Agent => Text::plain("agent"),
-        NodeRole::Server if node.witness && node.is_leader => Text::plain("witness, leads"),
-        NodeRole::Server if node.witness && node.votes => Text::plain("witness"),
-        NodeRole::Server if node.witness => Text::plain("witness, no vote"),
-        NodeRole::Server if node.is_leader => Text::plain("server, leads"),
-        NodeRole::Server if node.votes => Text::plain("server"),
-        NodeRole::Server => Text::plain("server, no vote"),
-    }
+    let spans = labels::condition(node, screen.now);
+    spans.into_iter().fold(Text::new(), |text, (style, label)| text.append(style, label))
 }
 
 fn engine_text(facts: &HostFacts) -> Text {
@@ -516,10 +448,6 @@ fn engine_text(facts: &HostFacts) -> Text {
 fn labels_text(facts: &HostFacts) -> Text {
     let labels: Vec<String> = facts.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     Text::styled(TextStyle::Dim, labels.join(" "))
-}
-
-fn describe_unreachable(screen: &Screen, node: &NodeStatus) -> String {
-    node.last_contact_at.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.age_of(at)))
 }
 
 /// One service in detail.
@@ -757,24 +685,17 @@ pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service
     Table::fitted(screen, if with_service { 0 } else { 2 }, &columns, rows.collect(), &[5, 7, 9]).into_lines()
 }
 
+/// The style and label of a replica. Scripts read piped output, so a pull has the phase's own name and decimal sizes
+/// there.
 pub fn phase_appearance(screen: &Screen, replica: &ReplicaStatus) -> (TextStyle, String) {
-    let style = match replica.phase {
-        Phase::Ready if replica.leaving => TextStyle::Dim,
-        Phase::Ready => TextStyle::Green,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => TextStyle::Cyan,
-        Phase::Unready | Phase::BackOff => TextStyle::Red,
-        Phase::Unknown => TextStyle::Yellow,
-        Phase::Ended | Phase::Stopping | Phase::Gone => TextStyle::Dim,
-    };
+    let (style, label) = labels::phase(replica);
+    let is_pulling = replica.phase == Phase::Pulling || replica.pulling.is_some();
+    if screen.is_piped && is_pulling {
+        let label = describe_transfer(screen, replica).unwrap_or_else(|| phase_label(Phase::Pulling).to_owned());
+        return (style, replica.with_role(label));
+    }
 
-    let word = match replica.phase {
-        Phase::Ready if replica.is_one_off => "running once",
-        Phase::Ready if replica.leaving => "draining",
-        Phase::Unknown => "unknown, no recent report",
-        Phase::Pulling if !screen.is_piped => PREPARING,
-        phase => phase_label(phase),
-    };
-    (style, replica.with_role(describe_transfer(screen, replica).unwrap_or_else(|| word.to_owned())))
+    (style, label)
 }
 
 fn describe_transfer(screen: &Screen, replica: &ReplicaStatus) -> Option<String> {
@@ -992,7 +913,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
         false => ["  SERVICE", "READY", "CPU", "MEMORY", "REQ/S", "P99", "5XX", "IN FLIGHT"],
     })];
     rows.extend(services.into_iter().map(|service| {
-        let (style, symbol, _) = service_appearance(service);
+        let (style, symbol, _) = labels::service(service);
         let memory = orca_model::resource::Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
         let in_flight: u64 = service
             .replicas
@@ -1002,7 +923,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
         let errors = if service.recent_traffic.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
         vec![
             Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name)),
-            Text::plain(if service.job { JOB_LABEL.to_owned() } else { ready_count(service) }),
+            Text::plain(if service.job { labels::JOB.to_owned() } else { labels::ready_count(service) }),
             Text::plain(format!("{:.2}", total_cpu(service) as f64 / 1000.0)),
             Text::plain(memory.to_string()),
             Text::plain(rate(&service.recent_traffic)),
@@ -1031,6 +952,7 @@ mod tests {
     use orca_model::report::waiting::NodeRejection;
     use orca_model::resource::Memory;
     use orca_model::route::RouteKey;
+    use orca_model::state::{Availability, NodeRole};
 
     use super::super::sample::{self, screen, seconds_ago, terminal, to_plain_text};
     use super::*;
@@ -1120,6 +1042,14 @@ mod tests {
 
         let shown = to_plain_text(&render_cluster(&screen(), &status));
         assert!(shown.find("worker: it exits").unwrap() < shown.find("● api").unwrap(), "{shown}");
+    }
+
+    #[test]
+    fn the_finding_of_a_running_service_changes_its_label() {
+        for (severity, label) in [(HealthSeverity::Critical, "✖ failing"), (HealthSeverity::Warning, "▲ running")] {
+            let heading = service_heading(&ServiceStatus { severity: Some(severity), ..sample::api() }).render(false);
+            assert!(heading.contains(label), "{heading}");
+        }
     }
 
     #[test]

@@ -3,36 +3,8 @@
 
 use std::fmt::Write as _;
 
+pub use orca_tui::paint::TextStyle;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TextStyle {
-    Plain,
-    Bold,
-    Dim,
-    Red,
-    Green,
-    Yellow,
-    Blue,
-    Magenta,
-    Cyan,
-}
-
-impl TextStyle {
-    fn code(self) -> &'static str {
-        match self {
-            TextStyle::Plain => "",
-            TextStyle::Bold => "\x1b[1m",
-            TextStyle::Dim => "\x1b[2m",
-            TextStyle::Red => "\x1b[31m",
-            TextStyle::Green => "\x1b[32m",
-            TextStyle::Yellow => "\x1b[33m",
-            TextStyle::Blue => "\x1b[34m",
-            TextStyle::Magenta => "\x1b[35m",
-            TextStyle::Cyan => "\x1b[36m",
-        }
-    }
-}
 
 /// A line or a table cell, as a sequence of styled spans.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -105,12 +77,27 @@ impl Text {
         let mut out = String::new();
         for (style, text) in &self.spans {
             if colour && *style != TextStyle::Plain && !text.is_empty() {
-                let _ = write!(out, "{}{text}\x1b[0m", style.code()); // Writing to a String cannot fail.
+                // Writing to a String cannot fail.
+                let _ = write!(out, "{}{text}\x1b[0m", escape_code(*style));
             } else {
                 out.push_str(text);
             }
         }
         out
+    }
+}
+
+fn escape_code(style: TextStyle) -> &'static str {
+    match style {
+        TextStyle::Plain => "",
+        TextStyle::Bold => "\x1b[1m",
+        TextStyle::Dim => "\x1b[2m",
+        TextStyle::Red => "\x1b[31m",
+        TextStyle::Green => "\x1b[32m",
+        TextStyle::Yellow => "\x1b[33m",
+        TextStyle::Blue => "\x1b[34m",
+        TextStyle::Magenta => "\x1b[35m",
+        TextStyle::Cyan => "\x1b[36m",
     }
 }
 

@@ -1,10 +1,10 @@
 //! The changes that the dashboard can request from a cluster.
 
-use orca_model::id::ServiceName;
+use orca_model::id::{Revision, ServiceName};
 use orca_model::state::Availability;
 use orca_model::webhook::settings::WebhookSettings;
 
-/// An operation on a service or job.
+/// An operation on a service or job. `orca web` uses it too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     Restart,
@@ -14,7 +14,8 @@ pub enum Change {
     Scale(u32),
     /// Promotes the canary revision.
     Promote,
-    Rollback,
+    /// Returns to this revision, or else to the one that the cluster selects.
+    Rollback(Option<Revision>),
     /// Removes the service and keeps its volumes.
     Remove,
     /// Starts a run of a job.

@@ -1,4 +1,5 @@
-//! The status labels and colours that the CLI also uses. A test in `orca-client` checks that both agree.
+//! The labels of services, replicas and nodes, with the styles that show their severity. The CLI, `orca tui` and
+//! `orca web` all take them from here, so that a state has the same name everywhere.
 //!
 //! A witness is a server that votes in Raft but runs no services.
 
@@ -10,37 +11,50 @@ use orca_model::report::replica::{Phase, PullProgress};
 use orca_model::resource::Memory;
 use orca_model::state::{Availability, NodeRole};
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus};
+use orca_model::time::Timestamp;
 use ratatui::style::Style;
 
-use crate::paint::{BLUE, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW};
+use crate::paint::{BLUE, CYAN, GREEN, MAGENTA, TextStyle, YELLOW};
 
 /// The label of [`Phase::Pulling`] until data is transferred. A replica also has that phase if nothing is pulled.
 pub const PREPARING: &str = "preparing";
+/// The label that a job has instead of `running`.
+pub const JOB: &str = "job";
 
 /// The style, symbol and label of a service, which also depend on its finding.
-pub fn service(service: &ServiceStatus) -> (Style, &'static str, &'static str) {
+pub fn service(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
     match service.displayed_state() {
-        ServiceState::Running if service.is_unhealthy() => (YELLOW, "▲", if service.job { "job" } else { "running" }),
-        ServiceState::Running if service.job => (DIM, "○", "job"),
-        ServiceState::Running if service.is_completed() => (DIM, "○", "completed"),
+        _ if service.is_completed() && !service.job => (TextStyle::Dim, "○", "completed"),
+        ServiceState::Running if service.is_unhealthy() => {
+            (TextStyle::Yellow, "▲", if service.job { JOB } else { "running" })
+        }
+        ServiceState::Running if service.job => (TextStyle::Dim, "○", JOB),
         other => state(other),
     }
 }
 
 /// The style, symbol and label of a service's state.
-pub fn state(state: ServiceState) -> (Style, &'static str, &'static str) {
+pub fn state(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
     match state {
-        ServiceState::Running => (GREEN, "●", "running"),
-        ServiceState::Starting => (CYAN, "◐", "starting"),
-        ServiceState::Updating => (CYAN, "◐", "updating"),
-        ServiceState::RollingBack => (YELLOW, "◑", "rolling back"),
-        ServiceState::Canary => (MAGENTA, "◇", "canary"),
-        ServiceState::Degraded => (YELLOW, "▲", "degraded"),
-        ServiceState::Failing => (RED, "✖", "failing"),
-        ServiceState::CrashLooping => (RED, "✖", "crash-looping"),
-        ServiceState::Stopped => (DIM, "■", "stopped"),
-        ServiceState::Unknown => (YELLOW, "?", "unknown"),
-        ServiceState::Removing => (DIM, "◌", "removing"),
+        ServiceState::Running => (TextStyle::Green, "●", "running"),
+        ServiceState::Starting => (TextStyle::Cyan, "◐", "starting"),
+        ServiceState::Updating => (TextStyle::Cyan, "◐", "updating"),
+        ServiceState::RollingBack => (TextStyle::Yellow, "◑", "rolling back"),
+        ServiceState::Canary => (TextStyle::Magenta, "◇", "canary"),
+        ServiceState::Degraded => (TextStyle::Yellow, "▲", "degraded"),
+        ServiceState::Failing => (TextStyle::Red, "✖", "failing"),
+        ServiceState::CrashLooping => (TextStyle::Red, "✖", "crash-looping"),
+        ServiceState::Stopped => (TextStyle::Dim, "■", "stopped"),
+        ServiceState::Unknown => (TextStyle::Yellow, "?", "unknown"),
+        ServiceState::Removing => (TextStyle::Dim, "◌", "removing"),
+    }
+}
+
+/// `2/3`, or `?/3` if the number of ready replicas is unknown.
+pub fn ready_count(service: &ServiceStatus) -> String {
+    match service.state {
+        ServiceState::Unknown => format!("?/{}", service.desired_replicas),
+        _ => format!("{}/{}", service.ready, service.desired_replicas),
     }
 }
 
@@ -60,14 +74,14 @@ pub fn urgency(service: &ServiceStatus) -> u64 {
     }
 }
 
-pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
+pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
     let style = match replica.phase {
-        Phase::Ready if replica.leaving => DIM,
-        Phase::Ready => GREEN,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => CYAN,
-        Phase::Unready | Phase::BackOff => RED,
-        Phase::Unknown => YELLOW,
-        Phase::Ended | Phase::Stopping | Phase::Gone => DIM,
+        Phase::Ready if replica.leaving => TextStyle::Dim,
+        Phase::Ready => TextStyle::Green,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => TextStyle::Cyan,
+        Phase::Unready | Phase::BackOff => TextStyle::Red,
+        Phase::Unknown => TextStyle::Yellow,
+        Phase::Ended | Phase::Stopping | Phase::Gone => TextStyle::Dim,
     };
 
     let label = match replica.phase {
@@ -95,22 +109,37 @@ pub fn pull_progress(progress: PullProgress) -> String {
     }
 }
 
-/// A node's condition, such as `alive` or `unreachable (12s)`, and whether the node is draining.
-pub fn condition(node: &NodeStatus, since_last_report: Option<Duration>) -> (Style, String) {
-    let suffix = since_last_report.map_or_else(String::new, |duration| format!(" ({})", age(duration)));
-    let (style, label) = match node.condition {
-        NodeCondition::Alive => (GREEN, "alive".to_owned()),
-        NodeCondition::Suspect => (YELLOW, format!("unreachable{}", suffix)),
-        NodeCondition::Dead => (RED, format!("dead{}", suffix)),
-        NodeCondition::Unknown => (YELLOW, "unknown".to_owned()),
-        NodeCondition::NotReported => (YELLOW, "no report yet".to_owned()),
+/// A node's condition, such as `alive` or `unreachable for 12s`. A second span follows if the node accepts no replicas,
+/// such as `, draining`.
+pub fn condition(node: &NodeStatus, now: Timestamp) -> Vec<(TextStyle, String)> {
+    let condition = match node.condition {
+        NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::NotReported if node.restarting => {
+            (TextStyle::Yellow, "restarting".to_owned())
+        }
+        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::NotReported if node.cut_off => {
+            let problem = if node.is_leader { "not reporting" } else { "no link to the leader" };
+            (TextStyle::Yellow, format!("running, {problem}"))
+        }
+        NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
+        NodeCondition::Suspect => (TextStyle::Yellow, describe_unreachable(node, now)),
+        NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", describe_unreachable(node, now))),
+        NodeCondition::Unknown => (TextStyle::Yellow, "unknown".to_owned()),
+        NodeCondition::NotReported => (TextStyle::Yellow, "no report yet".to_owned()),
     };
 
-    match (node.availability, node.replicas) {
-        (Availability::Serve, _) => (style, label),
-        (Availability::Drain, 0) => (YELLOW, format!("{label}, drained")),
-        (Availability::Drain, _) => (YELLOW, format!("{label}, draining")),
-        (Availability::Leave, _) => (YELLOW, format!("{label}, leaving")),
+    let availability = match (node.availability, node.replicas) {
+        (Availability::Serve, _) => return vec![condition],
+        (Availability::Drain, 0) => "drained",
+        (Availability::Drain, _) => "draining",
+        (Availability::Leave, _) => "leaving",
+    };
+    vec![condition, (TextStyle::Yellow, format!(", {availability}"))]
+}
+
+fn describe_unreachable(node: &NodeStatus, now: Timestamp) -> String {
+    match node.last_contact_at {
+        Some(at) => format!("unreachable for {}", age(now.since(at))),
+        None => "unreachable".to_owned(),
     }
 }
 

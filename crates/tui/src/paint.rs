@@ -25,6 +25,36 @@ const REPLACEMENT: char = '\u{fffd}';
 /// Wrapped rows are aligned with the text after the label, if that text starts within this many columns.
 const HANGING_INDENT_MAX: usize = 18;
 
+/// A style that every client can show: as a terminal style, an escape code or a CSS class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TextStyle {
+    Plain,
+    Bold,
+    Dim,
+    Red,
+    Green,
+    Yellow,
+    Blue,
+    Magenta,
+    Cyan,
+}
+
+impl From<TextStyle> for Style {
+    fn from(style: TextStyle) -> Style {
+        match style {
+            TextStyle::Plain => PLAIN,
+            TextStyle::Bold => BOLD,
+            TextStyle::Dim => DIM,
+            TextStyle::Red => RED,
+            TextStyle::Green => GREEN,
+            TextStyle::Yellow => YELLOW,
+            TextStyle::Blue => BLUE,
+            TextStyle::Magenta => MAGENTA,
+            TextStyle::Cyan => CYAN,
+        }
+    }
+}
+
 /// A line in one style.
 pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
     Line::from(Span::styled(text, style))

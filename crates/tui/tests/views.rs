@@ -11,6 +11,7 @@ use orca_model::event::EventKind;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::standby::Mode;
 use orca_model::state::Role;
+use orca_model::status::NodeCondition;
 use orca_model::status::standby::{DatabaseRole, StandbyStatus};
 use orca_tui::{
     CertificateRow, Change, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
@@ -264,14 +265,32 @@ fn nodes_are_listed_with_their_resources() {
         &expect![[r#"
             | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Nodes  3
-            | NODE  STATE               ROLE             REPLICAS    CPU        MEMORY FREE
-            | n1    alive               server, leads           4    37%        9Gi of 16Gi
-            | n2    unreachable (12s)   server                  4      -        9Gi of 16Gi
-            | n3    alive               server                  4    37%        9Gi of 16Gi
+            | NODE  STATE                ROLE             REPLICAS    CPU        MEMORY FREE
+            | n1    alive                server, leads           4    37%        9Gi of 16Gi
+            | n2    unreachable for 12s  server                  4      -        9Gi of 16Gi
+            | n3    alive                server                  4    37%        9Gi of 16Gi
             |
             | enter replicas  esc back  / filter  : go to  c charts  ? help
         "#]],
     );
+}
+
+#[test]
+fn a_restarting_node_and_a_cut_off_node_have_the_labels_of_the_cli() {
+    let mut nodes = shop().nodes;
+    nodes[1].restarting = true;
+    nodes[2].condition = NodeCondition::Dead;
+    nodes[2].cut_off = true;
+
+    let mut model = model(Role::Viewer);
+    model.apply_update(ModelUpdate::Nodes(nodes));
+    press(&mut model, ":nodes<enter>jj");
+
+    // The second label is wider than its column, so it is repeated below the table while its node is selected.
+    let frame = render(&mut model, 80, 24);
+    for expected in ["| n2    restarting ", "| n3    running, no link", "| running, no link to the leader\n"] {
+        assert!(frame.contains(expected), "no `{expected}`: {frame}");
+    }
 }
 
 #[test]

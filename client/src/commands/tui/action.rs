@@ -19,6 +19,7 @@ use orca_wire::message::client::{NewWebhook, Request, Response};
 use orca_wire::message::output::Change as AppliedChange;
 
 use super::feed::{FeedConnection, FeedMessage, Sender, failure_line, send};
+use crate::commands::dashboard::change_request;
 use crate::context::{ClientEnvironment, select_cluster};
 use crate::exit::Failure;
 use crate::output::backup::STATE_LABEL;
@@ -26,33 +27,22 @@ use crate::session::{ResponseStreamError, Session, decode};
 
 /// Requests a change. Its progress appears in the updates that the cluster pushes.
 pub async fn request_change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
-    let name = service.clone();
-    let (request, success_message) = match change {
-        Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
-        Change::Redeploy => (Request::Redeploy { service }, format!("{name} is being redeployed")),
-        Change::Stop => (Request::Stop { service }, format!("{name} is being stopped")),
-        Change::Start => (Request::Start { service }, format!("{name} is being started")),
-        Change::Scale(replicas) => (
-            Request::Scale { service, replicas, allow_empty_volumes: false },
-            format!("{name} is being scaled to {replicas}"),
-        ),
-        Change::Promote => (Request::Promote { service }, format!("the canary of {name} is being promoted")),
-        Change::Rollback => (
-            Request::Rollback { service, to: None, allow_empty_volumes: false },
-            format!("{name} is being rolled back"),
-        ),
-        Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
-        Change::Run => (
-            Request::RunOnce { service, command: Vec::new(), attach: false, input: None },
-            format!("{name} is being started"),
-        ),
-        Change::StopAttempt(attempt) => {
-            (Request::StopAttempt { service, attempt }, format!("attempt {attempt} of {name} is being stopped"))
-        }
+    let name = service.to_string();
+    let success_message = match change {
+        Change::Restart => format!("{name} is being restarted"),
+        Change::Redeploy => format!("{name} is being redeployed"),
+        Change::Stop => format!("{name} is being stopped"),
+        Change::Start | Change::Run => format!("{name} is being started"),
+        Change::Scale(replicas) => format!("{name} is being scaled to {replicas}"),
+        Change::Promote => format!("the canary of {name} is being promoted"),
+        Change::Rollback(_) => format!("{name} is being rolled back"),
+        Change::Remove => format!("{name} is being removed"),
+        Change::StopAttempt(attempt) => format!("attempt {attempt} of {name} is being stopped"),
     };
 
+    let request = change_request(service, change);
     let result = connection.session.request(&request).await;
-    send(&sender, notice_update(result_message(result, &name.to_string(), success_message))).await;
+    send(&sender, notice_update(result_message(result, &name, success_message))).await;
 }
 
 /// The message for the response to a change of `subject`.

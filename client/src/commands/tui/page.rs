@@ -5,10 +5,9 @@
 use orca_config::export::Export;
 use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
-use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW, sanitize};
+use orca_tui::paint::{CYAN, PLAIN, YELLOW, sanitize};
 use orca_tui::{Model, Page};
 use orca_wire::message::client::RevisionInfo;
-use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
 use crate::commands::service::job;
@@ -79,79 +78,18 @@ fn toml_line(line: &str) -> Line<'static> {
 }
 
 pub fn to_tui_line(text: &Text) -> Line<'static> {
-    text.spans().map(|(text_style, text)| Span::styled(text.to_owned(), to_tui_style(text_style))).collect()
-}
-
-pub fn to_tui_style(text_style: TextStyle) -> Style {
-    match text_style {
-        TextStyle::Plain => PLAIN,
-        TextStyle::Bold => BOLD,
-        TextStyle::Dim => DIM,
-        TextStyle::Red => RED,
-        TextStyle::Green => GREEN,
-        TextStyle::Yellow => YELLOW,
-        TextStyle::Blue => BLUE,
-        TextStyle::Magenta => MAGENTA,
-        TextStyle::Cyan => CYAN,
-    }
+    text.spans().map(|(style, text)| Span::styled(text.to_owned(), style)).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use orca_model::diagnosis::health::HealthSeverity;
     use orca_model::id::Revision;
-    use orca_model::report::replica::Phase;
     use orca_model::state::Outcome;
-    use orca_model::status::ServiceState;
-    use orca_tui::{DisplayOptions, ModelUpdate, labels};
+    use orca_tui::{DisplayOptions, ModelUpdate};
 
     use super::*;
     use crate::output::sample::{self, NOW, receipt, screen, service_name};
     use crate::time;
-
-    #[test]
-    fn the_dashboard_and_the_cli_use_the_same_labels() {
-        use ServiceState::{
-            Canary, CrashLooping, Degraded, Failing, Removing, RollingBack, Running, Starting, Stopped, Updating,
-        };
-        let states =
-            [Running, Starting, Updating, RollingBack, Canary, Degraded, Failing, CrashLooping, Stopped, Removing];
-        for state in states {
-            let (text_style, symbol, word) = status::state_appearance(state);
-            assert_eq!(labels::state(state), (to_tui_style(text_style), symbol, word));
-        }
-
-        for (severity, expected) in [(HealthSeverity::Critical, "✖ failing"), (HealthSeverity::Warning, "▲ running")]
-        {
-            let mut service = sample::api();
-            service.severity = Some(severity);
-
-            let (text_style, symbol, word) = status::service_appearance(&service);
-            assert_eq!(format!("{symbol} {word}"), expected);
-            assert_eq!(labels::service(&service), (to_tui_style(text_style), symbol, word));
-            assert!(service.is_unhealthy());
-        }
-
-        let phases = [
-            Phase::Pending,
-            Phase::Pulling,
-            Phase::Creating,
-            Phase::Prepared,
-            Phase::Starting,
-            Phase::Ready,
-            Phase::Unready,
-            Phase::BackOff,
-            Phase::Ended,
-            Phase::Stopping,
-            Phase::Gone,
-            Phase::Unknown,
-        ];
-        for (phase, leaving) in phases.into_iter().flat_map(|phase| [(phase, false), (phase, true)]) {
-            let replica = orca_model::status::ReplicaStatus { leaving, ..sample::replica(1, 1, phase) };
-            let (text_style, word) = status::phase_appearance(&sample::terminal(), &replica);
-            assert_eq!(labels::phase(&replica), (to_tui_style(text_style), word));
-        }
-    }
 
     fn render(page: &Page, pages: &Pages) -> String {
         let mut model = Model::new(DisplayOptions { colour: false, format_date: date }, NOW);

@@ -20,9 +20,9 @@ use orca_model::collections::SortedMap;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
 use orca_model::status::{ServiceState, ServiceStatus};
+use orca_tui::labels;
 use serde::{Serialize, Serializer};
 
-use crate::output::status;
 use crate::output::text::{Text, TextStyle};
 
 /// The page of a service or a node.
@@ -190,11 +190,7 @@ fn node_link(node: &str) -> String {
 }
 
 fn state_label(service: &ServiceStatus) -> Text {
-    if service.job && service.state == ServiceState::Running && !service.is_unhealthy() {
-        return dim("○ job");
-    }
-
-    let (style, symbol, word) = status::service_appearance(service);
+    let (style, symbol, word) = labels::service(service);
     Text::styled(style, format!("{symbol} {word}"))
 }
 

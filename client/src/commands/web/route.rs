@@ -5,7 +5,10 @@ use hyper::Method;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::state::Availability;
 use orca_model::status::metrics::{MetricPeriod, MetricSubject};
+use orca_tui::Change;
 use orca_wire::message::client::Request;
+
+use crate::commands::dashboard::change_request;
 
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 
@@ -162,25 +165,24 @@ fn change(segments: &[&str]) -> Option<Request> {
         ["nodes", node, "undrain"] => {
             Request::SetNodeAvailability { node: node_name(node)?, availability: Availability::Serve }
         }
-        ["services", project, service, rest @ ..] => service_change(service_name(project, service)?, rest)?,
+        ["services", project, service, rest @ ..] => {
+            change_request(service_name(project, service)?, service_change(rest)?)
+        }
         _ => return None,
     })
 }
 
-fn service_change(service: ServiceName, segments: &[&str]) -> Option<Request> {
+fn service_change(segments: &[&str]) -> Option<Change> {
     Some(match segments {
-        ["restart"] => Request::Restart { service },
-        ["stop"] => Request::Stop { service },
-        ["start"] => Request::Start { service },
-        ["promote"] => Request::Promote { service },
-        ["scale", replicas] => Request::Scale { service, replicas: replicas.parse().ok()?, allow_empty_volumes: false },
-        ["rollback"] => Request::Rollback { service, to: None, allow_empty_volumes: false },
-        ["rollback", revision] => {
-            Request::Rollback { service, to: Some(revision.parse().ok()?), allow_empty_volumes: false }
-        }
-        // A browser cannot supply a command.
-        ["run"] => Request::RunOnce { service, command: Vec::new(), attach: false, input: None },
-        ["runs", attempt, "stop"] => Request::StopAttempt { service, attempt: attempt.parse().ok()? },
+        ["restart"] => Change::Restart,
+        ["stop"] => Change::Stop,
+        ["start"] => Change::Start,
+        ["promote"] => Change::Promote,
+        ["scale", replicas] => Change::Scale(replicas.parse().ok()?),
+        ["rollback"] => Change::Rollback(None),
+        ["rollback", revision] => Change::Rollback(Some(revision.parse().ok()?)),
+        ["run"] => Change::Run,
+        ["runs", attempt, "stop"] => Change::StopAttempt(attempt.parse().ok()?),
         _ => return None,
     })
 }

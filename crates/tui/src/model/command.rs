@@ -135,7 +135,7 @@ impl Model {
             "stop" => self.change_command(service, Change::Stop),
             "start" => self.change_command(service, Change::Start),
             "promote" => self.change_command(service, Change::Promote),
-            "rollback" => self.change_command(service, Change::Rollback),
+            "rollback" => self.change_command(service, Change::Rollback(None)),
             "rm" => self.change_command(service, Change::Remove),
             "run" => self.change_command(service, Change::Run),
             "backup" => self.backup_command(scope.map(BackupAction::Create)),

@@ -21,6 +21,7 @@ use orca_model::time::Timestamp;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
+use super::columns::NODE_STATE_WIDTH;
 use super::{Item, jobs, storage};
 use crate::labels;
 use crate::labels::brief_age as age;
@@ -85,6 +86,12 @@ impl<'a> Item<'a> {
                     labelled_line("why  ", &format!("volumes keep these services on it: {}", services.join(", "))),
                     labelled_line("fix  ", &format!("orca drain {} --move-volumes", node.name)),
                 ];
+            }
+            Item::Node(node) => {
+                let condition = condition_cell(node, now);
+                if condition.width() > usize::from(NODE_STATE_WIDTH) {
+                    lines.insert(0, condition);
+                }
             }
             _ => {}
         }
@@ -167,11 +174,14 @@ fn labelled_line(label: &'static str, text: &str) -> Line<'static> {
     Line::from(vec![Span::styled(label, CYAN), Span::styled(sanitize(text), PLAIN)])
 }
 
+fn condition_cell(node: &NodeStatus, now: Timestamp) -> Line<'static> {
+    labels::condition(node, now).into_iter().map(|(style, label)| Span::styled(label, style)).collect()
+}
+
 fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
-    let (style, label) = labels::condition(node, node.last_contact_at.map(|time| now.since(time)));
     let mut cells = vec![
         text(PLAIN, sanitize(&node.name)),
-        text(style, label),
+        condition_cell(node, now),
         text(PLAIN, labels::role(node)),
         text(PLAIN, format_thousands(node.replicas.into())),
     ];
@@ -230,6 +240,7 @@ fn digits(number: u64) -> usize {
 
 fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let (style, symbol, label) = labels::service(service);
+    let style = Style::from(style);
     let recent = &service.recent_traffic;
     let has_requests = recent.requests > 0;
     let cpu: u64 = service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum();
@@ -243,11 +254,7 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
             Span::raw(service.name.service.as_str()),
         ]),
         text(style, label),
-        if service.job {
-            Line::default()
-        } else {
-            text(ready_style, format!("{}/{}", service.ready, service.desired_replicas))
-        },
+        if service.job { Line::default() } else { text(ready_style, labels::ready_count(service)) },
         if has_requests { text(PLAIN, rate(recent)) } else { Line::default() },
         recent.p99_us.filter(|_| has_requests).map(|p99| text(PLAIN, latency(p99))).unwrap_or_default(),
         match recent.errors {
@@ -290,6 +297,7 @@ pub fn last_change_time(service: &ServiceStatus) -> Option<Timestamp> {
 
 fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now: Timestamp) -> Vec<Line<'a>> {
     let (style, label) = labels::phase(replica);
+    let style = Style::from(style);
     let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
     let is_measured = replica.usage.memory.0 > 0;
 

@@ -27,6 +27,8 @@ pub type ColumnSpan = Option<(u16, u16)>;
 const GAP: u16 = 2;
 /// The minimum useful width of the last column.
 const LAST_WIDTH_MIN: u16 = 26;
+/// Fits `unreachable for 12s`. A wider column would displace the CPU column on an 80-column terminal.
+pub const NODE_STATE_WIDTH: u16 = 19;
 
 const fn left_column(heading: &'static str, width: u16, drop_priority: u8) -> Column {
     Column { heading, width, align: Align::Left, drop_priority, sort: None }
@@ -77,7 +79,7 @@ const ROLLOUTS: &[Column] = &[
 
 const NODES: &[Column] = &[
     with_sort(left_column("NODE", 24, 0), Sort::Name),
-    with_sort(left_column("STATE", 18, 0), Sort::State),
+    with_sort(left_column("STATE", NODE_STATE_WIDTH, 0), Sort::State),
     left_column("ROLE", 15, 2),
     right_column("REPLICAS", 8, 1),
     with_sort(right_column("CPU", 5, 4), Sort::Cpu),

@@ -5,6 +5,7 @@ use orca_model::human::format_thousands;
 use orca_model::report::network::PeerPathKind;
 use orca_model::report::replica::HostFacts;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceStatus, Status};
+use orca_tui::labels;
 
 use super::{Block, Details, Finding, Row, Section, Table, actions, dim, node_link, service_link};
 use crate::commands::web::rights::Rights;
@@ -25,7 +26,7 @@ fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
     let cells = vec![
         Text::plain(&node.name),
         status::condition_text(screen, node),
-        status::role_text(node),
+        Text::plain(labels::role(node)),
         Text::plain(format_thousands(u64::from(node.replicas))),
         facts.map_or_else(Text::new, cpu_text),
         facts.map_or_else(Text::new, memory_text),
@@ -87,7 +88,9 @@ pub fn page(screen: &Screen, rights: Rights, cluster: &Status, node: &NodeStatus
     let replicas = Block::table_or(REPLICA_COLUMNS, rows, "No replica runs on this node.");
 
     Details {
-        summary: status::condition_text(screen, node).append(TextStyle::Plain, " · ").concat(status::role_text(node)),
+        summary: status::condition_text(screen, node)
+            .append(TextStyle::Plain, " · ")
+            .concat(Text::plain(labels::role(node))),
         actions: actions::for_node(rights, node, &cluster.nodes).into_iter().collect(),
         current: Vec::from_iter((!blocks.is_empty()).then_some(Section { title: "Findings", blocks })),
         sections: vec![Section { title: "Replicas", blocks: vec![replicas] }, details_section(node)],

@@ -6,6 +6,7 @@ use orca_model::diagnosis::health::{Health, HealthSeverity};
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::status::traffic::rate;
 use orca_model::status::{ServiceStatus, Status};
+use orca_tui::labels;
 use serde::Serialize;
 
 use super::{Block, Finding, Row, Section, Table, dim, nodes, service_link, severity, state_label};
@@ -74,7 +75,7 @@ fn service_row(service: &ServiceStatus) -> Row {
     let mut cells = vec![
         Text::plain(service.name.to_string()),
         state_label(service),
-        if service.job { Text::new() } else { Text::plain(status::ready_count(service)) },
+        if service.job { Text::new() } else { Text::plain(labels::ready_count(service)) },
         Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
     if recent.requests > 0 {

@@ -15,6 +15,7 @@ use orca_model::report::replica::Phase;
 use orca_model::state::{Receipt, Window};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
+use orca_tui::labels;
 
 use super::history::failure_lines;
 use super::{
@@ -59,7 +60,7 @@ pub fn page(
 }
 
 fn summary(service: &ServiceStatus) -> Text {
-    let ready = if service.job { String::new() } else { format!(" · {} ready", status::ready_count(service)) };
+    let ready = if service.job { String::new() } else { format!(" · {} ready", labels::ready_count(service)) };
     let source = format!(" · {} {}", short_source(&service.source), service.revision);
     let requests = service.requests.as_ref().filter(|_| !service.routes.is_empty());
     let requests = requests.map(|requests| format!(" · {requests}")).unwrap_or_default();
