@@ -21,7 +21,7 @@ use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Source, Strategy};
 use orca_model::standby::report::PostgresReport;
-use orca_model::state::{DeployedService, Direction, Node, PlacementState, Receipt, State};
+use orca_model::state::{DeployedService, Direction, Node, Placement, PlacementState, Receipt, State};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
@@ -66,13 +66,17 @@ pub fn public_names(state: &State) -> Vec<PublicName> {
 
     let mut names = Vec::new();
     for name in &settings.names {
-        let records = settings.types.iter().filter_map(|record_type| state.published_records(name, *record_type));
-        let addresses = records.flat_map(|records| &records.addresses).map(|(address, node)| PublishedAddress {
-            address: *address,
-            node: node.map(|node| state.node_name(node)),
-        });
-        names.push(PublicName { name: name.clone(), addresses: addresses.collect() });
+        let mut addresses = Vec::new();
+        for record_type in &settings.types {
+            let Some(records) = state.published_records(name, *record_type) else { continue };
+            for (address, node) in &records.addresses {
+                let node = node.map(|node| state.node_name(node));
+                addresses.push(PublishedAddress { address: *address, node });
+            }
+        }
+        names.push(PublicName { name: name.clone(), addresses });
     }
+
     names
 }
 
@@ -82,15 +86,24 @@ pub fn nodes(view: View<'_>) -> Vec<NodeStatus> {
 }
 
 fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
-    let condition = match (node.dead, view.inventory.last_report_at(id)) {
-        (true, _) => NodeCondition::Dead,
-        (false, None) => NodeCondition::NotReported,
-        (false, Some(_)) if view.inventory.is_unreachable(id, view.now) => NodeCondition::Suspect,
-        (false, Some(_)) => NodeCondition::Alive,
+    let condition = if node.dead {
+        NodeCondition::Dead
+    } else if view.inventory.last_report_at(id).is_none() {
+        NodeCondition::NotReported
+    } else if view.inventory.is_unreachable(id, view.now) {
+        NodeCondition::Suspect
+    } else {
+        NodeCondition::Alive
     };
+
+    // A server that has just started treats the nodes that have never contacted it as restarting too. They are not
+    // shown as such.
+    let last_contact_at = view.inventory.last_contact_at(id);
+    let is_restarting = !node.dead && view.inventory.is_restarting(id) && last_contact_at.is_some();
+
     let replicas = view.state.placements.values().filter(|placement| placement.node == id).count();
 
-    // A prepared replica is listed only if no other has the device.
+    // Two replicas may have the same GPU, for example while one of them is being prepared. The older one is listed.
     let mut assigned_gpus = SortedMap::new();
     for (replica, placement) in view.state.placements.iter().filter(|(_, placement)| placement.node == id) {
         for gpu in &placement.gpus {
@@ -98,16 +111,19 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         }
     }
 
+    // The network report is moved out of the facts, because the status shows it as `paths`, with node names.
     let mut facts = view.inventory.node_report(id).map(|node_report| node_report.facts.clone());
-    let floating = &view.state.floating_address;
     let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
+
+    let floating = &view.state.floating_address;
+    let holds_floating_addresses = floating.holder == Some(id);
 
     NodeStatus {
         id,
         name: node.name.clone(),
         address: node.address.clone(),
         public_address: nat::public_address(view, id).to_owned(),
-        floating_addresses: floating.addresses.iter().copied().filter(|_| floating.holder == Some(id)).collect(),
+        floating_addresses: floating.addresses.iter().copied().filter(|_| holds_floating_addresses).collect(),
         role: node.role,
         witness: node.witness,
         availability: node.availability,
@@ -115,10 +131,9 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         // The leader fills this in.
         is_leader: false,
         condition,
-        // A server that has just started also waits for the nodes that have never contacted it.
-        restarting: !node.dead && view.inventory.is_restarting(id) && view.inventory.last_contact_at(id).is_some(),
+        restarting: is_restarting,
         cut_off: why::is_cut_off_from_leader(view, id),
-        last_contact_at: view.inventory.last_contact_at(id).map(|at| view.inventory.clock().at(at)),
+        last_contact_at: last_contact_at.map(|at| view.inventory.clock().at(at)),
         replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
         pinned_services: view.state.services_pinned_to(id).cloned().collect(),
         cluster_version: view.state.version,
@@ -128,11 +143,13 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     }
 }
 
-/// A report may still name a peer that has been removed.
+/// The network paths of a node, with its peers identified by name.
 fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
-    for link in view.inventory.node_report(node).into_iter().flat_map(|node_report| &node_report.facts.peers) {
+    let links = view.inventory.node_report(node).into_iter().flat_map(|node_report| &node_report.facts.peers);
+    for link in links {
         if let Some(relay) = link.relay
-            && let Some(path) = report.peers.get_mut(&link.node).filter(|path| path.kind == PeerPathKind::Mesh)
+            && let Some(path) = report.peers.get_mut(&link.node)
+            && path.kind == PeerPathKind::Mesh
         {
             path.reason = Some(format!(
                 "NAT prevents a direct connection, so {} relays the traffic; for a direct one, forward UDP ports 6881 to \
@@ -142,8 +159,15 @@ fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
         }
     }
 
-    let peers = report.peers.into_iter().filter_map(|(id, path)| Some((view.state.nodes.get(&id)?.name.clone(), path)));
-    NodePaths { peers: peers.collect(), ports: report.ports }
+    let mut peers = SortedMap::new();
+    for (id, path) in report.peers {
+        // The report may still list a peer that has been removed.
+        if let Some(peer) = view.state.nodes.get(&id) {
+            peers.insert(peer.name.clone(), path);
+        }
+    }
+
+    NodePaths { peers, ports: report.ports }
 }
 
 /// The complete status of a service, as clients receive it.
@@ -187,9 +211,14 @@ pub fn service(
         ready_timeout_secs: ready_timeout.as_secs(),
     });
 
-    // The replicas of a restored cluster start without a rollout, which would wait for the proxies.
+    // Usually a rollout waits until the proxies have the routes to new replicas. The replicas of a restored cluster
+    // start without a rollout, so that wait is reported here.
     let is_restored = !view.state.recovery.incarnations.is_empty();
     let awaits_proxies = is_restored && rollout.is_none() && ready > 0 && !view.all_nodes_use_latest_tables();
+    let mut wait_reasons = waiting.to_vec();
+    if awaits_proxies {
+        wait_reasons.push(WaitReason::ForProxies);
+    }
 
     ServiceStatus {
         name: name.clone(),
@@ -217,7 +246,7 @@ pub fn service(
         backups: backup::of_service(view.state, name, deployed),
         unprotected_volumes: crate::protection::unprotected_volumes(view.state, name),
         rollout,
-        waiting: waiting.iter().cloned().chain(awaits_proxies.then_some(WaitReason::ForProxies)).collect(),
+        waiting: wait_reasons,
         diagnosis: why::why(view, name, waiting),
         severity: None,
         recent_traffic: view.recent_window(name).unwrap_or_default(),
@@ -227,32 +256,43 @@ pub fn service(
     }
 }
 
-/// Whether a replica receives new requests. A database may pass its probe before it accepts clients.
+/// Whether a replica receives new requests.
 fn is_ready(view: View<'_>, replica: &ReplicaStatus) -> bool {
+    if !should_serve(replica) || replica.phase != Phase::Ready {
+        return false;
+    }
+
+    // PostgreSQL may pass its probe before it accepts clients.
     let postgres = view.inventory.replica(replica.node, replica.id).and_then(|report| report.postgres.as_deref());
-    !replica.leaving
-        && !replica.is_standby()
-        && replica.phase == Phase::Ready
-        && postgres.is_none_or(PostgresReport::accepts_clients)
+    postgres.is_none_or(PostgresReport::accepts_clients)
+}
+
+/// Whether a replica is expected to receive new requests once it is ready.
+fn should_serve(replica: &ReplicaStatus) -> bool {
+    !replica.leaving && !replica.is_standby()
 }
 
 /// The time that a starting replica of the service has to become ready, including the start period of its image.
 pub fn ready_timeout(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Duration {
     let reports =
         view.state.placements_of(name).filter_map(|(id, placement)| view.inventory.replica(placement.node, id));
-    deployed.spec().deploy.ready_timeout + reports.map(ReplicaReport::start_period).max().unwrap_or_default()
+    let start_period = reports.map(ReplicaReport::start_period).max().unwrap_or_default();
+
+    deployed.spec().deploy.ready_timeout + start_period
 }
 
-fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
+fn replica_status(view: View<'_>, id: ReplicaId, placement: &Placement) -> ReplicaStatus {
     let report = view.inventory.replica(placement.node, id);
     // These are wall-clock times, because they are shown to users.
     let wall_time = |at| view.inventory.clock().at(at);
 
-    // The node no longer reports, or has not yet reported to this leader.
+    // If the node no longer reports, or has not yet reported to this leader, the phase of the replica is unknown.
     let is_dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
     let is_unreachable = view.inventory.is_unreachable(placement.node, view.now);
-    let is_unknown = is_dead || is_unreachable || view.inventory.last_report_at(placement.node).is_none();
+    let has_reported = view.inventory.last_report_at(placement.node).is_some();
+    let is_unknown = is_dead || is_unreachable || !has_reported;
 
+    // The proxy of any node may have requests in flight to this replica.
     let mut in_flight = InFlight::default();
     for (_, node_report) in view.inventory.all() {
         if let Some(counts) = node_report.traffic.in_flight.get(&id) {
@@ -261,6 +301,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
         }
     }
 
+    // A worker that exits regularly to release memory has not failed, so its restart is not shown as an error.
     let current_error =
         report.filter(|report| !why::is_recycling(report)).and_then(|report| report.current_error.clone());
 
@@ -312,6 +353,7 @@ fn is_starting(replica: &ReplicaStatus, ready_timeout: Duration) -> bool {
     }
 }
 
+/// Summarizes a service in one state. `ready` is the number of replicas that receive requests.
 fn service_state(
     deployed: &DeployedService,
     replicas: &[ReplicaStatus],
@@ -320,7 +362,6 @@ fn service_state(
     has_unreachable_node: bool,
     ready_timeout: Duration,
 ) -> ServiceState {
-    let desired = deployed.desired_replicas();
     if deployed.removal.is_some() {
         return ServiceState::Removing;
     }
@@ -338,29 +379,37 @@ fn service_state(
         return if deployed.settled.is_some() { ServiceState::Updating } else { ServiceState::Starting };
     }
 
-    if ready >= desired {
+    if ready >= deployed.desired_replicas() {
         // After a failed first deploy, a replica may be ready only until its next crash.
         let is_unverified = waiting.iter().any(|reason| matches!(reason, WaitReason::ForMinHealthy { .. }));
         return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
 
-    let serving = replicas.iter().filter(|replica| !replica.leaving && !replica.is_standby());
-    let is_crash_looping =
-        serving.clone().any(|replica| replica.failures >= CRASH_LOOP_AFTER && replica.phase != Phase::Ready);
-    let has_errors = serving.clone().any(|replica| {
-        replica.current_error.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
-    });
-    let is_stuck = waiting.iter().any(|reason| {
-        matches!(reason, WaitReason::ForCapacity { .. } | WaitReason::ForNode { .. } | WaitReason::ForVolume { .. })
-    }) || deployed.is_release_pending()
-        || deployed.final_failure().is_some();
-
-    match (is_crash_looping, has_errors || is_stuck || has_unreachable_node, ready) {
-        (true, _, _) => ServiceState::CrashLooping,
-        (false, true, 0) => ServiceState::Failing,
-        (false, true, _) => ServiceState::Degraded,
-        (false, false, _) => ServiceState::Starting,
+    // Replicas are missing. The rest of this function decides whether they are only starting, or have a problem.
+    let mut has_errors = false;
+    for replica in replicas {
+        if !should_serve(replica) || replica.phase == Phase::Ready {
+            continue;
+        }
+        if replica.failures >= CRASH_LOOP_AFTER {
+            return ServiceState::CrashLooping;
+        }
+        if replica.current_error.is_some() && !is_starting(replica, ready_timeout) {
+            has_errors = true;
+        }
     }
+
+    let lacks_resources = waiting.iter().any(|reason| {
+        matches!(reason, WaitReason::ForCapacity { .. } | WaitReason::ForNode { .. } | WaitReason::ForVolume { .. })
+    });
+    let is_stuck = lacks_resources || deployed.is_release_pending() || deployed.final_failure().is_some();
+
+    let has_problem = has_errors || is_stuck || has_unreachable_node;
+    if !has_problem {
+        return ServiceState::Starting;
+    }
+
+    if ready == 0 { ServiceState::Failing } else { ServiceState::Degraded }
 }
 
 fn is_canary(reason: &WaitReason) -> bool {

@@ -1,8 +1,12 @@
 //! `orca why`: the cause of a service's problem in one sentence, with the evidence and the next step. The result is
 //! computed from the same values as the rollout, so it cannot contradict the planner.
 //!
-//! This module selects which of several problems to report. [`replica`](mod@replica) explains the problems of one
-//! replica, and [`output`] interprets its last log lines.
+//! A service often has several problems at the same time, and this module selects the one to report. It looks first for
+//! a [problem that blocks requests](blocking_problem), then for a [problem of ready replicas](serving_problem), and
+//! last for a [minor one](minor_problem). [`replica`](mod@replica) explains the problems of one replica, and [`output`]
+//! interprets its last log lines.
+//!
+//! Most functions here check for one situation, which their comment describes, and return `None` if it does not apply.
 
 mod attempt;
 mod candidate;
@@ -23,6 +27,7 @@ mod tests;
 mod volume;
 mod volume_copies;
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
@@ -30,10 +35,10 @@ use orca_cluster::apply::warning::forward_auth::UnusableAuthService;
 use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;
-use orca_model::collections::{SortedMap, StableSort as _};
+use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
-use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
+use orca_model::id::{Generation, Label, NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
 use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::route::RouteKey;
@@ -73,6 +78,34 @@ pub(crate) const ERRORS_MIN: u64 = 5;
 const LOST_RESPONSE_REPORT_PERIOD: Duration = Duration::from_secs(45);
 /// How long an exit explains failed connections and error lines.
 const EXIT_EFFECT_PERIOD: Duration = Duration::from_secs(2 * 60);
+/// The fix for nodes with insufficient capacity.
+const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
+
+/// Ranks the problems of replicas, least severe first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ReplicaSeverity {
+    /// The replica is ready, or is not expected to serve.
+    Minor,
+    Starting,
+    StartingWithError,
+    Unready,
+    BackOff,
+    /// Its node has not applied the instruction to start it.
+    NotApplied,
+    /// Its state is unknown, for example because its node is unreachable.
+    Unknown,
+}
+
+/// The most important defect in the recent responses of one replica.
+struct DefectiveReplica<'a> {
+    id: ReplicaId,
+    placement: &'a Placement,
+    defect: ResponseDefect,
+    /// The number of responses with `defect`.
+    count: u64,
+    /// All recent defects of the replica, except timeouts.
+    defects: ResponseDefects,
+}
 
 /// Diagnoses a service from its own state and measurements. Returns `None` if it runs as deployed. The
 /// [engine](crate::health) adds the causes in logs and in other services.
@@ -89,6 +122,7 @@ pub(crate) fn worst_problem(view: View<'_>, name: &ServiceName, waiting: &[WaitR
     serving_problem(view, name, deployed).or_else(|| minor_problem(view, name, deployed, waiting))
 }
 
+/// A fix names the keys of service.toml. This replaces them if the service comes from a Compose file or is a job.
 fn with_adapted_fix(view: View<'_>, name: &ServiceName, mut candidate: Candidate) -> Candidate {
     crate::compose_hints::adapt(view.state, name, &mut candidate.diagnosis.fix);
     candidate
@@ -112,25 +146,31 @@ fn blocking_problem(
 /// A problem that shows in the responses, the probes or the output of ready replicas.
 pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Candidate> {
     let has_exited = recent_exit(view, name, deployed).is_some_and(|(at, _)| view.now.since(at) < EXIT_EFFECT_PERIOD);
-    let mut symptoms = symptom::symptoms(view, name).into_iter();
-    let symptom = symptoms
-        .find(|symptom| !has_exited || !matches!(symptom.kind, SymptomKind::Unreachable | SymptomKind::ErrorLines));
+    let symptom = symptom::symptoms(view, name).into_iter().find(|symptom| {
+        // An exit causes failed connections and error lines. They are skipped, so that the exit itself is reported.
+        let is_effect_of_exit =
+            has_exited && matches!(symptom.kind, SymptomKind::Unreachable | SymptomKind::ErrorLines);
+        !is_effect_of_exit
+    });
 
     let slow_probes = probe::diagnose_slow_probes(view, name).map(Candidate::from);
-    let candidate = match (invalid_responses(view, name, deployed, symptom.is_some()), symptom) {
+    let invalid = invalid_responses(view, name, deployed, symptom.is_some());
+
+    let candidate = match (invalid, symptom) {
         (Some(mut invalid), symptom) => {
             if let Some(symptom) = symptom.filter(|symptom| !symptom.paths.is_empty()) {
                 invalid.cause += &format!(" (most affected: {})", symptom.paths.join(", "));
             }
             invalid.into()
         }
-        // Probes that time out show more than that the service is slow.
+        // Probes that time out are more specific evidence than slow responses or error lines.
         (None, Some(symptom)) if matches!(symptom.kind, SymptomKind::Slow | SymptomKind::ErrorLines) => {
             slow_probes.unwrap_or_else(|| symptom.into())
         }
         (None, Some(symptom)) => symptom.into(),
         (None, None) => slow_probes?,
     };
+
     Some(with_adapted_fix(view, name, candidate))
 }
 
@@ -161,16 +201,28 @@ pub(crate) fn minor_problem(
 pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
     let deployed = view.state.services.get(name)?;
     if deployed.removal.is_some() {
-        if let Some(diagnosis) = waiting.iter().find_map(|reason| route_handover(name, reason)) {
-            return Some(diagnosis);
-        }
-        let diagnosis = stuck_replica(view, name, deployed).or_else(|| undeletable_volume(view, waiting));
-        return Some(diagnosis.unwrap_or_else(|| {
-            Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped")
-        }));
+        return Some(diagnose_removal(view, name, deployed, waiting));
     }
 
-    standby::with_blocked_promotion(view, name, diagnose_outage(view, name, deployed, waiting))
+    let outage = diagnose_outage(view, name, deployed, waiting);
+    standby::with_blocked_promotion(view, name, outage)
+}
+
+/// Explains why a service that is being removed still exists.
+fn diagnose_removal(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> Diagnosis {
+    if let Some(diagnosis) = waiting.iter().find_map(|reason| route_handover(name, reason)) {
+        return diagnosis;
+    }
+
+    let obstacle = stuck_replica(view, name, deployed).or_else(|| undeletable_volume(view, waiting));
+    obstacle.unwrap_or_else(|| {
+        Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped")
+    })
 }
 
 /// Explains why a service that is not being removed lacks ready replicas.
@@ -180,9 +232,9 @@ fn diagnose_outage(
     deployed: &DeployedService,
     waiting: &[WaitReason],
 ) -> Option<Diagnosis> {
-    if !view.state.backups.stopped.contains(name)
-        && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed)
-    {
+    // A restore is replacing the volumes, so it is expected that they are unavailable.
+    let is_being_restored = view.state.backups.stopped.contains(name);
+    if !is_being_restored && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed) {
         return Some(unavailable);
     }
 
@@ -234,16 +286,23 @@ fn diagnose_forward_auth(view: View<'_>, name: &ServiceName, deployed: &Deployed
 
 /// The service is scaled to zero.
 fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let is_scaled_to_zero = deployed.desired_replicas() == 0 && !deployed.stopped && deployed.removal.is_none();
-    (is_scaled_to_zero && deployed.spec().job.is_none()).then(|| {
-        let cause = "it is scaled to 0 replicas, so nothing serves its requests";
-        Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1"))
-    })
+    // A stopped service, a removed one and a job also have no desired replicas, but were not scaled.
+    let should_serve = !deployed.stopped && deployed.removal.is_none() && deployed.spec().job.is_none();
+    if !should_serve || deployed.desired_replicas() > 0 {
+        return None;
+    }
+
+    let cause = "it is scaled to 0 replicas, so nothing serves its requests";
+    Some(Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1")))
 }
 
 /// The load needs more replicas than the service may or can have.
 fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.desired_replicas() > 0)?;
+    if deployed.desired_replicas() == 0 {
+        return None;
+    }
+
+    let settings = deployed.spec().autoscale.as_deref()?;
     let evaluation = view.inventory.evaluation(name)?;
 
     let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.desired_replicas(), evaluation));
@@ -267,10 +326,14 @@ fn replica_on_drained_node(
     name: &ServiceName,
     deployed: &DeployedService,
 ) -> Option<(ReplicaId, NodeId)> {
-    let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.desired_replicas() as usize;
-    let mut replicas = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
-    replicas.find(|(_, node)| is_drained(view, *node))
+    let serving = serving_placements(view, name);
+    let has_all_replicas = serving.len() >= deployed.desired_replicas() as usize;
+    if deployed.rollout.is_some() || !has_all_replicas {
+        return None;
+    }
+
+    let (id, placement) = serving.into_iter().find(|(_, placement)| is_drained(view, placement.node))?;
+    Some((id, placement.node))
 }
 
 /// The service is serving, but a replica cannot be moved off its node.
@@ -287,8 +350,10 @@ fn diagnose_blocked_drain(
     let (id, from) = replica_on_drained_node(view, name, deployed)?;
     let node = view.state.node_name(from);
 
-    let others: SortedMap<NodeId, NodeRejection> =
-        refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
+    // Only the rejections of the other nodes explain why the replica cannot move.
+    let mut others = refused.clone();
+    others.remove(&from);
+
     let reason = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
             let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
@@ -304,36 +369,56 @@ fn diagnose_blocked_drain(
     Some(Diagnosis { cause, replica: Some(id), ..reason })
 }
 
-/// Diagnoses the worst replica. One that serves and fails ranks above one that is still starting.
+/// Diagnoses the replica with the most severe problem. Of several with the same severity, the first is reported.
 fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let mut diagnoses: Vec<(u8, Diagnosis)> = Vec::new();
+    let mut problems: Vec<(ReplicaSeverity, Diagnosis)> = Vec::new();
     for (id, placement) in view.state.placements_of(name) {
-        if !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
-            continue;
-        }
-        let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
-        // The last report of an unreachable node may be stale.
-        if view.inventory.is_unreachable(placement.node, view.now) {
-            diagnoses.push((9, diagnose_unreachable_node(view, placement.node, id)));
-        } else if view.inventory.is_withdrawn(placement.node, id) {
-            diagnoses.push((0, diagnose_withdrawn_replica(view, placement.node, id)));
-        } else if let Some(report) = view.inventory.replica(placement.node, id) {
-            diagnoses.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
-        } else if view.inventory.last_report_at(placement.node).is_some() {
-            let unapplied = diagnose_unapplied_instruction(view, placement.node, placement.since);
-            let severity = if unapplied.is_some() { 8 } else { 1 };
-            let mut diagnosis =
-                unapplied.unwrap_or_else(|| replica::diagnose_start_in_progress(name, id, Phase::Pending, None));
-            diagnosis.replica = Some(id);
-            diagnoses.push((severity, diagnosis));
+        if matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
+            problems.extend(replica_problem(view, name, deployed, id, placement));
         }
     }
 
-    diagnoses.stable_sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
-    diagnoses.into_iter().next().map(|(_, diagnosis)| diagnosis)
+    // `max_by_key` would return the last of several equal elements.
+    let (_, diagnosis) = problems.into_iter().min_by_key(|(severity, _)| Reverse(*severity))?;
+    Some(diagnosis)
 }
 
-/// An operator has requested the shutdown, so this is no finding.
+/// The problem of a replica that should be running, which may be a problem of its node.
+fn replica_problem(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    id: ReplicaId,
+    placement: &Placement,
+) -> Option<(ReplicaSeverity, Diagnosis)> {
+    let node = placement.node;
+
+    // The last report of an unreachable node may be stale.
+    if view.inventory.is_unreachable(node, view.now) {
+        return Some((ReplicaSeverity::Unknown, diagnose_unreachable_node(view, node, id)));
+    }
+    if view.inventory.is_withdrawn(node, id) {
+        return Some((ReplicaSeverity::Minor, diagnose_withdrawn_replica(view, node, id)));
+    }
+
+    if let Some(report) = view.inventory.replica(node, id) {
+        let diagnosis = replica(view, name, placement_spec(deployed, placement), id, report)?;
+        return Some((severity(report), diagnosis));
+    }
+
+    // If the node has not reported to this leader yet, nothing is known about the replica.
+    view.inventory.last_report_at(node)?;
+
+    // The node's report does not list the replica, so the node has not started it yet.
+    let (rank, mut diagnosis) = match diagnose_unapplied_instruction(view, node, placement.since) {
+        Some(unapplied) => (ReplicaSeverity::NotApplied, unapplied),
+        None => (ReplicaSeverity::Starting, replica::diagnose_start_in_progress(name, id, Phase::Pending, None)),
+    };
+    diagnosis.replica = Some(id);
+    Some((rank, diagnosis))
+}
+
+/// The replica's node is shutting down. An operator has requested that, so it is reported as a stop and not as a fault.
 fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let cause = format!("{id} is out of service because {} is shutting down", view.state.node_name(node));
     let diagnosis = Diagnosis::new(Code::Stopped, cause, "wait until the node returns: it starts again automatically");
@@ -357,19 +442,28 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
     })
 }
 
-/// The replica is draining, but a reachable proxy has not applied that change.
+/// The replica is draining, but a reachable proxy has not applied that change. `since` and `at` are the generation and
+/// the time at which the drain started.
 fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
-    let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
-    let mut diagnosis = nodes.find_map(|node| {
-        let node_report = view.inventory.node_report(node)?;
-        if node_report.acknowledged.1 >= since || view.inventory.is_unreachable(node, view.now) {
-            return None;
+    for (node_id, node) in &view.state.nodes {
+        if node.dead || view.inventory.is_unreachable(*node_id, view.now) {
+            continue;
         }
-        diagnose_unapplied_instruction(view, node, at)
-    })?;
-    diagnosis.cause =
-        format!("{id} cannot be removed until every proxy stops sending it requests: {}", diagnosis.cause);
-    Some(diagnosis)
+
+        let Some(node_report) = view.inventory.node_report(*node_id) else { continue };
+        let (_, applied_generation) = node_report.acknowledged;
+        if applied_generation >= since {
+            continue;
+        }
+
+        if let Some(unapplied) = diagnose_unapplied_instruction(view, *node_id, at) {
+            let cause =
+                format!("{id} cannot be removed until every proxy stops sending it requests: {}", unapplied.cause);
+            return Some(Diagnosis { cause, ..unapplied });
+        }
+    }
+
+    None
 }
 
 /// The replica should stop, but its node cannot stop it or has not received the instruction.
@@ -387,12 +481,9 @@ fn diagnose_stuck_stop(
 
     let report = view.inventory.replica(placement.node, id);
     if let Some(report) = report
-        && let Some(error) = &report.current_error
-        // Errors from before the stop instruction do not prevent the stop.
-        && report.phase == Phase::Stopping
-        && error.at >= report.since
+        && let Some(error) = stop_error(report)
     {
-        let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        let spec = placement_spec(deployed, placement);
         let mut diagnosis = match &error.cause {
             Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
             // The usual message for this cause describes a start.
@@ -411,6 +502,7 @@ fn diagnose_stuck_stop(
         return Some(diagnosis);
     }
 
+    // The node has received the instruction, and reports no error.
     if report.is_some_and(|report| matches!(report.phase, Phase::Stopping | Phase::Gone)) {
         return None;
     }
@@ -423,6 +515,12 @@ fn diagnose_stuck_stop(
         cause: format!("{id} should stop, but its node has not applied this instruction: {}", diagnosis.cause),
         ..diagnosis
     })
+}
+
+/// The error that occurred while the replica was stopping. An error from before that phase does not prevent the stop.
+fn stop_error(report: &ReplicaReport) -> Option<&ReplicaError> {
+    let error = report.current_error.as_ref()?;
+    (report.phase == Phase::Stopping && error.at >= report.since).then_some(error)
 }
 
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
@@ -463,14 +561,16 @@ fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
 }
 
 /// Ranks a replica's state by severity.
-fn severity(report: &ReplicaReport) -> u8 {
+fn severity(report: &ReplicaReport) -> ReplicaSeverity {
     match report.phase {
-        Phase::Ready | Phase::Prepared | Phase::Ended | Phase::Stopping | Phase::Gone => 0,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting if report.current_error.is_none() => 1,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting => 5,
-        Phase::Unready => 6,
-        Phase::BackOff => 7,
-        Phase::Unknown => 9,
+        Phase::Ready | Phase::Prepared | Phase::Ended | Phase::Stopping | Phase::Gone => ReplicaSeverity::Minor,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting => match report.current_error {
+            None => ReplicaSeverity::Starting,
+            Some(_) => ReplicaSeverity::StartingWithError,
+        },
+        Phase::Unready => ReplicaSeverity::Unready,
+        Phase::BackOff => ReplicaSeverity::BackOff,
+        Phase::Unknown => ReplicaSeverity::Unknown,
     }
 }
 
@@ -496,13 +596,19 @@ fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &DeployedService
 
 /// The last run of one of its schedules failed, or its result is unknown.
 fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let ended = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.last.as_ref()?)));
-    let failed = ended.filter_map(|(cron, last)| match &last.end_reason {
-        RunOutcome::Failed { reason } => Some((cron, last, "failed", reason)),
-        RunOutcome::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
-        RunOutcome::Done | RunOutcome::Skipped { .. } => None,
-    });
-    let (cron, LastRun { due, replica, .. }, outcome, reason) = failed.max_by_key(|(_, last, ..)| last.due)?;
+    let mut failed_runs = Vec::new();
+    for (cron, record) in &deployed.schedules {
+        let Some(last) = &record.last else { continue };
+        let (outcome, reason) = match &last.end_reason {
+            RunOutcome::Failed { reason } => ("failed", reason),
+            RunOutcome::Unknown { reason } => ("ended with an unknown result", reason),
+            RunOutcome::Done | RunOutcome::Skipped { .. } => continue,
+        };
+        failed_runs.push((cron, last, outcome, reason));
+    }
+
+    let (cron, LastRun { due, replica, .. }, outcome, reason) =
+        failed_runs.into_iter().max_by_key(|(_, last, ..)| last.due)?;
 
     let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
     let log_source = replica.map_or_else(|| name.to_string(), |replica| format!("{name}/{replica}"));
@@ -538,11 +644,12 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
     view.state.nodes.keys().find_map(|node| {
         let node_report = view.inventory.node_report(*node)?;
         let memory = node_report.facts.module_memory.as_ref()?;
+        let refused = memory.refused.get(name)?;
+
         // Both times come from the node's clock.
-        let refused = memory
-            .refused
-            .get(name)
-            .filter(|refused| node_report.at.since(refused.last) < MEMORY_SHORTAGE_REPORT_PERIOD)?;
+        if node_report.at.since(refused.last) >= MEMORY_SHORTAGE_REPORT_PERIOD {
+            return None;
+        }
 
         let node = view.state.node_name(*node);
         let cause = format!(
@@ -559,55 +666,77 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
     })
 }
 
-/// All replicas are ready, but recent responses of one could not be forwarded, or only in part. Defects are counted for
-/// minutes, so they come before a present symptom only if they account for it.
+/// All replicas are ready, but recent responses of one could not be forwarded, or only in part. `has_symptom` is true
+/// if the caller has another problem to report instead.
 fn invalid_responses(
     view: View<'_>,
     name: &ServiceName,
     deployed: &DeployedService,
     has_symptom: bool,
 ) -> Option<Diagnosis> {
-    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let mut total = 0;
-    let candidates = serving.filter_map(|(id, placement)| {
-        let mut defects = recent_defects(view, id);
-        // Timeouts are a symptom, which is judged on the present requests.
-        defects.counts.remove(&ResponseDefect::Late);
-        // An exiting process loses a few responses, while a faulty one sends invalid responses repeatedly.
-        let worst = defects.counts.iter().max_by_key(|(defect, count)| (is_protocol_violation(**defect), **count));
-        let (defect, count) = worst.map(|(defect, count)| (*defect, *count))?;
-        total += count;
+    let mut candidates = Vec::new();
+    for (id, placement) in serving_placements(view, name) {
+        let Some(candidate) = worst_defect(view, id, placement) else { continue };
+        total += candidate.count;
 
-        let is_present = view.now.since(defects.last) < LOST_RESPONSE_REPORT_PERIOD;
-        let is_significant = is_protocol_violation(defect) || count >= ERRORS_MIN && is_present;
-        is_significant.then_some((count, id, placement, defect, defects))
-    });
-    let (count, id, placement, defect, defects) = candidates.max_by_key(|(count, ..)| *count)?;
+        // Even a correct process loses a few responses when it exits, so lost responses count only while they are
+        // frequent. A malformed response always counts.
+        let is_recent = view.now.since(candidate.defects.last) < LOST_RESPONSE_REPORT_PERIOD;
+        let is_frequent = is_recent && candidate.count >= ERRORS_MIN;
+        if is_protocol_violation(candidate.defect) || is_frequent {
+            candidates.push(candidate);
+        }
+    }
+    let worst = candidates.into_iter().max_by_key(|candidate| candidate.count)?;
 
+    // Defects are counted for several minutes, so they may be unrelated to the errors of the last minute. They take
+    // precedence over a current symptom only if they can account for those errors.
     let errors = view.recent_window(name).map_or(0, |window| window.errors);
-    let is_old = view.now.since(defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
-    if has_symptom && (total * 2 < errors || is_old && errors > 0) {
+    let is_old = view.now.since(worst.defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
+    let are_too_few = total * 2 < errors;
+    let have_errors_continued = is_old && errors > 0;
+    if has_symptom && (are_too_few || have_errors_continued) {
         return None;
     }
 
-    let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+    Some(describe_defects(name, deployed, worst))
+}
+
+/// Selects the most frequent protocol violation of a replica, or else its most frequent other defect.
+fn worst_defect<'a>(view: View<'_>, id: ReplicaId, placement: &'a Placement) -> Option<DefectiveReplica<'a>> {
+    let mut defects = recent_defects(view, id);
+    // The `symptom` module reports timeouts, based on the current requests.
+    defects.counts.remove(&ResponseDefect::Late);
+
+    let (&defect, &count) =
+        defects.counts.iter().max_by_key(|(defect, count)| (is_protocol_violation(**defect), **count))?;
+    Some(DefectiveReplica { id, placement, defect, count, defects })
+}
+
+fn describe_defects(name: &ServiceName, deployed: &DeployedService, worst: DefectiveReplica<'_>) -> Diagnosis {
+    let DefectiveReplica { id, placement, defect, count, defects } = worst;
+
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
     let is_partial = matches!(defect, ResponseDefect::BodyTruncated | ResponseDefect::Chunk);
     let effect = if is_partial { "reached clients incomplete" } else { "could not be forwarded to the client" };
     let cause = format!("it is ready, but {responses} of {name}/{id} {effect}: {defect}");
+    let fix = defect_fix(defect, name, placement_spec(deployed, placement));
 
-    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, defect_fix(defect, name, spec));
+    let mut observations = vec![format!("last seen {}", defects.last.format_utc_minute())];
+    for (other, count) in &defects.counts {
+        if *other == defect {
+            continue;
+        }
+        observations.push(match *count {
+            1 => format!("also once: {other}"),
+            _ => format!("also {count} times: {other}"),
+        });
+    }
+
+    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, fix);
     diagnosis.replica = Some(id);
-    let others = defects.counts.iter().filter(|(other, _)| **other != defect);
-    let others = others.map(|(other, count)| match count {
-        1 => format!("also once: {other}"),
-        _ => format!("also {count} times: {other}"),
-    });
-    Some(
-        diagnosis
-            .with_observations([format!("last seen {}", defects.last.format_utc_minute())])
-            .with_observations(others),
-    )
+    diagnosis.with_observations(observations)
 }
 
 /// The recent response defects of a replica, summed over all proxies.
@@ -674,7 +803,7 @@ fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> Str
     }
 }
 
-/// The service that replaces this one does not become ready.
+/// The service is being removed, but keeps a route until the service that takes it over is ready.
 fn route_handover(name: &ServiceName, waiting: &WaitReason) -> Option<Diagnosis> {
     let WaitReason::ForRouteHandover { route, service } = waiting else { return None };
     let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
@@ -690,52 +819,65 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService
     if deployed.rollout.is_some() || deployed.desired_replicas() == 0 {
         return None;
     }
+
     let conflict = deployed.spec().routes.iter().find_map(|route| {
         let owner = view.state.routes.get(&RouteKey(route.clone())).filter(|owner| *owner != name)?;
         Some((route, owner, view.state.services.get(owner)?))
     });
-
     let (route, owner, other) = conflict?;
+
     if !other.claims(route) {
         let cause = format!("{route} is answered by {owner}, its previous owner, until this service is ready");
         return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
     }
+
     let cause = format!("{route} is answered by {owner}, which had it first and still claims it");
-    Some(Diagnosis::new(
-        Code::RouteHeld,
-        cause,
-        format!("remove the route from {owner} or from {name}, and deploy again"),
-    ))
+    let fix = format!("remove the route from {owner} or from {name}, and deploy again");
+    Some(Diagnosis::new(Code::RouteHeld, cause, fix))
 }
 
 /// An exposed port is not open on a node, so its clients are refused or reach another process.
 fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.node_report(*id)?)));
-    let mut closed = nodes.flat_map(|(node, node_report)| {
-        node_report.facts.closed_ports.iter().map(move |(port, reason)| (node, port, reason))
-    });
-    let (node, port, reason) = closed.find(|(_, port, _)| deployed.spec().expose.contains_key(*port))?;
+    for (id, node) in &view.state.nodes {
+        let Some(node_report) = view.inventory.node_report(*id) else { continue };
 
-    let cause = format!("{port} is not open on node {}: {reason}", node.name);
-    let fix = format!("change `expose` of {name} to another port and deploy it, or free this one on {}", node.name);
-    Some(Diagnosis::new(Code::PortClosed, cause, fix))
+        for (port, reason) in &node_report.facts.closed_ports {
+            if !deployed.spec().expose.contains_key(port) {
+                continue;
+            }
+
+            let cause = format!("{port} is not open on node {}: {reason}", node.name);
+            let fix =
+                format!("change `expose` of {name} to another port and deploy it, or free this one on {}", node.name);
+            return Some(Diagnosis::new(Code::PortClosed, cause, fix));
+        }
+    }
+
+    None
 }
 
 /// Some clients are rejected by the service's configured limits.
 fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.node_report(*id)?)));
-    let mut limited = nodes.flat_map(|(node, node_report)| {
-        // Both times come from the node's clock.
-        node_report.facts.ports.iter().filter_map(move |(port, traffic)| {
-            Some((node, *port, traffic.over_limit(node_report.at, PORT_LIMIT_REPORT_PERIOD)?))
-        })
-    });
-    let (node, port, (limit, count)) = limited.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
+    for (id, node) in &view.state.nodes {
+        let Some(node_report) = view.inventory.node_report(*id) else { continue };
 
-    let cause = format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
-    let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
-    let count = format!("{count} packets were dropped for this since the port was exposed");
-    Some(Diagnosis::new(Code::PortLimited, cause, fix).with_observations([count]))
+        for (port, traffic) in &node_report.facts.ports {
+            if !deployed.spec().expose.contains_key(port) {
+                continue;
+            }
+
+            // The time of the last drop comes from the node's clock, so it is compared with the time of the report.
+            let Some((limit, count)) = traffic.over_limit(node_report.at, PORT_LIMIT_REPORT_PERIOD) else { continue };
+
+            let cause =
+                format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
+            let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
+            let count = format!("{count} packets were dropped for this since the port was exposed");
+            return Some(Diagnosis::new(Code::PortLimited, cause, fix).with_observations([count]));
+        }
+    }
+
+    None
 }
 
 /// A container resolves only the services on its own node, because it was created before the node's DNS resolver
@@ -744,8 +886,13 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     if view.state.nodes.len() < 2 {
         return None;
     }
+
     view.state.placements_of(name).find_map(|(id, placement)| {
-        view.inventory.node_report(placement.node)?.facts.local_dns_replicas.get(&id)?;
+        let node_report = view.inventory.node_report(placement.node)?;
+        if !node_report.facts.local_dns_replicas.contains(&id) {
+            return None;
+        }
+
         let cause = format!(
             "{id} finds other services by name only if they are on its own node: its container was created before the \
              node's resolver started"
@@ -754,12 +901,12 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     })
 }
 
-/// All replicas were ready when their node's engine last responded, and the probes indicate that they still are.
+/// The replicas still serve, but the Docker engine on the node of one of them does not respond.
 fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    serving.into_iter().find_map(|(id, placement)| {
-        // Only a container has an address.
+    serving_placements(view, name).into_iter().find_map(|(id, placement)| {
+        // A WebAssembly module needs no engine. It is recognized by having no address.
         view.inventory.replica(placement.node, id)?.service_address()?;
+
         let outage = replica::engine_outage(view, id)?;
         let cause = format!("it serves, but {}: a container that exits now is not restarted", outage.cause);
         Some(Diagnosis { cause, ..outage })
@@ -768,15 +915,19 @@ fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Dia
 
 /// All replicas are ready, but one exited recently. Also returns the time of the exit.
 fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
-    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let exits = serving.filter_map(|(id, placement)| {
-        let report = view.inventory.replica(placement.node, id).filter(|report| !is_recycling(report))?;
-        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < EXIT_REPORT_PERIOD)?;
-        Some((exit.at, id, placement, report, exit))
-    });
-    let (at, id, placement, report, exit) = exits.max_by_key(|(at, ..)| *at)?;
+    let mut exits = Vec::new();
+    for (id, placement) in serving_placements(view, name) {
+        let Some(report) = view.inventory.replica(placement.node, id) else { continue };
+        let Some(exit) = &report.last_exit else { continue };
 
-    let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        // A worker that exits regularly to release memory has not failed.
+        if !is_recycling(report) && view.now.since(exit.at) < EXIT_REPORT_PERIOD {
+            exits.push((exit.at, id, placement, report, exit));
+        }
+    }
+    let (at, id, placement, report, exit) = exits.into_iter().max_by_key(|(at, ..)| *at)?;
+
+    let spec = placement_spec(deployed, placement);
     let mut diagnosis = replica::diagnose_exit(view, name, spec, id, report, exit);
     let times = match report.restarts {
         0 | 1 => String::new(),
@@ -806,37 +957,60 @@ fn replica_failure(
     id: ReplicaId,
     report: Option<&ReplicaReport>,
 ) -> RolloutFailure {
-    let diagnosis = report.and_then(|report| {
-        // A start in progress is not a cause.
-        let current = replica(view, name, spec, id, report)
-            .filter(|diagnosis| diagnosis.code != Code::Starting && !is_about_to_exit(report, diagnosis));
-        // The replica may be ready now, but have exited too often.
-        current.or_else(|| Some(replica::diagnose_exit(view, name, spec, id, report, report.last_exit.as_ref()?)))
-    });
-    let diagnosis = diagnosis.unwrap_or_else(|| {
-        let timeout = spec.deploy.ready_timeout.as_secs();
-        let cause = format!("it was not ready after {timeout} s");
-        // A replica that its node never started has no logs.
-        let placement = view.state.placements.get(&id).filter(|_| report.is_none());
-        match placement.and_then(|placement| diagnose_unapplied_instruction(view, placement.node, placement.since)) {
-            Some(unapplied) => Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied },
-            None => {
-                Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs` in [service.deploy]")
-            }
-        }
-    });
+    let known_cause = report.and_then(|report| diagnose_failed_replica(view, name, spec, id, report));
+    let diagnosis = known_cause.unwrap_or_else(|| diagnose_ready_timeout(view, spec, id, report));
 
-    // An abandoned revision is not tried again.
-    let retry = report.and_then(|report| replica::retry_evidence(report.current_error.as_ref()?));
     let mut evidence = diagnosis.evidence;
-    evidence.retain(|line| retry.as_ref() != Some(line));
-    if let Some(report) = report
-        && report.phase != Phase::Ready
-        && let Some(since) = view.now.since(report.since).as_secs().checked_sub(1).filter(|secs| *secs > 0)
-    {
-        evidence.push(Evidence::Observation(format!("{id} has been {} for {since} s", phase_label(report.phase))));
+    if let Some(report) = report {
+        // An abandoned revision is not tried again, so the evidence must not announce the next try.
+        let retry = report.current_error.as_ref().and_then(replica::retry_evidence);
+        evidence.retain(|line| retry.as_ref() != Some(line));
+
+        let phase_secs = view.now.since(report.since).as_secs().saturating_sub(1);
+        if report.phase != Phase::Ready && phase_secs > 0 {
+            let phase = phase_label(report.phase);
+            evidence.push(Evidence::Observation(format!("{id} has been {phase} for {phase_secs} s")));
+        }
     }
+
     RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, is_user_requested: false }
+}
+
+/// The current problem of a replica that has failed a rollout, or else its last exit.
+fn diagnose_failed_replica(
+    view: View<'_>,
+    name: &ServiceName,
+    spec: &Service,
+    id: ReplicaId,
+    report: &ReplicaReport,
+) -> Option<Diagnosis> {
+    // A start that is still in progress does not explain a failure.
+    if let Some(current) = replica(view, name, spec, id, report)
+        && current.code != Code::Starting
+        && !is_about_to_exit(report, &current)
+    {
+        return Some(current);
+    }
+
+    // The replica may be ready now, but have exited too often.
+    let exit = report.last_exit.as_ref()?;
+    Some(replica::diagnose_exit(view, name, spec, id, report, exit))
+}
+
+/// The replica was not ready in time, and its report shows no cause.
+fn diagnose_ready_timeout(view: View<'_>, spec: &Service, id: ReplicaId, report: Option<&ReplicaReport>) -> Diagnosis {
+    let timeout = spec.deploy.ready_timeout.as_secs();
+    let cause = format!("it was not ready after {timeout} s");
+
+    // A replica that its node never started has no logs to read, so the node's problem is reported instead.
+    if report.is_none()
+        && let Some(placement) = view.state.placements.get(&id)
+        && let Some(unapplied) = diagnose_unapplied_instruction(view, placement.node, placement.since)
+    {
+        return Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied };
+    }
+
+    Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs` in [service.deploy]")
 }
 
 /// Whether the diagnosis is a failed probe of a process that was never ready and has exited before. Such a process is
@@ -861,6 +1035,7 @@ pub fn placement_failure(view: View<'_>, refused: Option<&SortedMap<NodeId, Node
     }
 }
 
+/// Explains one of the reasons for which the planner makes no progress with a service.
 fn diagnose_waiting(
     view: View<'_>,
     name: &ServiceName,
@@ -868,66 +1043,28 @@ fn diagnose_waiting(
     waiting: &WaitReason,
 ) -> Option<Diagnosis> {
     match waiting {
-        WaitReason::ForCapacity { refused } => {
-            replica_on_drained_node(view, name, deployed).is_none().then(|| diagnose_unschedulable(view, refused))
-        }
-        WaitReason::ForDependency { service } => {
-            let dependency = ServiceName::new(name.project.clone(), service.clone());
-            if let Some(awaited) =
-                view.state.awaited_revision(name, deployed).filter(|awaited| awaited.service == service)
-            {
-                let revision = awaited.revision;
-                let cause = match awaited.is_rolled_back {
-                    true => format!("it depends on `{service}`, whose {revision} was rolled back"),
-                    false => {
-                        format!("it depends on `{service}`, and waits until {revision} of that service is rolled out")
-                    }
-                };
-                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}")));
-            }
-
-            let Some(diagnosis) = diagnose_unready(view, &dependency, &[]) else {
-                let cause = format!("it waits for `{service}`, which it depends on, to be ready");
-                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}")));
-            };
-            Some(Diagnosis {
-                code: Code::Dependency,
-                cause: format!("it depends on `{service}`, which is not ready: {}", diagnosis.cause),
-                evidence: diagnosis.evidence,
-                fix: diagnosis.fix.or_else(|| Some(format!("orca why {dependency}"))),
-                replica: None,
-            })
-        }
+        // The service has all its replicas, and only needs to move one. `diagnose_blocked_drain` reports that.
+        WaitReason::ForCapacity { .. } if replica_on_drained_node(view, name, deployed).is_some() => None,
+        WaitReason::ForCapacity { refused } => Some(diagnose_unschedulable(view, refused)),
+        WaitReason::ForDependency { service } => Some(diagnose_dependency(view, name, deployed, service)),
         WaitReason::ForNode { node, .. } => Some(Diagnosis::new(
             Code::NodeUnreachable,
             format!("its volume is on {}, which is unreachable", view.state.node_name(*node)),
             "bring the node back",
         )),
-        WaitReason::ForProxies => {
-            // The newest change that affects this service's tables. Changes by other services are ignored.
-            let ready = view
-                .state
-                .placements_of(name)
-                .filter_map(|(id, placement)| Some(view.inventory.replica(placement.node, id)?.since));
-            let changed_at = ready.chain(deployed.rollout.as_ref().map(|rollout| rollout.started)).max()?;
-            let unapplied = view.state.nodes.keys().find_map(|node| {
-                let (sent, _) = view.sent_versions.get(node)?;
-                let is_behind = view.inventory.node_report(*node)?.acknowledged.0 < *sent;
-                (is_behind && !view.inventory.is_unreachable(*node, view.now))
-                    .then(|| diagnose_unapplied_instruction(view, *node, changed_at))?
-            })?;
-            Some(Diagnosis {
-                cause: format!("waiting for the proxies to apply new routes: {}", unapplied.cause),
-                ..unapplied
-            })
-        }
+        WaitReason::ForProxies => diagnose_outdated_proxy(view, name, deployed),
         WaitReason::ForImageCopy { error } => error.as_ref().map(|error| {
             let cause = format!("its image is in no registry, and cannot be copied to a second node: {error}");
             Diagnosis::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
         }),
         WaitReason::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
         WaitReason::ForStop { replica } => {
-            let writer = &view.state.placements.get(replica).filter(|placement| placement.service != *name)?.service;
+            let writer = &view.state.placements.get(replica)?.service;
+            // `stuck_replica` reports the service's own replicas.
+            if writer == name {
+                return None;
+            }
+
             let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
             Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
         }
@@ -943,12 +1080,70 @@ fn diagnose_waiting(
     }
 }
 
-/// The fix for nodes with insufficient capacity.
-const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
+/// The service waits for `service`, on which it depends.
+fn diagnose_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedService, service: &Label) -> Diagnosis {
+    let dependency = ServiceName::new(name.project.clone(), service.clone());
 
-/// Names the specific reason if all nodes reject the replica for the same one.
+    // The service needs a particular revision of the dependency, so it waits even if an earlier one is ready.
+    if let Some(awaited) = view.state.awaited_revision(name, deployed)
+        && awaited.service == service
+    {
+        let revision = awaited.revision;
+        let cause = match awaited.is_rolled_back {
+            true => format!("it depends on `{service}`, whose {revision} was rolled back"),
+            false => format!("it depends on `{service}`, and waits until {revision} of that service is rolled out"),
+        };
+        return Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}"));
+    }
+
+    let Some(diagnosis) = diagnose_unready(view, &dependency, &[]) else {
+        let cause = format!("it waits for `{service}`, which it depends on, to be ready");
+        return Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}"));
+    };
+
+    Diagnosis {
+        code: Code::Dependency,
+        cause: format!("it depends on `{service}`, which is not ready: {}", diagnosis.cause),
+        evidence: diagnosis.evidence,
+        fix: diagnosis.fix.or_else(|| Some(format!("orca why {dependency}"))),
+        replica: None,
+    }
+}
+
+/// The proxy of a reachable node has not applied the routing tables that were last sent to it.
+fn diagnose_outdated_proxy(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+    // The delay is measured from this service's newest change: the start of its rollout, or a replica's new phase.
+    // Changes of other services are ignored.
+    let reports =
+        view.state.placements_of(name).filter_map(|(id, placement)| view.inventory.replica(placement.node, id));
+    let rollout_start = deployed.rollout.as_ref().map(|rollout| rollout.started);
+    let changed_at = reports.map(|report| report.since).chain(rollout_start).max()?;
+
+    for node in view.state.nodes.keys() {
+        let Some((sent_version, _)) = view.sent_versions.get(node) else { continue };
+        let Some(node_report) = view.inventory.node_report(*node) else { continue };
+
+        let (applied_version, _) = node_report.acknowledged;
+        let is_behind = applied_version < *sent_version;
+        if !is_behind || view.inventory.is_unreachable(*node, view.now) {
+            continue;
+        }
+
+        if let Some(unapplied) = diagnose_unapplied_instruction(view, *node, changed_at) {
+            let cause = format!("waiting for the proxies to apply new routes: {}", unapplied.cause);
+            return Some(Diagnosis { cause, ..unapplied });
+        }
+    }
+
+    None
+}
+
+/// No node can take a replica. Names the specific reason if all nodes reject the replica for the same one.
 fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeRejection>) -> Diagnosis {
     let node_reasons = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
+
+    // If volumes or a pin restrict the service to one node, all other nodes reject it for that reason and name the
+    // node.
     let volume_node = refused.values().find_map(|reason| {
         let NodeRejection::VolumeElsewhere { on } = reason else { return None };
         Some((on, "its volumes are on"))
@@ -962,7 +1157,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
         return diagnose_unschedulable_on_node(view, node, constraint, refused).with_observations(node_reasons);
     }
 
-    // An unreachable node might be suitable.
+    // An unreachable node might be suitable, so it is ignored when the reasons are compared.
     let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::Unreachable);
     let Some(first) = reasons.next() else {
         let cause = match refused.len() {
@@ -973,7 +1168,8 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
             .with_observations(node_reasons);
     };
 
-    if !reasons.all(|reason| std::mem::discriminant(reason) == std::mem::discriminant(first)) {
+    let have_same_reason = reasons.all(|reason| std::mem::discriminant(reason) == std::mem::discriminant(first));
+    if !have_same_reason {
         let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
         let node_reasons = refused.iter().map(|(node, reason)| {
             let node = view.state.node_name(*node);
@@ -1027,7 +1223,8 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
     diagnosis.with_observations(node_reasons)
 }
 
-/// The service is restricted to one node because of `constraint`, so that node's rejection is the cause.
+/// The service is restricted to one node, so that node's rejection is the cause. `constraint` is the start of the
+/// message, such as `it is pinned to`.
 fn diagnose_unschedulable_on_node(
     view: View<'_>,
     node: &str,
@@ -1138,6 +1335,19 @@ pub fn describe_probe_failure(probe_failure: &ProbeFailure) -> String {
         ProbeFailure::Status(status) => format!("status {status}"),
         ProbeFailure::Exit { code, .. } => format!("exit code {code}"),
         ProbeFailure::Error(error) => error.clone(),
+    }
+}
+
+/// The replicas of a service that should receive requests, whether or not they are ready.
+fn serving_placements<'a>(view: View<'a>, name: &'a ServiceName) -> Vec<(ReplicaId, &'a Placement)> {
+    view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve).collect()
+}
+
+/// The specification that a replica runs. During a rollout, it may differ from the service's target.
+fn placement_spec<'a>(deployed: &'a DeployedService, placement: &Placement) -> &'a Service {
+    match deployed.revision_for_template(placement.revision) {
+        Some(record) => &record.spec,
+        None => deployed.spec(),
     }
 }
 

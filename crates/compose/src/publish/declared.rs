@@ -1,5 +1,14 @@
-//! What the files and the last deploy declare about the ports of one service. Nothing here is a guess from other
-//! services, so these ports may receive a public domain.
+//! A Compose file maps host ports to container ports, as in `"8080:80"`, but does not specify which of them serves the
+//! website. Orca's proxy needs that port to route a domain to the service. [`DeclaredPorts`] collects the evidence for
+//! one service: `ports`, `expose`, the image, the labels for Traefik or nginx-proxy, and Orca's own keys in `x-orca`.
+//! It infers nothing from the variables of other services, because a wrong guess could make a private port public.
+//!
+//! # Legacy services
+//!
+//! The cluster stores a *record* of how each service was converted. A service that was first deployed without a record
+//! is a *legacy* service. Its first web port is reached through Orca's proxy, and the host port is closed: with
+//! `"8080:80"`, port 8080 of the nodes is not opened. An upgrade of Orca must not open that port, so the entry is
+//! *withheld* until the user edits it or sets `x-orca.publish` to `true`.
 
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
@@ -14,7 +23,7 @@ use crate::reader::{NoteSeverity, Report};
 use crate::yaml::{Node, Value};
 use crate::{label, overrides};
 
-/// Images that support an application and are rarely its site.
+/// Images that serve HTTP, but are rarely the website of their project: admin interfaces, search engines and the like.
 const AUXILIARY_IMAGES: &[&str] = &[
     "adminer",
     "cadvisor",
@@ -35,50 +44,65 @@ const AUXILIARY_IMAGES: &[&str] = &[
     "rabbitmq",
     "redis-commander",
 ];
-/// More images whose only exposed port Traefik finds without a label.
+/// Images that expose exactly one port. Traefik reads that port from the image, so a Compose file need not mention it.
+/// This list supplements the images that [`ports::image_port`] knows.
 const SINGLE_PORT_IMAGES: &[(&str, u16)] =
     &[("ghost", 2368), ("n8n", 5678), ("nextcloud", 80), ("uptime-kuma", 3001), ("whoami", 80), ("wordpress", 80)];
 
+/// The ports of one service, according to its Compose files and its deployed specification.
 pub struct DeclaredPorts<'a> {
     /// The name in the Compose file.
     pub key: &'a str,
     /// The name in the cluster.
     pub name: String,
+    /// The service's definition in the Compose file.
     pub node: &'a Node,
     pub image: String,
+    /// The usual port of a well-known image, and whether it serves HTTP. For `postgres`, it is `(5432, false)`.
     pub well_known_port: Option<(u16, bool)>,
-    /// Empty on the host's network, and without internet access.
+    /// The entries of `ports`. Empty if the service uses the host's network or has no internet access, because Compose
+    /// then publishes nothing.
     pub published: Vec<PublishedPort>,
+    /// The container ports that only other containers reach: those in `expose`, and the TCP ports in `ports` if the
+    /// service has no internet access.
     pub internal: Vec<u16>,
+    /// Whether `ports` has a public port that usually serves HTTP, such as 3000, even if the host's network is used.
     pub has_conventional_web_port: bool,
     pub has_host_network: bool,
     /// The port to which Traefik or nginx-proxy connects, if the service specifies it.
     pub proxied_port: Option<u16>,
-    /// Empty if the service is not behind a proxy, or if there is a `route_error`.
+    /// The route that Traefik or nginx-proxy serves for it. Empty if there is none, or if there is a `route_error`.
     pub route: Route,
+    /// The reason that the route cannot be imported.
     route_error: Option<RouteError>,
+    /// Whether this service is itself the project's Traefik or nginx-proxy, whose routes Orca's proxy takes over.
     pub is_replaced_proxy: bool,
-    /// The value of `x-orca.publish`.
+    /// The value of `x-orca.publish`. `None` if it is missing or invalid.
     pub publish: Option<bool>,
+    /// The specification that the cluster has now. `None` for a new service.
     pub deployed: Option<&'a Service>,
-    /// The service keeps the conversion of the releases that had no record.
+    /// Whether the service was first deployed without a record, or the cluster cannot store records yet.
     pub is_legacy: bool,
-    /// The entries that such a service does not open yet; see [`mapping`].
+    /// The entries of `ports` whose host port stays closed, as `HOST:CONTAINER`. Only a legacy service has any.
     pub withheld_ports: SortedSet<String>,
 }
 
-/// The evidence that a service is its project's site, strongest first.
+/// The evidence that a service is the website of its project, strongest first. If `orca deploy --domain` names no
+/// service, this decides which one receives the domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntryRank {
+    /// It already has a route, from proxy labels or from `x-orca`.
     Routed,
     /// It publishes host port 80 or 443.
     ProxyPort,
+    /// It publishes an HTTP port on a fixed host port, and is not one of the [`AUXILIARY_IMAGES`].
     Http,
     /// It publishes a port that may serve HTTP.
     Possible,
 }
 
 impl<'a> DeclaredPorts<'a> {
+    /// Reads the service that is named `key` in the Compose file. `project` is the deployed state of its project.
     pub fn read(
         key: &'a str,
         node: &'a Node,
@@ -89,28 +113,38 @@ impl<'a> DeclaredPorts<'a> {
         let name = label(key);
         let deployed = project.service(&name);
         let record = project.service_record(&name).map(|record| &record.ports);
-        let is_legacy = !project.supports_records()
-            || deployed.is_some() && !record.is_some_and(|record| record.publishes_by_default);
+
+        let publishes_by_default = record.is_some_and(|record| record.publishes_by_default);
+        let was_deployed_as_legacy = deployed.is_some() && !publishes_by_default;
+        let is_legacy = was_deployed_as_legacy || !project.supports_records();
 
         let image = node.get_string("image").unwrap_or_default();
         let well_known_port = ports::image_port(&image);
+
         let mut published = ports::published_ports(node);
         let mut internal = ports::internal_ports(node);
         if networks.is_isolated(key, node) {
-            internal.extend(published.drain(..).filter(|port| !port.is_udp).map(|port| port.container));
+            // Compose publishes no ports of a service without internet access, but other containers still reach them.
+            let tcp_ports = published.drain(..).filter(|port| !port.is_udp);
+            internal.extend(tcp_ports.map(|port| port.container));
         }
 
-        let has_host_network = [node.get("network_mode"), overrides::get(node, "network")]
-            .into_iter()
-            .any(|mode| mode.and_then(Node::text).is_some_and(|mode| mode.expanded() == "host"));
+        let has_conventional_web_port =
+            published.iter().any(|port| port.exposure(well_known_port) == PortExposure::Web);
+        let has_host_network = uses_host_network(node);
+        if has_host_network {
+            // The process listens directly on the host, so Compose ignores `ports`.
+            published.clear();
+        }
+
         let mut service = DeclaredPorts {
             key,
             name,
             node,
             image,
             well_known_port,
-            has_conventional_web_port: published.iter().any(|port| port.exposure(well_known_port) == PortExposure::Web),
-            published: if has_host_network { Vec::new() } else { published },
+            has_conventional_web_port,
+            published,
             internal,
             has_host_network,
             proxied_port: proxy::port(node),
@@ -123,71 +157,108 @@ impl<'a> DeclaredPorts<'a> {
             withheld_ports: SortedSet::new(),
         };
 
-        service.read_route(proxy);
-        if is_legacy && service.publish != Some(true) {
-            service.withheld_ports =
-                service.find_withheld_ports(record.and_then(|record| record.withheld_ports.as_ref()));
+        match service.read_route(proxy) {
+            Ok(route) => service.route = route,
+            Err(error) => service.route_error = Some(error),
         }
+
+        if is_legacy && service.publish != Some(true) {
+            let previously_withheld = record.and_then(|record| record.withheld_ports.as_ref());
+            service.withheld_ports = service.find_withheld_ports(previously_withheld);
+        }
+
         service
     }
 
-    fn read_route(&mut self, proxy: &Proxy) {
-        let support = if self.is_legacy { RouterSupport::Legacy } else { RouterSupport::Current };
-        match proxy.route(self.node, support) {
-            Ok(route) if route.has_hosts() && !self.is_legacy && self.router_port().is_none() => {
-                let reason = "only its image has its port: list the port under `expose`";
-                self.route_error = Some(RouteError::new(reason));
-            }
-            Ok(route) => self.route = route,
-            Err(error) => self.route_error = Some(error),
+    fn read_route(&self, proxy: &Proxy) -> Result<Route, RouteError> {
+        if self.is_legacy {
+            return proxy.route(self.node, RouterSupport::Legacy);
         }
+
+        let route = proxy.route(self.node, RouterSupport::Current)?;
+        // Traefik can read the port from the image. This conversion cannot, so the route would have no destination.
+        if route.has_hosts() && self.router_port().is_none() {
+            return Err(RouteError::new("only its image has its port: list the port under `expose`"));
+        }
+
+        Ok(route)
     }
 
-    /// The HTTP ports that were not opened when the service was deployed, and that the user has not edited since.
-    fn find_withheld_ports(&self, recorded: Option<&SortedSet<String>>) -> SortedSet<String> {
-        if recorded.is_none() && self.has_new_web_port() {
+    /// The web ports of a legacy service that stay closed. An entry that the user has added or edited since the last
+    /// deploy is not among them, because that change is a request to open the port.
+    ///
+    /// `previously_withheld` is the result of the last deploy, or `None` if that deploy recorded none.
+    fn find_withheld_ports(&self, previously_withheld: Option<&SortedSet<String>>) -> SortedSet<String> {
+        // Without a record, only the deployed specification can show that the user has edited `ports`.
+        if previously_withheld.is_none() && self.has_new_web_port() {
             return SortedSet::new();
         }
 
-        let exposed = self.legacy_exposed_ports();
-        let exposed: SortedSet<String> = exposed.into_iter().filter(|port| !port.is_udp).map(mapping).collect();
-        let closed = self.legacy_web_ports().into_iter().filter(|port| port.host.is_some() && !self.is_deployed(port));
-        let closed = closed.map(mapping).filter(|entry| !exposed.contains(entry));
+        let exposed_tcp_ports = self.legacy_exposed_ports().into_iter().filter(|port| !port.is_udp);
+        let exposed: SortedSet<String> = exposed_tcp_ports.map(record_entry).collect();
 
-        closed.filter(|entry| recorded.is_none_or(|recorded| recorded.contains(entry))).collect()
+        let mut withheld = SortedSet::new();
+        for port in self.legacy_web_ports() {
+            // An entry such as `"80"` specifies no host port that could be opened.
+            if port.host.is_none() {
+                continue;
+            }
+
+            let entry = record_entry(port);
+            let is_open = self.is_deployed(port) || exposed.contains(&entry);
+            let is_edited = previously_withheld.is_some_and(|previous| !previous.contains(&entry));
+            if !is_open && !is_edited {
+                withheld.insert(entry);
+            }
+        }
+
+        withheld
     }
 
-    /// Whether the deployed specification shows that the first web port was added or edited since.
+    /// Whether the first web port was added or edited since the last deploy. The `port` of a legacy service is derived
+    /// from that entry, so the deployed `port` then differs from the one that the files yield now.
     fn has_new_web_port(&self) -> bool {
-        let expected_port = self.proxied_port.or(self.legacy_web_ports().first().map(|port| port.container));
-        let is_edited = self.deployed.is_some_and(|deployed| deployed.port != expected_port);
-        is_edited && !self.has_override(&["port"])
+        let Some(deployed) = self.deployed else { return false };
+        // A `port` that is set in `x-orca` is independent of `ports`, so the comparison would prove nothing.
+        if self.has_override(&["port"]) {
+            return false;
+        }
+
+        let first_web_port = self.legacy_web_ports().first().map(|port| port.container);
+        deployed.port != self.proxied_port.or(first_web_port)
     }
 
     /// Whether the deployed service already receives the connections to this host port.
     pub fn is_deployed(&self, port: &PublishedPort) -> bool {
         let Some(deployed) = self.deployed else { return false };
+
+        // Port 80 of the nodes belongs to Orca's proxy, so a service receives it through a route for every host name.
         if port.is_on_host_port(HTTP_PORT) && deployed.routes.iter().any(|route| route.host == Host::Any) {
             return true;
         }
+
         node_port(port).is_some_and(|node_port| deployed.expose.contains_key(&node_port))
     }
 
+    /// Whether this host port stays closed because the service is a legacy service.
     pub fn is_withheld(&self, port: &PublishedPort) -> bool {
-        !port.is_udp && self.withheld_ports.contains(&mapping(port))
+        !port.is_udp && self.withheld_ports.contains(&record_entry(port))
     }
 
+    /// Whether `x-orca` sets one of the keys to a value.
     pub fn has_override(&self, keys: &[&str]) -> bool {
         keys.iter().any(|key| overrides::get(self.node, key).is_some_and(|node| node.value != Value::Null))
     }
 
-    /// Whether `x-orca` has one of the keys without a value, which removes it.
+    /// Whether `x-orca` has one of the keys without a value, which removes that key from the converted service.
     pub fn has_removal(&self, keys: &[&str]) -> bool {
         keys.iter().any(|key| overrides::get(self.node, key).is_some_and(|node| node.value == Value::Null))
     }
 
+    /// The value of `x-orca.port`.
     pub fn overridden_port(&self) -> Option<u16> {
-        overrides::get(self.node, "port")?.text()?.expanded().parse().ok()
+        let text = overrides::get(self.node, "port")?.text()?;
+        text.expanded().parse().ok()
     }
 
     /// Adds a note about `ports`.
@@ -195,8 +266,10 @@ impl<'a> DeclaredPorts<'a> {
         report.note(severity, &format!("services.{}.ports", self.key), span, text);
     }
 
+    /// Reports an `x-orca.publish` that is not a boolean.
     pub fn check_publish_key(&self, report: &mut Report) {
-        if let Some(node) = overrides::get(self.node, "publish").filter(|_| self.publish.is_none()) {
+        let Some(node) = overrides::get(self.node, "publish") else { return };
+        if self.publish.is_none() {
             report.error(node.span, Kind::Type, "expected `true` or `false`", None);
         }
     }
@@ -205,7 +278,10 @@ impl<'a> DeclaredPorts<'a> {
     pub fn report_route(&self, report: &mut Report) {
         let key = format!("services.{}.labels", self.key);
         let span = self.node.get("labels").map_or(self.node.span, |labels| labels.span);
-        if let Some(reason) = self.route_error.as_ref().filter(|_| !self.has_override(&["domain", "domains", "routes"]))
+
+        // If the user has defined a route in `x-orca`, the route of the labels is not needed.
+        if let Some(reason) = &self.route_error
+            && !self.has_route_override()
         {
             let text = format!(
                 "its route is not imported, because {reason}. Alternatively, set `domain` in `x-orca`, and restrict it \
@@ -222,44 +298,72 @@ impl<'a> DeclaredPorts<'a> {
         }
     }
 
-    /// The published ports that serve HTTP by convention. TLS ports are last, because the proxy connects without TLS.
+    fn has_route_override(&self) -> bool {
+        self.has_override(&["domain", "domains", "routes"])
+    }
+
+    /// The public ports that serve HTTP by convention. For a legacy service, Orca's proxy connects to the first one.
     pub fn legacy_web_ports(&self) -> Vec<&PublishedPort> {
-        let web = self.published.iter().filter(|port| port.exposure(self.well_known_port) == PortExposure::Web);
-        let mut web: Vec<&PublishedPort> = web.filter(|port| !self.bypasses_proxy(port)).collect();
-        web.stable_sort_by_key(|port| is_tls_container_port(port));
-        web
-    }
+        let mut ports: Vec<&PublishedPort> =
+            self.published.iter().filter(|port| self.is_legacy_web_port(port)).collect();
 
-    /// The published ports that are not among the [`legacy_web_ports`](Self::legacy_web_ports).
-    pub fn legacy_direct_ports(&self) -> Vec<&PublishedPort> {
-        let public = self.published.iter().filter(|port| port.is_public());
-        public
-            .filter(|port| port.exposure(self.well_known_port) != PortExposure::Web || self.bypasses_proxy(port))
-            .collect()
-    }
-
-    /// The ports that the releases without a record exposed.
-    pub fn legacy_exposed_ports(&self) -> Vec<&PublishedPort> {
-        let additional = self.legacy_web_ports().into_iter().skip(1);
-        let mut ports = self.legacy_direct_ports();
-        ports.extend(additional.filter(|port| port.host != Some(HTTPS_PORT) && !is_tls_container_port(port)));
+        // The proxy connects without TLS, so a TLS port must be first only if there is no other.
+        ports.stable_sort_by_key(|port| is_tls_container_port(port));
         ports
     }
 
+    /// The public ports that are not among the [`legacy_web_ports`](Self::legacy_web_ports), such as `"5432:5432"`.
+    pub fn legacy_direct_ports(&self) -> Vec<&PublishedPort> {
+        self.published.iter().filter(|port| port.is_public() && !self.is_legacy_web_port(port)).collect()
+    }
+
+    /// The ports that a legacy service opens on the nodes: the direct ports, and the web ports after the first one,
+    /// except those for HTTPS.
+    pub fn legacy_exposed_ports(&self) -> Vec<&PublishedPort> {
+        let mut ports = self.legacy_direct_ports();
+        for port in self.legacy_web_ports().into_iter().skip(1) {
+            let is_https = port.host == Some(HTTPS_PORT) || is_tls_container_port(port);
+            if !is_https {
+                ports.push(port);
+            }
+        }
+
+        ports
+    }
+
+    fn is_legacy_web_port(&self, port: &PublishedPort) -> bool {
+        port.exposure(self.well_known_port) == PortExposure::Web && !self.bypasses_proxy(port)
+    }
+
+    /// Whether the service is behind Traefik or nginx-proxy, but clients connect to this port directly. An example is
+    /// an admin interface at `"8080:8080"`, in a service whose proxied port is 3000.
     fn bypasses_proxy(&self, port: &PublishedPort) -> bool {
-        self.proxied_port.is_some_and(|proxied| proxied != port.container)
-            && port.host.is_some()
-            && !port.is_on_proxy_port()
+        let Some(proxied_port) = self.proxied_port else { return false };
+
+        let has_own_host_port = port.host.is_some() && !port.is_on_proxy_port();
+        has_own_host_port && port.container != proxied_port
     }
 
-    /// The port that receives host port 443, unless it also receives plain HTTP.
+    /// The entry for host port 443, if the service terminates TLS there itself.
     pub fn tls_port(&self) -> Option<&PublishedPort> {
+        // Orca's proxy terminates TLS in place of this service.
+        if self.is_replaced_proxy {
+            return None;
+        }
+
         let port = self.published.iter().find(|port| port.is_on_host_port(HTTPS_PORT))?;
-        let is_plain =
+
+        // With `"443:80"`, or with both `"80:3000"` and `"443:3000"`, the container port serves plain HTTP.
+        let also_receives_http =
             self.published.iter().any(|other| other.is_on_host_port(HTTP_PORT) && other.container == port.container);
-        (!is_plain && port.container != HTTP_PORT && !self.is_replaced_proxy).then_some(port)
+        if port.container == HTTP_PORT || also_receives_http {
+            return None;
+        }
+
+        Some(port)
     }
 
+    /// The protocol that this TCP port of the container probably serves.
     pub fn protocol_of(&self, number: u16) -> PortProtocol {
         match self.published.iter().find(|port| !port.is_udp && port.container == number) {
             Some(port) => port.protocol(self.well_known_port),
@@ -273,92 +377,144 @@ impl<'a> DeclaredPorts<'a> {
         published.chain(self.internal.iter().copied()).collect()
     }
 
-    /// The port that serves the service's site, or `None` if the files do not determine it.
+    /// The container port that serves the service's website, or `None` if the files do not determine it.
     pub fn web_port(&self) -> Option<u16> {
         if self.route.has_hosts() {
             return self.router_port();
         }
-        if let Some(number) = self.overridden_port().or(self.proxied_port) {
+        if let Some(number) = self.explicit_port() {
             return Some(number);
         }
 
-        for is_public in [true, false] {
-            let ports = self.published.iter().filter(|port| port.is_public() == is_public);
-            if let Some(port) = ports.clone().find(|port| port.is_on_host_port(HTTP_PORT)) {
+        // A port on one address, such as `"127.0.0.1:9000:9000"`, is often an admin interface. It is considered only if
+        // no public port can serve HTTP.
+        let (public, private): (Vec<&PublishedPort>, Vec<&PublishedPort>) =
+            self.published.iter().partition(|port| port.is_public());
+        for entries in [public, private] {
+            if let Some(port) = entries.iter().find(|port| port.is_on_host_port(HTTP_PORT)) {
                 return Some(port.container);
             }
 
-            let protocols = ports.map(|port| (port.container, port.protocol(self.well_known_port)));
-            let protocols: SortedMap<u16, PortProtocol> =
+            let protocols = entries.iter().map(|port| (port.container, port.protocol(self.well_known_port)));
+            let candidates: SortedMap<u16, PortProtocol> =
                 protocols.filter(|(_, protocol)| *protocol != PortProtocol::Other).collect();
-            if !protocols.is_empty() {
-                return self.select_web_port(&protocols);
+            if !candidates.is_empty() {
+                return self.select_web_port(&candidates);
             }
         }
 
-        self.select_web_port(&self.internal.iter().map(|number| (*number, self.protocol_of(*number))).collect())
+        // No published port can serve HTTP, which leaves the internal ones.
+        let candidates: SortedMap<u16, PortProtocol> =
+            self.internal.iter().map(|number| (*number, self.protocol_of(*number))).collect();
+        self.select_web_port(&candidates)
     }
 
-    fn select_web_port(&self, protocols: &SortedMap<u16, PortProtocol>) -> Option<u16> {
-        let mut usual_ports = self.image_http_port().into_iter().chain([HTTP_PORT]);
-        if let Some(number) = usual_ports.find(|number| protocols.contains_key(number)) {
+    /// The container port that the user has specified, in `x-orca` or for Traefik or nginx-proxy.
+    fn explicit_port(&self) -> Option<u16> {
+        self.overridden_port().or(self.proxied_port)
+    }
+
+    /// Selects the container port that most likely serves the website. Returns `None` if none can serve it, or if the
+    /// best candidates are equally likely, as 3000 and 8080 are.
+    fn select_web_port(&self, candidates: &SortedMap<u16, PortProtocol>) -> Option<u16> {
+        if let Some(number) = self.image_http_port()
+            && candidates.contains_key(&number)
+        {
+            return Some(number);
+        }
+        if candidates.contains_key(&HTTP_PORT) {
+            return Some(HTTP_PORT);
+        }
+
+        for preferred in [PortProtocol::Http, PortProtocol::Https, PortProtocol::Unknown] {
+            let mut matching = candidates.iter().filter(|(_, protocol)| **protocol == preferred);
+            let Some((number, _)) = matching.next() else { continue };
+
+            let is_ambiguous = matching.next().is_some();
+            return if is_ambiguous { None } else { Some(*number) };
+        }
+
+        None
+    }
+
+    /// The container port for a route that is imported from proxy labels. Unless the user has specified one, it is the
+    /// lowest port that can serve HTTP, because Traefik connects to the lowest port that a container exposes.
+    fn router_port(&self) -> Option<u16> {
+        if let Some(number) = self.explicit_port() {
             return Some(number);
         }
 
-        let preference = [PortProtocol::Http, PortProtocol::Https, PortProtocol::Unknown];
-        let best = preference.into_iter().find(|candidate| protocols.values().any(|protocol| protocol == candidate))?;
-        let mut numbers = protocols.iter().filter(|(_, protocol)| **protocol == best).map(|(number, _)| *number);
-        let first = numbers.next()?;
-        numbers.next().is_none().then_some(first)
+        for number in self.container_ports() {
+            if PortProtocol::of_port(number, self.well_known_port) != PortProtocol::Other {
+                return Some(number);
+            }
+        }
+
+        // With `build`, `image` only names the result, which may differ from the well-known image of that name.
+        if self.node.get("build").is_some() {
+            return None;
+        }
+        self.image_http_port()
     }
 
-    /// The port to which Traefik connects: that of its label, or else the lowest one that the container exposes.
-    fn router_port(&self) -> Option<u16> {
-        let named = self.overridden_port().or(self.proxied_port);
-        let mut declared = self.container_ports().into_iter();
-        let lowest =
-            declared.find(|number| PortProtocol::of_port(*number, self.well_known_port) != PortProtocol::Other);
-
-        named.or(lowest).or_else(|| self.image_http_port().filter(|_| self.node.get("build").is_none()))
-    }
-
+    /// The port on which the image is known to serve HTTP, such as 3000 for `grafana`.
     fn image_http_port(&self) -> Option<u16> {
         if let Some((number, is_http)) = self.well_known_port {
             return is_http.then_some(number);
         }
+
         let name = ports::image_name(&self.image)?;
         SINGLE_PORT_IMAGES.iter().find(|(image, _)| *image == name).map(|(_, number)| *number)
     }
 
-    /// `None` if Compose serves no site of it to other machines.
+    /// The strongest evidence that this service is the website of its project. `None` if it serves no website to other
+    /// machines, or is a proxy that Orca replaces.
     pub fn rank(&self) -> Option<EntryRank> {
         if self.is_replaced_proxy {
             return None;
         }
-        if self.route.has_hosts() || self.has_override(&["domain", "domains", "routes"]) {
+        if self.route.has_hosts() || self.has_route_override() {
             return Some(EntryRank::Routed);
         }
 
+        self.published.iter().filter_map(|port| self.rank_of_port(port)).min()
+    }
+
+    fn rank_of_port(&self, port: &PublishedPort) -> Option<EntryRank> {
+        let protocol = port.protocol(self.well_known_port);
+        if !port.is_public() || protocol == PortProtocol::Other {
+            return None;
+        }
+        if port.is_on_proxy_port() {
+            return Some(EntryRank::ProxyPort);
+        }
+
+        let has_fixed_host_port = port.host.is_some();
         let is_auxiliary = ports::image_name(&self.image).is_some_and(|name| AUXILIARY_IMAGES.contains(&name));
-        let public = self.published.iter().filter(|port| port.is_public());
-        let ranks = public.filter_map(|port| match port.protocol(self.well_known_port) {
-            PortProtocol::Other => None,
-            _ if port.is_on_proxy_port() => Some(EntryRank::ProxyPort),
-            PortProtocol::Http if port.host.is_some() && !is_auxiliary => Some(EntryRank::Http),
-            PortProtocol::Http | PortProtocol::Https | PortProtocol::Unknown => Some(EntryRank::Possible),
-        });
-        ranks.min()
+        if protocol == PortProtocol::Http && has_fixed_host_port && !is_auxiliary {
+            return Some(EntryRank::Http);
+        }
+
+        Some(EntryRank::Possible)
     }
 }
 
 /// The port of the nodes that corresponds to a host port.
 pub fn node_port(port: &PublishedPort) -> Option<ExposedPort> {
     let transport = if port.is_udp { Transport::Udp } else { Transport::Tcp };
-    Some(ExposedPort { number: port.node_port().try_into().ok()?, transport })
+    let number = port.node_port().try_into().ok()?;
+
+    Some(ExposedPort { number, transport })
 }
 
-/// The form in which a record lists an entry of `ports`.
-fn mapping(port: &PublishedPort) -> String {
+/// Whether `network_mode` or `x-orca.network` is `host`.
+fn uses_host_network(service: &Node) -> bool {
+    let is_host = |mode: Option<&Node>| mode.and_then(Node::text).is_some_and(|text| text.expanded() == "host");
+    is_host(service.get("network_mode")) || is_host(overrides::get(service, "network"))
+}
+
+/// The form in which a record lists an entry of `ports`: `HOST:CONTAINER`.
+fn record_entry(port: &PublishedPort) -> String {
     format!("{}:{}", port.node_port(), port.container)
 }
 
@@ -367,5 +523,6 @@ fn is_tls_container_port(port: &PublishedPort) -> bool {
 }
 
 fn parse_flag(node: &Node) -> Option<bool> {
-    node.text()?.expanded().to_ascii_lowercase().parse().ok()
+    let text = node.text()?.expanded();
+    text.to_ascii_lowercase().parse().ok()
 }

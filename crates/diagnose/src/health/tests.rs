@@ -57,19 +57,22 @@ fn name(text: &str) -> ServiceName {
     text.parse().unwrap()
 }
 
+/// A counter whose events all occurred in the last minute.
 fn count(count: u64) -> Count {
     Count { last_minute: count, last_5_minutes: count }
 }
 
-/// `shop/db` runs on n2, and `blog/web` on n1.
+/// A healthy cluster of two servers, led by n1. `shop/db` runs on n2, and `blog/web` on n1.
 struct TestCluster {
     state: State,
     reports: SortedMap<NodeId, NodeReport>,
+    /// The traffic of the last minute.
     recent: SortedMap<ServiceName, Window>,
     /// The seconds since the last report of n2.
     unreported_secs: u64,
     replication: ReplicationReport,
     disk: DiskProbe,
+    /// The expiry of the certificates that services supply themselves.
     certificates: SortedMap<ServiceName, Option<Timestamp>>,
     logs: SortedMap<ReplicaId, Arc<[TimedLine]>>,
 }
@@ -87,32 +90,38 @@ impl TestCluster {
             logs: SortedMap::new(),
         };
 
-        for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
-            cluster.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))));
-            let certificate = Some(NodeCertificate { renew_at: NOW + HOUR, not_after: NOW + HOUR * 9 });
-            let symptoms = Symptoms { observed_secs: 300, certificate, ..Symptoms::default() };
-            let mut report = NodeReport { at: NOW, symptoms: Some(Arc::new(symptoms)), ..NodeReport::default() };
-            report.facts.disk_available = Memory(100 << 30);
-            report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
-            let address = "10.0.0.9:6881".parse().unwrap();
-            report.facts.peers =
-                vec![PeerLink { node: peer, address, relay: None, local_port: 6881, status: LinkStatus::Reachable }];
-            cluster.reports.insert(node, report);
-
-            cluster.replication.servers.push(ServerReplication {
-                node,
-                name: name.to_owned(),
-                votes: true,
-                lag: 0,
-                since_last_response: Some(Duration::ZERO),
-                is_rejoining: false,
-                state_mismatch: None,
-            });
-        }
+        cluster.add_server(N1, "n1", N2);
+        cluster.add_server(N2, "n2", N1);
 
         cluster.deploy(&name("shop/db"), DB, N2);
         cluster.deploy(&name("blog/web"), ReplicaId(2), N1);
         cluster
+    }
+
+    /// Adds a healthy server that reaches `peer` through the mesh.
+    fn add_server(&mut self, node: NodeId, name: &str, peer: NodeId) {
+        self.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))));
+
+        let certificate = Some(NodeCertificate { renew_at: NOW + HOUR, not_after: NOW + HOUR * 9 });
+        let symptoms = Symptoms { observed_secs: 300, certificate, ..Symptoms::default() };
+        let address = "10.0.0.9:6881".parse().unwrap();
+        let link = PeerLink { node: peer, address, relay: None, local_port: 6881, status: LinkStatus::Reachable };
+
+        let mut report = NodeReport { at: NOW, symptoms: Some(Arc::new(symptoms)), ..NodeReport::default() };
+        report.facts.disk_available = Memory(100 << 30);
+        report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
+        report.facts.peers = vec![link];
+        self.reports.insert(node, report);
+
+        self.replication.servers.push(ServerReplication {
+            node,
+            name: name.to_owned(),
+            votes: true,
+            lag: 0,
+            since_last_response: Some(Duration::ZERO),
+            is_rejoining: false,
+            state_mismatch: None,
+        });
     }
 
     fn apply(&mut self, command: Command) {
@@ -124,26 +133,33 @@ impl TestCluster {
         self.deploy_with(name, replica, node, "");
     }
 
+    /// Deploys a service with one replica that has been ready for 10 minutes. `keys` is appended to its definition.
     fn deploy_with(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId, keys: &str) {
         let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n{keys}", name.service);
         let parsed = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
         self.apply(Command::PutServices(PutServices::replacing_project(parsed)));
 
+        // No planner runs in these tests, so the rollout is completed here.
         let deployed = self.state.services.get_mut(name).unwrap();
         let revision = deployed.target;
+        deployed.rollout = None;
+        deployed.settled = Some(revision);
+
         let since = ago(600);
-        (deployed.rollout, deployed.settled) = (None, Some(revision));
         let placement =
             Placement { service: name.clone(), revision, node, since, state: PlacementState::Serve, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
 
         let report = ReplicaReport::minimal(name.clone(), revision, Phase::Ready, since);
         self.report(node).replicas.insert(replica, Arc::new(report));
+
+        // Without these measurements, the checks of resource limits and of DNS would be unknown.
         let counters = ReplicaSymptoms { throttling: Some(Throttling::default()), oom_kills: Some(count(0)) };
         self.symptoms(node).replicas.insert(replica, counters);
         self.symptoms(node).resolver.insert(name.project.clone(), ResolverCheck::Resolved);
     }
 
+    /// Replaces the settings of the cluster with this `cluster.toml`.
     fn configure(&mut self, text: &str) {
         let file = SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
         self.state.settings = toml::settings(&file).unwrap();
@@ -153,6 +169,7 @@ impl TestCluster {
         self.reports.get_mut(&node).unwrap()
     }
 
+    /// The report of the replica of `shop/db`.
     fn db(&mut self) -> &mut ReplicaReport {
         Arc::make_mut(self.report(N2).replicas.get_mut(&DB).unwrap())
     }
@@ -161,14 +178,16 @@ impl TestCluster {
         Arc::make_mut(self.report(node).symptoms.as_mut().unwrap())
     }
 
-    /// The requests to `shop/db` through n1.
+    /// Sets the number of requests to `shop/db` through n1 in the last minute, and how many of them failed.
     fn traffic(&mut self, requests: u64, failures: u64) -> &mut ServiceSymptoms {
         self.recent.insert(name("shop/db"), Window { requests, errors: failures, ..Window::default() });
         let symptoms = self.symptoms(N1).services.entry(name("shop/db")).or_default();
-        (symptoms.requests, symptoms.failures) = (count(requests), count(failures));
+        symptoms.requests = count(requests);
+        symptoms.failures = count(failures);
         symptoms
     }
 
+    /// Makes `from` report that it has not reached the other node for this long.
     fn block_link(&mut self, from: NodeId, seconds: u64) {
         let status = LinkStatus::Unreachable { since: ago(seconds), failure: LinkFailure::Timeout };
         self.report(from).facts.peers[0].status = status;
@@ -188,8 +207,10 @@ impl TestCluster {
         let mut inventory = Inventory::new(ago(600)).with_leader(self.replication.leader);
         inventory.record_clock(NOW, NOW);
         for (node, report) in &self.reports {
-            inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
+            let age_secs = if *node == N2 { self.unreported_secs } else { 0 };
+            inventory.record(*node, report.clone(), ago(age_secs));
         }
+
         let sent = SortedMap::new();
         let view = View {
             state: &self.state,
@@ -208,6 +229,7 @@ impl TestCluster {
             supplied_certificates: &self.certificates,
             logs: &self.logs,
         });
+
         let db = name("shop/db");
         let mut status = crate::status::service(view, &db, &self.state.services[&db], &[]);
         evaluation.apply(&mut status);
@@ -218,8 +240,10 @@ impl TestCluster {
         self.evaluate(Scope::Cluster).0
     }
 
+    /// The diagnosis of `shop/db`, which must have one.
     fn why(&self) -> Diagnosis {
-        self.evaluate(Scope::Service(&name("shop/db"))).1.unwrap()
+        let (_, diagnosis) = self.evaluate(Scope::Service(&name("shop/db")));
+        diagnosis.unwrap()
     }
 
     #[track_caller]
@@ -232,8 +256,6 @@ impl TestCluster {
 
 #[test]
 fn only_a_sustained_overload_is_a_finding() {
-    use orca_model::report::load::{NodeLoad, Pressure};
-
     for (sustained_percent, expected) in [(None, &[][..]), (Some(70), &["node-overloaded:n1"])] {
         let mut cluster = TestCluster::new();
         let io_pressure = Some(Pressure { minute_percent: Some(90), sustained_percent, ..Pressure::default() });
@@ -384,7 +406,9 @@ fn missing_reports_of_the_leader_are_not_attributed_to_the_network() {
             cluster.block_link(N1, 30);
         }
         cluster.assert_findings(&[expected]);
-        let (finding, diagnosis) = (cluster.health().findings.remove(0), cluster.why());
+
+        let finding = cluster.health().findings.remove(0);
+        let diagnosis = cluster.why();
         for (cause, fix) in [(finding.cause, finding.fix.unwrap()), (diagnosis.cause, diagnosis.fix.unwrap())] {
             assert!(cause.contains("n2 is the leader, but its agent does not report"), "{cause}");
             assert!(fix.starts_with("check the CPU, memory and disk load of n2"), "{fix}");
@@ -493,7 +517,9 @@ fn a_worker_that_recycles_itself_is_no_finding_unless_it_exits_at_once() {
     for (after_ms, expected) in [(25_000, &[][..]), (500, &["service:shop/db"])] {
         let mut cluster = TestCluster::new();
         let replica = cluster.db();
-        (replica.phase, replica.restarts, replica.failures) = (Phase::Starting, 5, 1);
+        replica.phase = Phase::Starting;
+        replica.restarts = 5;
+        replica.failures = 1;
         replica.current_error = Some(ReplicaError { at: ago(1), cause: Cause::Exited, retry_at: None });
         replica.last_exit = Some(Exit {
             at: ago(1),
@@ -556,26 +582,29 @@ fn a_missing_live_restore_is_a_note_of_the_doctor_and_no_finding() {
 #[test]
 fn a_power_failure_is_not_blamed_on_the_application() {
     let mut cluster = TestCluster::new();
-    let last_lines = Vec::new();
-    let ending = ExitReason::ProcessExited;
     cluster.db().last_exit = Some(Exit {
         at: ago(60),
         code: 255,
         out_of_memory: false,
         after_ms: 1,
-        last_lines,
-        end_reason: ending,
+        last_lines: Vec::new(),
+        end_reason: ExitReason::ProcessExited,
         ended_by_reboot: false,
     });
+
+    // The node's proxy started 2 s after the exit, which indicates that the whole machine restarted.
     cluster.report(N2).traffic.started = ago(58);
     assert_eq!(cluster.why().code, Code::EndedWithEngine);
     cluster.assert_findings(&[]);
+
+    // The proxy ran throughout, so only the application exited.
     cluster.report(N2).traffic.started = ago(600);
     assert_eq!(cluster.why().code, Code::Exited);
 
     // The same applies while the replica is starting again.
     cluster.report(N2).traffic.started = ago(58);
-    (cluster.db().phase, cluster.db().failures) = (Phase::Starting, 1);
+    cluster.db().phase = Phase::Starting;
+    cluster.db().failures = 1;
     cluster.db().current_error = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
     assert_eq!(cluster.why().code, Code::EndedWithEngine);
     cluster.db().failures = 2;
@@ -752,6 +781,7 @@ fn each_symptom_of_a_node_has_its_finding() {
     );
 }
 
+/// Applies `change` to a healthy cluster, which must then have only the finding with this key.
 fn assert_change_causes_finding(change: fn(&mut TestCluster), key: &str) {
     let mut cluster = TestCluster::new();
     change(&mut cluster);
@@ -809,11 +839,11 @@ fn a_failed_push_is_reported_until_one_succeeds() {
     let mut cluster = TestCluster::new();
     cluster.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
     cluster.state.webhooks.polled = cluster.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
-    for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
+    for (outcome, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
         let last = Some(PushResult {
             at: NOW,
             commit: None,
-            status: ending,
+            status: outcome,
             failed_after_apply: false,
             summary: String::new(),
         });
@@ -840,8 +870,11 @@ fn a_receiver_is_reported_until_its_backlog_is_delivered() {
     };
 
     cluster.state.events.push_back(Arc::new(failure));
+
+    // `notified` has the index of the last event that each receiver has accepted.
     cluster.state.notified.insert(key.clone(), (0, 0));
     cluster.assert_findings(&[&format!("notification-failed:{label}")]);
+
     cluster.state.notified.insert(key, (99, 0));
     cluster.assert_findings(&[]);
 }

@@ -1,4 +1,5 @@
-//! Tests of every user-visible diagnosis text.
+//! Tests of every user-visible diagnosis text. Each test starts from a healthy service in a [`World`], changes its
+//! state or the report of its node, and compares the diagnosis.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -28,8 +29,7 @@ use orca_model::state::{
 };
 use orca_model::time::Timestamp;
 
-use super::{placement_failure, why};
-use crate::why::replica_failure;
+use super::{placement_failure, replica_failure, why};
 
 const N1: NodeId = NodeId(1);
 const R7: ReplicaId = ReplicaId(7);
@@ -44,6 +44,7 @@ pub(super) struct World {
     idle_nodes: Vec<NodeId>,
     /// The traffic of the last minute.
     recent: SortedMap<ServiceName, Window>,
+    /// The planner's reasons for which `shop/api` waits.
     waiting: Vec<WaitReason>,
     /// The desired state last sent to the node.
     sent: DesiredStateVersion,
@@ -56,6 +57,7 @@ fn name(service: &str) -> ServiceName {
 }
 
 impl World {
+    /// `extra_toml` is appended to the definition of the service.
     pub(super) fn new(extra_toml: &str) -> World {
         let mut world = World {
             state: State::default(),
@@ -83,12 +85,14 @@ impl World {
         world
     }
 
+    /// Adds a service of the project `shop`, with one ready replica on n1.
     fn add(&mut self, service: &str, replica: ReplicaId, extra_toml: &str) {
         let text =
             format!("[[service]]\nname = \"{service}\"\nimage = \"myorg/{service}:1\"\nport = 8080\n{extra_toml}");
         let file = SourceFile { name: "service.toml".to_owned(), text };
         let parsed = project(&file, &Label::new("shop").unwrap());
-        let spec = parsed.unwrap_or_else(|problems| panic!("{problems:?}")).services.into_values().next().unwrap();
+        let parsed = parsed.unwrap_or_else(|problems| panic!("{problems:?}"));
+        let spec = parsed.services.into_values().next().unwrap();
 
         let revision = Revision(1);
         let record = RevisionRecord {
@@ -126,14 +130,15 @@ impl World {
             finished: Default::default(),
             withdrawn: None,
         };
-
         self.state.services.insert(name(service), deployed);
+
         let state = PlacementState::Serve;
         let placement = Placement { service: name(service), revision, node: N1, since: NOW, state, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
         self.report(service, replica, Phase::Ready);
     }
 
+    /// Replaces the report of a replica with a new one, in which it has been in `phase` for 9 s.
     fn report(&mut self, service: &str, replica: ReplicaId, phase: Phase) -> &mut ReplicaReport {
         let report = ReplicaReport::minimal(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
         self.node_report.replicas.insert(replica, Arc::new(report));
@@ -148,10 +153,12 @@ impl World {
         self.state.services.get_mut(&name("api")).unwrap()
     }
 
+    /// The placement of r7.
     fn placement(&mut self) -> &mut Placement {
         self.state.placements.get_mut(&R7).unwrap()
     }
 
+    /// Calls `inspect` with the view of a leader that has just received the reports of all nodes.
     pub(super) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, self.node_report.clone(), NOW);
@@ -159,6 +166,7 @@ impl World {
             inventory.record(*node, NodeReport::default(), NOW);
         }
         inventory.record_clock(self.wall_time, NOW);
+
         let sent = SortedMap::from([(N1, (self.sent, Generation::default()))]);
         inspect(View {
             state: &self.state,
@@ -173,12 +181,22 @@ impl World {
         self.with_view(|view| why(view, &name("api"), &self.waiting))
     }
 
+    /// The failure that is recorded if a rollout is abandoned because of r7.
+    fn failure_of_r7(&self) -> RolloutFailure {
+        self.with_view(|view| {
+            let api = name("api");
+            let spec = view.state.services[&api].spec();
+            replica_failure(view, &api, spec, R7, view.inventory.replica(N1, R7))
+        })
+    }
+
     #[track_caller]
     pub(super) fn assert_diagnosis(&self, expect: &Expect) {
         expect.assert_eq(&render(self.why()));
     }
 }
 
+/// Formats a diagnosis as its code and cause, one line for each piece of evidence, and its fix.
 fn render(diagnosis: Option<Diagnosis>) -> String {
     let Some(Diagnosis { code, cause, evidence, fix, replica: _ }) = diagnosis else { return "nothing".to_owned() };
     let code = serde_json::to_string(&code).unwrap();
@@ -208,6 +226,7 @@ fn an_unusable_forward_auth_service_is_named() {
     "#]]);
 }
 
+/// An exit 12 s ago, after the process had run for 0.3 s and had written `lines`.
 fn exit(code: i64, lines: &[&str]) -> Exit {
     Exit {
         at: Timestamp(NOW.0 - 12_000),
@@ -225,12 +244,14 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
 fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
     let mut world = World::new(extra_toml);
     let report = world.report("api", R7, Phase::BackOff);
-    (report.failures, report.last_exit) = (failures, Some(exit));
+    report.failures = failures;
+    report.last_exit = Some(exit);
     report.current_error =
         Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
     world.assert_diagnosis(expect);
 }
 
+/// A readiness probe that has failed for 10 s. `listening` has the sockets of the process, if they are known.
 fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
@@ -313,6 +334,7 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
     "#]]);
 }
 
+/// The readiness probe of r7 receives a response with this status.
 fn check_probe_status(extra_toml: &str, status: u16, expect: &Expect) {
     let extra_toml = format!("readiness.path = \"/healthz\"\n{extra_toml}");
     check_error(&extra_toml, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
@@ -820,6 +842,8 @@ fn a_current_or_past_engine_outage_is_reported() {
         render(world.why())
     };
     assert_eq!(unreachable("connection refused"), "nothing", "a module needs no engine");
+
+    // A replica with an address is a container.
     world.report("api", R7, Phase::Ready).address = Some("172.18.0.2:8080".parse().unwrap());
     world.assert_diagnosis(&expect![[r#"
         engine-away: it serves, but Docker on n1 does not answer: a container that exits now is not restarted
@@ -832,9 +856,11 @@ fn a_current_or_past_engine_outage_is_reported() {
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
     report.address = Some("172.18.0.2:8080".parse().unwrap());
     assert!(!render(world.why()).starts_with("engine-away"), "it answers");
+
     let report = world.report("api", R7, Phase::Unready);
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     assert!(!render(world.why()).starts_with("engine-away"), "a module needs no engine");
+
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
     world.replica_report_mut(R7).current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
@@ -848,7 +874,8 @@ fn a_current_or_past_engine_outage_is_reported() {
     world.node_report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
     let exit = Exit { end_reason: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
-    (report.restarts, report.last_exit) = (1, Some(exit));
+    report.restarts = 1;
+    report.last_exit = Some(exit);
     world.assert_diagnosis(&expect![[r#"
         ended-with-engine: it serves, but was restarted 12 s ago: it stopped when Docker on its node was stopped or restarted
           fix: none if this was intended; `"live-restore": true` in /etc/docker/daemon.json keeps containers running without Docker
@@ -859,7 +886,8 @@ fn a_current_or_past_engine_outage_is_reported() {
 fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
-    (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
+    report.failures = 2;
+    report.last_exit = Some(exit(1, &["no DATABASE_URL"]));
     report.current_error = refused_probe_error(100);
     world.assert_diagnosis(&expect![[r#"
         exited: it exited with code 1 after 0.3 s
@@ -875,6 +903,7 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     "#]]);
 }
 
+/// A readiness probe whose connections have been refused for `for_ms` milliseconds.
 fn refused_probe_error(for_ms: u64) -> Option<ReplicaError> {
     let check = "connect to port 8080".to_owned();
     let probe_failure = ProbeFailure::Refused;
@@ -887,7 +916,8 @@ fn refused_probe_error(for_ms: u64) -> Option<ReplicaError> {
 fn an_exit_is_reported_for_a_while_after_recovery() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Ready);
-    (report.restarts, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
+    report.restarts = 2;
+    report.last_exit = Some(exit(1, &["no DATABASE_URL"]));
     world.assert_diagnosis(&expect![[r#"
         exited: it serves, but was restarted 12 s ago, for the 2nd time: it exited with code 1 after 0.3 s
           log: no DATABASE_URL
@@ -964,6 +994,7 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
     );
 }
 
+/// A readiness probe whose connections are refused, while the process listens on `sockets`.
 fn refused_probe(sockets: &[&str]) -> Cause {
     probe(ProbeFailure::Refused, Some(sockets))
 }
@@ -1251,9 +1282,10 @@ fn a_present_outage_comes_before_earlier_lost_responses() {
     assert_eq!(diagnose_defects("", 60_000, &[(ResponseDefect::NoResponse, 6)]), "nothing");
 }
 
-fn diagnose_defects(extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]) -> String {
+/// The diagnosis if r7 has sent these invalid responses, the last one `ago_ms` milliseconds ago.
+fn diagnose_defects(extra_toml: &str, ago_ms: u64, counts: &[(ResponseDefect, u64)]) -> String {
     let mut world = World::new(extra_toml);
-    let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
+    let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago_ms) };
     world.node_report.traffic.defects.insert(R7, defects);
     render(world.why())
 }
@@ -1428,11 +1460,13 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 }
 
+/// No replica can be placed. The first of the `reasons` is that of n1, the second that of n2.
 fn check_rejections(reasons: &[NodeRejection], expect: Expect) {
     let mut world = World::new("");
     world.state.placements.clear();
-    let refused =
-        reasons.iter().enumerate().map(|(index, reason)| (NodeId(index as u64 + 1), reason.clone())).collect();
+
+    let nodes = (1..).map(NodeId);
+    let refused = nodes.zip(reasons.iter().cloned()).collect();
     world.waiting = vec![WaitReason::ForCapacity { refused }];
     world.assert_diagnosis(&expect);
 }
@@ -1529,12 +1563,10 @@ fn a_service_that_is_scaled_to_zero_is_reported() {
 fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
-    (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
+    report.failures = 2;
+    report.last_exit = Some(exit(9, &["no licence"]));
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
-    let failure = world.with_view(|view| {
-        let spec = view.state.services[&name("api")].spec();
-        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
-    });
+    let failure = world.failure_of_r7();
     assert_eq!(failure.cause, "it exited with code 9 after 0.3 s");
 }
 
@@ -1542,10 +1574,7 @@ fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
 fn a_start_in_progress_is_not_the_cause_of_a_rollout_failure() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Starting);
-    let failure = world.with_view(|view| {
-        let spec = view.state.services[&name("api")].spec();
-        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
-    });
+    let failure = world.failure_of_r7();
     assert_eq!(failure.cause, "it was not ready after 120 s");
     assert_eq!(evidence_text(&failure), "r7 has been starting for 8 s");
     assert_eq!(failure.fix.unwrap(), "read its logs, or raise `ready_timeout_secs` in [service.deploy]");
@@ -1561,11 +1590,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     let report = world.report("api", R7, Phase::Starting);
     report.current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
-    let failure = world.with_view(|view| {
-        let id = name("api");
-        let spec = view.state.services[&name("api")].spec();
-        replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
-    });
+    let failure = world.failure_of_r7();
     expect![[r#"
         its readiness probe fails: GET /healthz -> status 500
         GET /healthz -> status 500, 14 tries in 10.0 s
@@ -1733,7 +1758,8 @@ fn a_schedule_whose_last_run_failed_is_named() {
 fn the_later_of_an_exit_and_a_rollback_is_reported() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Ready);
-    (report.restarts, report.last_exit) = (1, Some(exit(137, &[])));
+    report.restarts = 1;
+    report.last_exit = Some(exit(137, &[]));
     world.api().receipts.push_back(rollback_receipt(NOW));
     assert!(render(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
 

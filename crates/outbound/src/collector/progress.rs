@@ -1,166 +1,248 @@
-//! Decides which records of a batch to send next. A rejected request is split until the rejected records are isolated,
-//! so that they neither block the others nor are lost with them.
+//! A log collector may reject a whole request because of one record, such as a line that is too long. Retrying the
+//! batch would block all later records, and dropping it would lose the valid ones. The batch is therefore sent in
+//! *parts*: a rejected part is split in two, until the rejected records are isolated and can be dropped.
 //!
-//! After an [ambiguous](Verdict::Ambiguous) failure, a probe with one known record shows whether the collector works.
-//! A record is dropped only if probes before and after its rejection were accepted. An empty request would not do:
-//! collectors accept it without consulting their storage.
+//! Some failures are [ambiguous](Verdict::Ambiguous). Status 403, for example, may be caused by a record or by the
+//! credentials. The next request is then a *probe*, which contains one record that is known to be valid. After such a
+//! failure, a part is dropped only if probes before and after it were accepted. An empty request cannot serve as a
+//! probe, because collectors accept it without consulting their storage.
 
 use std::ops::Range;
 
 use super::verdict::Verdict;
 use super::{Delivery, Group, Label};
 
-/// The limit on splits within the groups of one batch, for a collector that rejects most records. Isolating one record
-/// takes at most 14.
+/// If a collector rejects most records, isolating all of them would take about two requests per record. After this many
+/// splits inside the groups of one batch, a rejected part is dropped whole. Isolating one record takes at most 14.
 const SPLITS_MAX: u32 = 128;
 const PROBE_TEXT: &str = "the collector rejected a request; checking whether it accepts other records";
 
 /// The state of the delivery of one batch. It is valid for as long as the batch has the same records.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// The records that remain, numbered across all groups. The last part is sent first. `None` before the start.
-    parts: Option<Vec<Range<usize>>>,
+    phase: Phase,
+    /// The records that remain to be sent, as ranges of indexes that count through all groups. This is a stack: the
+    /// last entry is the current part.
+    parts: Vec<Range<usize>>,
+    /// The number of splits that count toward [`SPLITS_MAX`].
     splits: u32,
+    /// How often the delivery has been postponed.
     failures: u32,
-    /// The reason for an ambiguous failure of the current part. While it is set, the next request is a probe.
-    unexplained_failure: Option<String>,
-    /// Whether the latest probe was accepted.
-    is_collector_working: bool,
+    /// Whether the collector has accepted any part. If it has accepted none, the batch is reported as refused.
     has_accepted_part: bool,
+    /// The number of records that were dropped here, or that the collector discarded from a part that it accepted.
     rejected: u64,
+    /// The reason for one of those rejections.
     rejection_reason: Option<String>,
 }
 
+/// Determines the next request, and the meaning of an ambiguous failure.
+///
+/// If one record always causes an ambiguous failure, the delivery passes through the phases in this order, and then
+/// returns to `Isolating` for the remaining parts.
+#[derive(Debug, Default)]
+enum Phase {
+    /// No request has been created, so `parts` is still empty.
+    #[default]
+    NotStarted,
+    /// Parts are sent. No probe has shown that the collector works, so it may be the cause of an ambiguous failure.
+    Sending,
+    /// The current part has failed ambiguously. A probe is sent to find out whether the collector works at all.
+    CheckingCollector { part_failure: String },
+    /// Parts are sent. The collector has accepted a probe, so an ambiguous failure is attributed to the records.
+    Isolating,
+    /// The current part has failed ambiguously after an accepted probe, and cannot be split. Another probe is sent,
+    /// because the collector may have failed in the meantime. If it is accepted, the part is dropped.
+    ConfirmingRejection { part_failure: String },
+}
+
 impl Progress {
+    /// How often the delivery has been postponed.
     pub(super) fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// The content of the next request. `now_nanos` is the time of a probe.
+    /// The content of the next request. If it is a probe, `now_nanos` is the timestamp of its record.
     pub(super) fn next_request<'a>(&mut self, groups: &[Group<'a>], now_nanos: u64) -> Vec<Group<'a>> {
-        if self.unexplained_failure.is_some() {
-            let labels = vec![(Label::Service, "orca".to_owned()), (Label::Stream, "orca".to_owned())];
-            return vec![Group { labels, records: vec![(now_nanos, PROBE_TEXT)] }];
+        if matches!(self.phase, Phase::NotStarted) {
+            // The first part is the whole batch.
+            let record_count: usize = groups.iter().map(|group| group.records.len()).sum();
+            self.parts.push(0..record_count);
+            self.phase = Phase::Sending;
         }
 
-        let whole = 0..groups.iter().map(|group| group.records.len()).sum();
-        self.parts.get_or_insert_with(|| vec![whole]);
-        select_records(groups, &self.current_part())
+        match self.phase {
+            Phase::NotStarted | Phase::Sending | Phase::Isolating => select_records(groups, &self.current_part()),
+            Phase::CheckingCollector { .. } | Phase::ConfirmingRejection { .. } => vec![probe(now_nanos)],
+        }
     }
 
     /// Records the response to the latest request. Returns `None` if another request must follow immediately.
     pub(super) fn handle_verdict(&mut self, groups: &[Group<'_>], verdict: Verdict) -> Option<Delivery> {
-        let postponement = match self.unexplained_failure.take() {
-            Some(reason) => self.handle_probe_verdict(verdict, reason),
-            None => self.handle_part_verdict(groups, verdict),
+        let postponement = match &self.phase {
+            Phase::NotStarted | Phase::Sending | Phase::Isolating => self.handle_part_verdict(groups, verdict),
+            Phase::CheckingCollector { part_failure } | Phase::ConfirmingRejection { part_failure } => {
+                let part_failure = part_failure.clone();
+                self.handle_probe_verdict(verdict, part_failure)
+            }
         };
         if postponement.is_some() {
             self.failures = self.failures.saturating_add(1);
             return postponement;
         }
 
-        if self.parts.as_ref().is_some_and(|parts| !parts.is_empty()) {
+        if !self.parts.is_empty() {
             return None;
         }
-        Some(match self.rejection_reason.take() {
-            Some(reason) if !self.has_accepted_part => Delivery::Refused { reason },
-            reason => Delivery::Accepted { rejected: self.rejected, reason },
-        })
-    }
 
-    fn handle_probe_verdict(&mut self, verdict: Verdict, part_reason: String) -> Option<Delivery> {
-        match verdict {
-            Verdict::Accepted { .. } if self.is_collector_working => self.drop_part(part_reason),
-            // The failure may have been brief, so the same part is sent again.
-            Verdict::Accepted { .. } => self.is_collector_working = true,
-            Verdict::Unavailable { after, reason } => return Some(Delivery::Retryable { after, reason }),
-            Verdict::Invalid { .. } | Verdict::Ambiguous { .. } => {
-                self.is_collector_working = false;
-                return Some(Delivery::Retryable { after: None, reason: part_reason });
-            }
+        // Every part has been accepted or dropped.
+        match self.rejection_reason.take() {
+            Some(reason) if !self.has_accepted_part => Some(Delivery::Refused { reason }),
+            reason => Some(Delivery::Accepted { rejected: self.rejected, reason }),
         }
-        None
     }
 
+    /// Returns [`Delivery::Retryable`] if the delivery must be postponed, and otherwise `None`.
     fn handle_part_verdict(&mut self, groups: &[Group<'_>], verdict: Verdict) -> Option<Delivery> {
         match verdict {
-            Verdict::Accepted { rejected, reason } => {
-                self.rejected += rejected.min(self.take_part().len() as u64);
-                self.has_accepted_part = true;
-                self.rejection_reason = self.rejection_reason.take().or(reason);
-            }
+            Verdict::Accepted { rejected, reason } => self.accept_part(rejected, reason),
             Verdict::Invalid { reason } => {
-                if !self.split_part(groups) {
+                let was_split = self.split_part(groups);
+                if !was_split {
                     self.drop_part(reason);
                 }
             }
-            Verdict::Ambiguous { reason } => {
-                if !(self.is_collector_working && self.split_part(groups)) {
-                    self.unexplained_failure = Some(reason);
+            Verdict::Ambiguous { reason } if matches!(self.phase, Phase::Isolating) => {
+                let was_split = self.split_part(groups);
+                if !was_split {
+                    self.phase = Phase::ConfirmingRejection { part_failure: reason };
                 }
             }
+            Verdict::Ambiguous { reason } => self.phase = Phase::CheckingCollector { part_failure: reason },
             Verdict::Unavailable { after, reason } => return Some(Delivery::Retryable { after, reason }),
         }
+
         None
     }
 
-    /// Halves the current part if possible. Groups are separated first and without a limit, so that the records of one
-    /// service cost no records of another.
+    /// Returns [`Delivery::Retryable`] if the delivery must be postponed, and otherwise `None`. `part_failure`
+    /// describes the failure that caused the probe.
+    fn handle_probe_verdict(&mut self, verdict: Verdict, part_failure: String) -> Option<Delivery> {
+        let is_confirmation = matches!(self.phase, Phase::ConfirmingRejection { .. });
+
+        match verdict {
+            // The collector worked before and after the part failed, so the records of the part are the cause.
+            Verdict::Accepted { .. } if is_confirmation => {
+                self.drop_part(part_failure);
+                self.phase = Phase::Isolating;
+                None
+            }
+            // The collector works now, but may have had a brief outage, so the same part is sent again.
+            Verdict::Accepted { .. } => {
+                self.phase = Phase::Isolating;
+                None
+            }
+            // The probe proves nothing, so the delivery later resumes in the phase that preceded it.
+            Verdict::Unavailable { after, reason } => {
+                self.phase = if is_confirmation { Phase::Isolating } else { Phase::Sending };
+                Some(Delivery::Retryable { after, reason })
+            }
+            // The collector rejects even a valid record, so no record may be dropped for this failure.
+            Verdict::Invalid { .. } | Verdict::Ambiguous { .. } => {
+                self.phase = Phase::Sending;
+                Some(Delivery::Retryable { after: None, reason: part_failure })
+            }
+        }
+    }
+
+    /// Completes the current part, of which the collector has stored all but `rejected` records.
+    fn accept_part(&mut self, rejected: u64, reason: Option<String>) {
+        let part = self.take_part();
+        self.has_accepted_part = true;
+
+        // The count comes from the collector's response, so it may exceed the number of records that were sent.
+        self.rejected += rejected.min(part.len() as u64);
+        if self.rejection_reason.is_none() {
+            self.rejection_reason = reason;
+        }
+    }
+
+    /// Splits the current part in two. Returns `false` if it has only one record, or if it lies inside one group and
+    /// [`SPLITS_MAX`] has been reached.
     fn split_part(&mut self, groups: &[Group<'_>]) -> bool {
         let part = self.current_part();
         let boundaries = group_boundaries(groups, &part);
-        let middle = match boundaries.get(boundaries.len() / 2) {
-            Some(boundary) => *boundary,
-            None if part.len() > 1 && self.splits < SPLITS_MAX => {
-                self.splits += 1;
-                part.start + part.len() / 2
-            }
-            None => return false,
+
+        let middle = if !boundaries.is_empty() {
+            // Groups are separated first and without a limit. Otherwise a service whose records are all rejected could
+            // exhaust the limit, and the records of other services would be dropped with them.
+            boundaries[boundaries.len() / 2]
+        } else if part.len() > 1 && self.splits < SPLITS_MAX {
+            self.splits += 1;
+            part.start + part.len() / 2
+        } else {
+            return false;
         };
 
-        self.take_part();
-        self.parts.get_or_insert_default().extend([middle..part.end, part.start..middle]);
+        // The first half goes on top of the stack, so that the records are sent in their original order.
+        self.parts.pop();
+        self.parts.push(middle..part.end);
+        self.parts.push(part.start..middle);
         true
     }
 
+    /// Discards the current part, and counts all of its records as rejected.
     fn drop_part(&mut self, reason: String) {
-        self.rejected += self.take_part().len() as u64;
+        let part = self.take_part();
+        self.rejected += part.len() as u64;
         self.rejection_reason = Some(reason);
     }
 
     fn current_part(&self) -> Range<usize> {
-        self.parts.as_ref().and_then(|parts| parts.last().cloned()).unwrap_or_default()
+        self.parts.last().cloned().unwrap_or_default()
     }
 
     fn take_part(&mut self) -> Range<usize> {
-        self.parts.as_mut().and_then(Vec::pop).unwrap_or_default()
+        self.parts.pop().unwrap_or_default()
     }
 }
 
+/// A group with one record that a working collector accepts.
+fn probe<'a>(now_nanos: u64) -> Group<'a> {
+    let labels = vec![(Label::Service, "orca".to_owned()), (Label::Stream, "orca".to_owned())];
+    Group { labels, records: vec![(now_nanos, PROBE_TEXT)] }
+}
+
+/// The records of a part, in their groups. For groups of 3 and 4 records, the part `2..5` consists of the last record
+/// of the first group and the first two of the second.
 fn select_records<'a>(groups: &[Group<'a>], part: &Range<usize>) -> Vec<Group<'a>> {
     let mut selected = Vec::new();
-    let mut offset = 0;
+    let mut group_start = 0;
     for Group { labels, records } in groups {
-        let start = part.start.saturating_sub(offset).min(records.len());
-        let end = part.end.saturating_sub(offset).min(records.len());
+        // Convert the indexes in the batch to indexes in this group.
+        let start = part.start.saturating_sub(group_start).min(records.len());
+        let end = part.end.saturating_sub(group_start).min(records.len());
         if start < end {
             selected.push(Group { labels: labels.clone(), records: records[start..end].to_vec() });
         }
-        offset += records.len();
+
+        group_start += records.len();
     }
+
     selected
 }
 
-/// The positions inside the part at which a new group starts.
+/// The indexes inside the part at which a new group starts.
 fn group_boundaries(groups: &[Group<'_>], part: &Range<usize>) -> Vec<usize> {
     let mut boundaries = Vec::new();
-    let mut offset = 0;
+    let mut group_end = 0;
     for group in groups {
-        offset += group.records.len();
-        if part.start < offset && offset < part.end {
-            boundaries.push(offset);
+        group_end += group.records.len();
+        if part.start < group_end && group_end < part.end {
+            boundaries.push(group_end);
         }
     }
+
     boundaries
 }
 
