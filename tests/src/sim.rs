@@ -1,5 +1,9 @@
-//! A seeded simulation: state machines, network, runtimes, proxies and faults under one clock and one random number
-//! generator. It checks every invariant after each step until it is stopped, and the same seed gives the same run.
+//! Simulates a whole cluster in one thread, to find bugs that need a rare order of events. The leader and the agents
+//! run their real state machines. The network, the container runtimes, the proxies and the faults are simulated.
+//!
+//! A [`World`] has one clock, one queue of future events and one random number generator. It processes the events in
+//! order, and checks the invariants between them. The same seed gives the same run, so a failure can be replayed. A
+//! change to the number or the order of random draws changes the run of every seed.
 //!
 //! Raft is not simulated, because control/ tests the real one. The log here is a list that proposals reach after a
 //! delay, or never if leadership is lost meanwhile.
@@ -42,14 +46,14 @@ use orca_model::command::{Command, CommandResult, Entry, NewNode, requirement};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
 use orca_model::gpu::Gpu;
-use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::network::PeerPath;
 use orca_model::report::peers::PeerLink;
 use orca_model::report::replica::NodeReport;
 use orca_model::route::Tables;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Deploy;
-use orca_model::state::{Availability, PlacementState, State};
+use orca_model::state::{Availability, Direction, PlacementState, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::scan::VolumeReport;
@@ -269,6 +273,11 @@ const START: Timestamp = Timestamp(1_700_000_000_000);
 const DESIRED_STATE_RETRY_MILLIS: u64 = 500;
 /// The duration of a scan of a node's volumes.
 const SCAN_MILLIS: u64 = 4;
+/// How often [`World::settle`] checks for progress.
+const SETTLE_STEP: Duration = Duration::from_millis(500);
+/// The time without progress after which a world is idle. It is longer than any backoff that can make progress, and
+/// than the time to finalize a rollout's record.
+const SETTLED_AFTER: Duration = Duration::from_secs(40);
 
 impl World {
     pub fn new(setup: Setup) -> World {
@@ -308,11 +317,10 @@ impl World {
             );
             world.commit(Command::Admit(node), Actor::Orca);
 
+            // A node's ID is the index of the log entry that admitted it.
             let id = NodeId(world.log.len() as u64);
-            let clock_offset_millis = match faults.clocks {
-                true => [0, 0, 90_000, 3_600_000, -3_600_000][world.rng.random_range(0..5)],
-                false => 0,
-            };
+            let clock_offset_millis =
+                if faults.clocks { [0, 0, 90_000, 3_600_000, -3_600_000][world.rng.random_range(0..5)] } else { 0 };
             let node = Node {
                 id,
                 name,
@@ -386,28 +394,35 @@ impl World {
     pub fn settle(&mut self, timeout: Duration) -> bool {
         let until = self.now + timeout;
         let mut quiet_since = self.now;
-        // The timeout of a replica starts when a long pull has ended and its container exists.
-
-        let mut last_progress = (self.state.generation, self.newest_sent_version(), self.container_count());
+        let mut last_progress = self.progress_marker();
 
         while self.now < until {
-            self.advance(Duration::from_millis(500));
-            let progress = (self.state.generation, self.newest_sent_version(), self.container_count());
+            self.advance(SETTLE_STEP);
 
+            let progress = self.progress_marker();
             if progress != last_progress || self.nodes.values().any(Node::is_impaired) {
                 last_progress = progress;
                 quiet_since = self.now;
             }
 
-            // Longer than any backoff that can make progress, and than the time to finalize a rollout's record.
-            if self.now.since(quiet_since) >= Duration::from_secs(40)
-                && self.leader.as_ref().is_some_and(|leader| !leader.is_spread_scheduled(self.now))
-            {
+            if self.now.since(quiet_since) < SETTLED_AFTER {
+                continue;
+            }
+
+            // More changes will follow if there is no leader yet, or if it is waiting to spread a service's replicas.
+            let is_leader_idle = self.leader.as_ref().is_some_and(|leader| !leader.is_spread_scheduled(self.now));
+            if is_leader_idle {
                 return true;
             }
         }
 
         false
+    }
+
+    /// A value that changes whenever the cluster makes progress. It includes the number of containers, because the
+    /// timeout of a replica starts only when its container exists, which may be after a long pull.
+    fn progress_marker(&self) -> (Generation, u64, usize) {
+        (self.state.generation, self.newest_sent_version(), self.container_count())
     }
 
     fn container_count(&self) -> usize {
@@ -416,9 +431,8 @@ impl World {
 
     /// The highest version number of the desired states that the leader has sent.
     fn newest_sent_version(&self) -> u64 {
-        self.leader
-            .as_ref()
-            .map_or(0, |leader| leader.sent_versions().values().map(|(number, _)| number.count).max().unwrap_or(0))
+        let Some(leader) = &self.leader else { return 0 };
+        leader.sent_versions().values().map(|(number, _)| number.count).max().unwrap_or(0)
     }
 
     /// Each running container of the service writes a row.
@@ -436,6 +450,7 @@ impl World {
         applied
     }
 
+    /// Appends a command to the log, applies it to the state, and checks the invariants of that change.
     fn commit(&mut self, command: Command, actor: Actor) -> CommandResult {
         if let Err(error) = requirement::command(&command).check(self.state.version) {
             self.fail(&format!("a command was proposed too early: {error}"));
@@ -470,10 +485,10 @@ impl World {
 
     /// Adds a line to the event trace.
     pub fn record(&mut self, line: String) {
-        let since = self.now.since(START);
-        let mut text = String::new();
-        let _ = write!(text, "{:>9.3} {line}", since.as_secs_f64());
-        self.trace.push(text);
+        let elapsed = self.now.since(START);
+        self.trace.push(format!("{:>9.3} {line}", elapsed.as_secs_f64()));
+
+        // A failure prints only the newest lines. The oldest are removed in batches, because removal moves the rest.
         if self.trace.len() > 2_000 {
             self.trace.drain(..1_000);
         }
@@ -483,77 +498,16 @@ impl World {
         match event {
             SimEvent::Commit { term, command } => self.commit_proposal(term, command),
             SimEvent::Elect => self.elect(),
-            SimEvent::LeaderWakes { term } => {
-                if self.term == term
-                    && self.next_leader_wakeup == Some(self.now)
-                    && let Some(leader) = &mut self.leader
-                {
-                    self.next_leader_wakeup = None;
-                    leader.handle_timeout(self.now);
-                    self.run_leader();
-                }
-            }
-            SimEvent::Report { term, node: id, observed } => {
-                let now = self.now;
-                let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.cut_off) else { return };
-                node.last_contact = Some(now);
-                if let Some(leader) = &mut self.leader {
-                    match observed.filter(|_| self.term == term) {
-                        Some(observed) => leader.handle_report(id, *observed, now),
-                        None => leader.handle_contact(id, now),
-                    }
-                    self.run_leader();
-                }
-            }
+            SimEvent::LeaderWakes { term } => self.handle_leader_wakeup(term),
+            SimEvent::Report { term, node, observed } => self.handle_report_arrival(term, node, observed),
             SimEvent::UpdateArrives { node, incarnation, update } => {
-                let Some(receiver) = self.nodes.get_mut(&node).filter(|node| node.incarnation == incarnation) else {
-                    return;
-                };
-
-                let desired = match update {
-                    DesiredStateUpdate::Full(desired) => *desired,
-                    DesiredStateUpdate::Delta(changes) => {
-                        let mut desired = receiver.last_received.take().expect("the first goal of a session is whole");
-                        assert!(changes.apply_to(&mut desired), "{node} was told changes of a goal that it has not");
-                        desired
-                    }
-                };
-                receiver.last_received = Some(desired.clone());
-                self.handle_event(SimEvent::ApplyDesiredState { node, incarnation, desired: Box::new(desired) });
+                self.handle_update_arrival(node, incarnation, update);
             }
             SimEvent::ApplyDesiredState { node, incarnation, desired } => {
-                if self.nodes.get(&node).is_some_and(|node| node.disk_full) {
-                    self.schedule(
-                        DESIRED_STATE_RETRY_MILLIS,
-                        SimEvent::ApplyDesiredState { node, incarnation, desired },
-                    );
-                    return;
-                }
-
-                self.with_reconciler(node, incarnation, |reconciler, now| {
-                    reconciler.handle_desired_state(*desired, now)
-                });
+                self.try_apply_desired_state(node, incarnation, *desired);
             }
             SimEvent::AgentStarts { node } => self.start_agent(node),
-            SimEvent::AgentWakes { node, incarnation } => {
-                let now = self.now;
-                let is_due = |node: &&mut Node| {
-                    node.incarnation == incarnation && node.next_wakeup == Some(node.local_time(now))
-                };
-                let Some(due) = self.nodes.get_mut(&node).filter(is_due) else { return };
-
-                due.next_wakeup = None;
-                let mut overdue = None;
-                self.with_reconciler(node, incarnation, |reconciler, now| {
-                    reconciler.handle_timeout(now);
-                    overdue = reconciler.poll_timeout().filter(|(at, _)| *at <= now);
-                    false
-                });
-
-                if let Some((_, reason)) = overdue {
-                    self.fail(&format!("{node} wants to be woken again for what is past: {reason}"));
-                }
-            }
+            SimEvent::AgentWakes { node, incarnation } => self.handle_agent_wakeup(node, incarnation),
             SimEvent::AgentReports { node, incarnation } => self.send_periodic_report(node, incarnation),
             SimEvent::ActionFinished { node, incarnation, id, result } => {
                 self.deliver_results(node, incarnation, (id, result));
@@ -587,6 +541,85 @@ impl World {
         }
     }
 
+    fn handle_leader_wakeup(&mut self, term: u64) {
+        // A scheduled event is never cancelled, so this one may belong to a former leader or to a replaced timer.
+        let is_current_timer = self.term == term && self.next_leader_wakeup == Some(self.now);
+        if !is_current_timer {
+            return;
+        }
+
+        let Some(leader) = &mut self.leader else { return };
+        self.next_leader_wakeup = None;
+        leader.handle_timeout(self.now);
+        self.run_leader();
+    }
+
+    fn handle_report_arrival(&mut self, term: u64, id: NodeId, observed: Option<Box<NodeReport>>) {
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.cut_off) else { return };
+        node.last_contact = Some(now);
+
+        let is_current_term = self.term == term;
+        let Some(leader) = &mut self.leader else { return };
+        match observed {
+            Some(report) if is_current_term => leader.handle_report(id, *report, now),
+            // Like a heartbeat, a report that was sent to a former leader shows only that the node is reachable.
+            Some(_) | None => leader.handle_contact(id, now),
+        }
+        self.run_leader();
+    }
+
+    fn handle_update_arrival(&mut self, id: NodeId, incarnation: u64, update: DesiredStateUpdate) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.incarnation == incarnation) else { return };
+
+        let desired = match update {
+            DesiredStateUpdate::Full(desired) => *desired,
+            DesiredStateUpdate::Delta(changes) => {
+                let mut desired = node.last_received.take().expect("the first goal of a session is whole");
+                assert!(changes.apply_to(&mut desired), "{id} was told changes of a goal that it has not");
+                desired
+            }
+        };
+        node.last_received = Some(desired.clone());
+
+        self.try_apply_desired_state(id, incarnation, desired);
+    }
+
+    fn try_apply_desired_state(&mut self, node: NodeId, incarnation: u64, desired: DesiredState) {
+        // An agent applies only a desired state that it can persist. While its disk is full, it keeps retrying.
+        if self.nodes.get(&node).is_some_and(|node| node.disk_full) {
+            let retry = SimEvent::ApplyDesiredState { node, incarnation, desired: Box::new(desired) };
+            self.schedule(DESIRED_STATE_RETRY_MILLIS, retry);
+            return;
+        }
+
+        self.with_reconciler(node, incarnation, |reconciler, now| reconciler.handle_desired_state(desired, now));
+    }
+
+    fn handle_agent_wakeup(&mut self, id: NodeId, incarnation: u64) {
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+
+        // The agent may have restarted or replaced its timer since this event was scheduled.
+        let is_current_timer = node.incarnation == incarnation && node.next_wakeup == Some(node.local_time(now));
+        if !is_current_timer {
+            return;
+        }
+
+        node.next_wakeup = None;
+        let mut overdue = None;
+        self.with_reconciler(id, incarnation, |reconciler, now| {
+            reconciler.handle_timeout(now);
+            overdue = reconciler.poll_timeout().filter(|(at, _)| *at <= now);
+            false
+        });
+
+        // A timeout that is still due after it was handled would keep a real agent in a busy loop.
+        if let Some((_, reason)) = overdue {
+            self.fail(&format!("{id} wants to be woken again for what is past: {reason}"));
+        }
+    }
+
     /// The wall-clock time of all machines.
     pub fn wall_clock(&self) -> Timestamp {
         Timestamp(self.now.0.saturating_add_signed(self.clock_ahead_secs * 1000))
@@ -611,7 +644,8 @@ impl World {
 
     /// Aborts the run on a violated invariant, with the history that led to it.
     pub fn fail(&self, violation: &str) -> ! {
-        let trace = self.trace.iter().rev().take(80).rev().cloned().collect::<Vec<_>>().join("\n");
+        let first_line = self.trace.len().saturating_sub(80);
+        let trace = self.trace[first_line..].join("\n");
         let replay = format!("cargo xtask sim --workload {} --seed {:#x}", self.workload, self.seed);
         panic!("{violation}\n\nthe last that happened:\n{trace}\n\nreplay: {replay}\n");
     }
@@ -622,19 +656,14 @@ impl World {
         for (name, deployed) in &self.state.services {
             let _ = write!(text, "{name} {}", deployed.target);
             if let Some(rollout) = &deployed.rollout {
-                let direction = if rollout.direction == orca_model::state::Direction::Forward { "" } else { " back" };
+                let direction = if rollout.direction == Direction::Forward { "" } else { " back" };
                 let _ = write!(text, " (rolling out {}{direction})", rollout.to);
             }
 
             let _ = write!(text, ":");
             for (index, (id, placement)) in self.state.placements_of(name).enumerate() {
                 let node = self.state.nodes.get(&placement.node).map_or("?", |node| node.name.as_str());
-                let phase = self
-                    .nodes
-                    .get(&placement.node)
-                    .and_then(|node| node.reconciler.as_ref())
-                    .and_then(|reconciler| Some(reconciler.observed().0.get(&id)?.phase))
-                    .map_or("unheard of", orca_model::diagnosis::phase_label);
+                let phase = self.observed_phase_label(placement.node, id).unwrap_or("unheard of");
 
                 let suffix = match placement.state {
                     PlacementState::Serve => "",
@@ -654,6 +683,14 @@ impl World {
         }
 
         text
+    }
+
+    /// The phase of a replica, if the node's agent is running and knows the replica.
+    fn observed_phase_label(&self, node: NodeId, replica: ReplicaId) -> Option<&'static str> {
+        let reconciler = self.nodes.get(&node)?.reconciler.as_ref()?;
+        let (reports, _) = reconciler.observed();
+        let phase = reports.get(&replica)?.phase;
+        Some(orca_model::diagnosis::phase_label(phase))
     }
 
     /// Parses a name of the form `project/service`.
@@ -676,8 +713,10 @@ impl World {
     }
 }
 
-/// Runs one seed: a period with faults, one without, then convergence to the desired state. Panics with the event trace if an
-/// invariant is violated. Each seed omits some fault classes to leave room for the others.
+/// Runs one seed: random commands and faults for a while, then no faults until the cluster has converged to its desired
+/// state. Panics with the event trace if an invariant is violated.
+///
+/// Each seed enables only some classes of faults, because frequent faults of one class can hide the effects of another.
 pub fn run_seed(seed: u64) -> World {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x6f72_6361);
     let faults = Faults {
@@ -693,13 +732,15 @@ pub fn run_seed(seed: u64) -> World {
 
     let nodes = rng.random_range(1..=6);
     let mut world = World::new(Setup { seed, nodes, faults });
-    // Only in some seeds, so that the others settle sooner.
+
+    // A scheduled module makes a world slower to settle, so only every fourth seed has one.
     if seed.is_multiple_of(4) {
         world.command(workload::deploy_scheduled_module(&format!("replicas = {nodes}")));
     }
 
     world.start_random_activity();
     world.advance(Duration::from_secs(rng.random_range(20..90)));
+
     world.record("the faults are over".to_owned());
     world.faults = Faults::default();
     world.promote_canaries();
@@ -722,6 +763,7 @@ fn local_time(now: Timestamp, clock_offset_millis: i64) -> Timestamp {
 }
 
 impl Node {
+    /// Whether a fault or a shutdown currently keeps the node from converging.
     fn is_impaired(&self) -> bool {
         self.cut_off
             || self.reconciler.as_ref().is_none_or(Reconciler::is_shutting_down)

@@ -1,5 +1,8 @@
-//! Checks that are too slow for the normal suite or need extra tools. A test here is either a target with
-//! `test = false`, which the suite neither builds nor lists, or a longer form of a test in the suite.
+//! Runs the checks that are too slow for the normal test suite, or need extra tools. Each [`Task`] prepares the
+//! binaries and tools for one check, and then runs it.
+//!
+//! A test here is either a Cargo target with `test = false`, which the suite neither builds nor lists, or a longer form
+//! of a test in the suite.
 
 mod ai;
 mod arm64;
@@ -213,7 +216,8 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
     }
 }
 
-/// The absolute path of the `orca` in the environment, or else of one that is built together with this test target.
+/// The absolute path of the `orca` that [`ORCA_BINARY_VARIABLE`] names. If it is not set, builds a debug binary
+/// together with this test target.
 fn orca_under_test(root: &Path, test_target: &str) -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(ORCA_BINARY_VARIABLE) {
         return Ok(std::path::absolute(path)?);
@@ -223,7 +227,7 @@ fn orca_under_test(root: &Path, test_target: &str) -> Result<PathBuf> {
     Ok(std::path::absolute(root.join(target(root)).join("debug/orca"))?)
 }
 
-/// The `orca` in the environment, or else a release build.
+/// The absolute path of the `orca` that [`ORCA_BINARY_VARIABLE`] names. If it is not set, builds a release binary.
 fn optimized_orca(root: &Path) -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(ORCA_BINARY_VARIABLE) {
         return Ok(std::path::absolute(path)?);
@@ -279,11 +283,16 @@ fn test_init(root: &Path) -> Result<()> {
 
     let service = project.join("service.toml");
     run(Command::new(output.join("debug/orca")).args(["init", "wasm", "--file"]).arg(&service))?;
+
     let text = fs::read_to_string(&service).with_context(|| format!("cannot read {}", service.display()))?;
     ensure!(text.contains(MODULE), "{} does not refer to {MODULE}", service.display());
 
-    run(cargo(&project, &["build", "--release", "--target", "wasm32-wasip2"]).env_remove("CARGO_TARGET_DIR"))
+    // The service expects the module in the project's own `target`, so an inherited target directory must not apply.
+    let mut build = cargo(&project, &["build", "--release", "--target", "wasm32-wasip2"]);
+    build.env_remove("CARGO_TARGET_DIR");
+    run(&mut build)
         .context("cannot build the project; if the target is missing, run `rustup target add wasm32-wasip2`")?;
+
     let module = fs::read(project.join(MODULE)).with_context(|| format!("the build did not write {MODULE}"))?;
     ensure!(module.starts_with(COMPONENT_HEADER), "{MODULE} is not a component");
     Ok(())
@@ -318,7 +327,7 @@ fn test_upgrade(root: &Path) -> Result<()> {
     };
     ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_BINARY_VARIABLE}", released.display());
 
-    // Build with the whole workspace, so that dependencies have the features of the normal test build and are reused.
+    // With `--workspace`, the dependencies have the same features as in the normal test build, so Cargo reuses them.
     run(&mut cargo(
         root,
         &["build", "--workspace", "--bin", "orca", "--test", "upgrade", "--test", "upgrade_project"],
@@ -327,12 +336,12 @@ fn test_upgrade(root: &Path) -> Result<()> {
 
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "upgrade", "--test", "upgrade_project", "--", "--nocapture"]);
-    run(test
-        .env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca"))
-        .env(RELEASED_BINARY_VARIABLE, std::path::absolute(released)?))
+    test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca"));
+    test.env(RELEASED_BINARY_VARIABLE, std::path::absolute(released)?);
+    run(&mut test)
 }
 
-/// Builds the release from the Git history. Only the binary is kept.
+/// Builds [`RELEASE_COMMIT`] from the Git history, unless an earlier run has done so. Only the binary is kept.
 fn build_release(root: &Path) -> Result<PathBuf> {
     let directory = root.join(target(root)).join("released");
     let binary = directory.join(format!("orca-{RELEASE_COMMIT}"));
@@ -342,13 +351,23 @@ fn build_release(root: &Path) -> Result<PathBuf> {
 
     let source = directory.join(RELEASE_COMMIT);
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
+
+    // A shallow clone may lack the commit.
     let archive = source.join("source.tar");
-    run(Command::new("git").current_dir(root).args(["archive", RELEASE_COMMIT, "--output"]).arg(&archive)).with_context(
-        || format!("commit {RELEASE_COMMIT} is needed; run `git fetch --unshallow`, or set {RELEASED_BINARY_VARIABLE} to a build of it"),
-    )?;
+    let mut export = Command::new("git");
+    export.current_dir(root).args(["archive", RELEASE_COMMIT, "--output"]).arg(&archive);
+    run(&mut export).with_context(|| {
+        format!(
+            "commit {RELEASE_COMMIT} is needed; run `git fetch --unshallow`, or set {RELEASED_BINARY_VARIABLE} to a \
+             build of it"
+        )
+    })?;
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
 
-    run(cargo(&source, &["build", "--locked", "--package", "orca"]).env("CARGO_TARGET_DIR", source.join("target")))?;
+    let mut build = cargo(&source, &["build", "--locked", "--package", "orca"]);
+    build.env("CARGO_TARGET_DIR", source.join("target"));
+    run(&mut build)?;
+
     fs::rename(source.join("target/debug/orca"), &binary).context("cannot save the release binary")?;
     fs::remove_dir_all(&source).with_context(|| format!("cannot remove {}", source.display()))?;
     Ok(binary)

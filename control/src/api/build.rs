@@ -1,9 +1,9 @@
-//! Builds the image or [`module`] of a service with `[service.build]`, before its deploy is proposed. The image's name is derived from
-//! its source, so a source that the cluster has an image of is not built again. A build changes no state: if it fails,
-//! there is no deploy.
+//! Builds the image or [`module`] of a service that has `[service.build]`. The build runs before the deploy is proposed
+//! and changes no state: if it fails, there is no deploy.
 //!
-//! The leader chooses the node, and [relays](orca_wire::message::build) the files and the output. The files come from the
-//! client or from a Git checkout.
+//! The name of an image is derived from its source. If the cluster already has an image of that name, nothing is built.
+//! Otherwise, the leader chooses a node, and [relays](orca_wire::message::build) the files to it and its output back.
+//! The files come from the client or from a Git checkout on the leader.
 
 mod checkout;
 mod module;
@@ -14,7 +14,7 @@ mod webhook;
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,10 +57,11 @@ use crate::git::Tree;
 use crate::reader::ReadError;
 use crate::refusal::{conflict, invalid_request, new_refusal, operation_failed};
 
-/// How long a node that stopped reading may take to send the reason.
+/// How long to wait for the node's own error message after sending files to it has failed.
 const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The number of output lines that an error includes. A webhook stores its error in the state.
+/// The number of output lines that an error includes. It is small, because a webhook stores its error in the state.
 const ERROR_LINES_MAX: usize = 15;
+/// The number of characters that an error includes of each line.
 const LAST_LINE_LENGTH_MAX: usize = 200;
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_QUEUE_CAPACITY: usize = 4;
@@ -123,11 +124,18 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
         result = building => result,
         () = closed => return Err(StreamError::Cancelled),
     };
-    client.respond(&result.map_or_else(|refused| BuildMessage::Refused(Box::new(refused)), BuildMessage::Done)).await
+
+    let response = match result {
+        Ok(built) => BuildMessage::Done(built),
+        Err(refused) => BuildMessage::Refused(Box::new(refused)),
+    };
+    client.respond(&response).await
 }
 
-/// Ensures that the cluster has the image of every service with a build. Only a repository can be built here.
-/// `settings` are those of the same deploy. Returns the warnings of the builds.
+/// Builds the images and modules that a deploy needs and the cluster lacks, and sets them in `put`. `settings` are
+/// those of the same deploy. Returns the warnings of the builds.
+///
+/// There is no client to upload files, so only a service with a repository can be built here.
 pub async fn build_missing_images(
     core: &Core,
     caller: &Caller,
@@ -139,30 +147,15 @@ pub async fn build_missing_images(
         let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
         let state = core.raft.state();
         let name = build.request.service.clone();
-        if let Source::Image(image) = &service.source
-            && is_built_image(image)
-        {
-            // An unchanged service must not depend on the nodes that have its image.
-            let record = current_record(&state, &name, image);
-            let is_deployed = record.is_some_and(|record| record.local_image.is_some());
-            let deployed_build = record.and_then(|record| record.spec.build.as_deref());
-            let is_stale = deployed_build.is_some_and(|old| needs_build(old, &build.request.spec));
-            if !is_stale && (is_deployed || build.find_image(image).await? == Presence::Usable) {
-                continue;
-            }
-        }
-
-        if module::is_built(&state, &name, service) {
+        if build.has_current_image(&state, service).await? || module::is_built(&state, &name, service) {
             continue;
         }
 
         if build.request.spec.repo.is_none() {
             let missing = if service.is_module() { "its module is missing" } else { "no reachable node has its image" };
             let message = format!("{name} is built from a directory, and {missing}");
-            return Err(invalid_request(
-                message,
-                Some("run `orca deploy` in that directory, or set `repo` in its build"),
-            ));
+            let hint = "run `orca deploy` in that directory, or set `repo` in its build";
+            return Err(invalid_request(message, Some(hint)));
         }
 
         build.use_settings(settings);
@@ -173,17 +166,29 @@ pub async fn build_missing_images(
     Ok(warnings.into_iter().collect())
 }
 
-/// Refuses another project's built image, which contains its source code, to a caller who is limited to a project,
-/// unless that project already runs it. [`image::selection`] checks the other names of the image.
+/// Refuses a deploy of an image that was built for another project, if the caller is limited to a project. Such an
+/// image contains the other project's source code. [`image::selection`] checks the other names of the image.
 pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result<(), Refused> {
-    for (label, service) in put.services.iter().filter(|_| caller.project.is_some()) {
-        if let Source::Image(image) = &service.source
-            && is_built_image(image)
-            && ![&put.project, state.owner(&put.project)].into_iter().any(|project| is_built_for(image, project))
-            && ![&put.project, state.owner(&put.project)]
-                .into_iter()
-                .any(|project| has_service_with_image(state, project, image))
-        {
+    if caller.project.is_none() {
+        return Ok(());
+    }
+
+    // A preview may also use the images of its original project.
+    let own_projects = [&put.project, state.owner(&put.project)];
+    for (label, service) in &put.services {
+        let Source::Image(image) = &service.source else { continue };
+        if !is_built_image(image) {
+            continue;
+        }
+
+        let is_own_image = own_projects.iter().any(|project| is_built_for(image, project));
+        if is_own_image {
+            continue;
+        }
+
+        // If the project already runs the image, deploying it again reveals nothing new.
+        let is_already_deployed = own_projects.iter().any(|project| has_service_with_image(state, project, image));
+        if !is_already_deployed {
             let message = format!("service {label}: {image} was built for another project");
             return Err(new_refusal(Reason::Unauthorised, message, Some("give the service its own [service.build]")));
         }
@@ -198,7 +203,7 @@ fn current_record<'a>(state: &'a State, service: &ServiceName, image: &str) -> O
 }
 
 impl<'a> Build<'a> {
-    /// The build of a service, if it has one, without a client.
+    /// Authorizes a build that has no client. Returns `None` if the service has no `[service.build]`.
     pub async fn for_service(
         core: &'a Core,
         caller: &'a Caller,
@@ -226,17 +231,21 @@ impl<'a> Build<'a> {
         request: BuildRequest,
         client: Option<&'a mut Stream>,
     ) -> Result<Build<'a>, Refused> {
-        // Even a dry run sends the credential to a host of the caller's choice.
+        // Even a dry run fetches the repository, and so sends its credential to a host of the caller's choice. It then
+        // requires the same permission as a deploy.
         let has_credential = request.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
         let verb = if request.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
         core.authorize(caller, verb, Object::Project(&request.service.project))?;
 
-        version::require(core, if request.module.is_some() { MODULE_BUILDS } else { BUILDS }).await?;
+        let requirement = if request.module.is_some() { MODULE_BUILDS } else { BUILDS };
+        version::require(core, requirement).await?;
+
         request.spec.check().map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
         Ok(Build { core, caller, request, client })
     }
 
-    /// Also fetches from the Git hosts that these settings allow, because they are deployed with the image.
+    /// Lets the build fetch from the Git hosts that these settings allow. One deploy can both allow a host and add a
+    /// service that is built from it, and the build runs before the settings are stored.
     pub fn use_settings(&mut self, settings: Option<&Settings>) {
         let gitops = settings.and_then(|settings| settings.gitops.as_ref());
         self.request.allow_hosts = gitops.map(|gitops| gitops.allow_hosts.clone()).unwrap_or_default();
@@ -256,9 +265,12 @@ impl<'a> Build<'a> {
         };
 
         let mut rules = self.core.read().await?.settings.gitops.clone().unwrap_or_default();
-        if auth::authorize(self.caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
+        // The hosts in the request are not in the settings yet, so they count only if the caller could add them.
+        let may_change_settings = auth::authorize(self.caller, Verb::ChangeSettings, Object::Cluster).is_ok();
+        if may_change_settings {
             rules.allow_hosts.extend(allow_hosts.iter().cloned());
         }
+
         Box::pin(Checkout::fetch(self.core, &service.project, repo, &rules, selector, self.may_reach_host())).await
     }
 
@@ -276,25 +288,22 @@ impl<'a> Build<'a> {
         let context_path = directory.join(&spec.path);
         let reading = self.core.checkout_reader.read_build_context(tree.clone(), directory, service.clone(), spec);
 
-        let context =
-            Arc::new(reading.await.map_err(|error| match (error, tree.find_missing_parent(&context_path)) {
-                (_, Some(missing)) => operation_failed(format!("{service}: {missing}")),
-                (ReadError::Invalid(invalid), None) => {
-                    invalid_request(format!("{service}: {invalid}"), invalid.fix.as_deref())
-                }
-                (error, None) => operation_failed(format!("{service}: {}", error_chain(&error))),
-            })?);
+        let context = reading.await.map_err(|error| context_refusal(&service, tree, &context_path, error))?;
+        let context = Arc::new(context);
 
+        // The checkout may lack a submodule or an LFS file of the context, and a new image would then be incomplete. An
+        // earlier release may have deployed such an image, and the service may keep it.
         let mut warnings = context.warnings.clone();
         if let Some(missing) = tree.missing.iter().find(|missing| context.contains(&missing.absolute_path)) {
-            // An earlier release may have deployed this source without the file. That deploy stays possible.
             let state = self.core.read().await?;
             let names = ImageNames::new(&state, &service, &self.request.spec, &context.manifest);
             let is_deployed = names.usable.iter().any(|image| current_record(&state, &service, image).is_some());
-            if !is_deployed || self.request.rebuild || self.find_usable_image(&names).await?.is_none() {
+            let keeps_image = is_deployed && !self.request.rebuild && self.find_usable_image(&names).await?.is_some();
+            if !keeps_image {
                 let hint = "if the build does not need it, list it in .dockerignore";
                 return Err(new_refusal(Reason::Failed, format!("{service}: {missing}"), Some(hint)));
             }
+
             warnings.push(format!("the image of {service} is incomplete: {missing}"));
         }
 
@@ -317,6 +326,8 @@ impl<'a> Build<'a> {
 
         let state = self.core.read().await?;
         let names = ImageNames::new(&state, &self.request.service, &self.request.spec, manifest);
+
+        // If two builds of one source run concurrently, the second waits here, and then finds the image of the first.
         let _guard = if self.request.dry_run { None } else { Some(self.lock_image(&names.shared).await?) };
 
         if !self.request.rebuild
@@ -347,20 +358,29 @@ impl<'a> Build<'a> {
         files: Option<&Arc<Context>>,
     ) -> Result<(BuildOutcome, Option<Bytes>), Refused> {
         if self.request.dry_run {
-            // A client's plan may come from a viewer, and does not show the rights with which it will be deployed.
-            if let Some(files) = files.filter(|_| self.client.is_none()) {
+            // Whether a Dockerfile is allowed depends on the caller's permissions. A client's plan may come from a
+            // viewer and be deployed by an admin, so it is not checked.
+            if let Some(files) = files
+                && self.client.is_none()
+            {
                 self.check_dockerfile(Arc::clone(files)).await?;
             }
             return Ok((BuildOutcome::Needed, None));
         }
 
         crate::rehearsal::check_build(&self.core.raft.state())?;
-        for line in files.and_then(|files| files.generated.as_deref()).unwrap_or_default().lines() {
+
+        // If nixpacks generated the Dockerfile, the output starts with its build plan.
+        let build_plan = files.and_then(|files| files.generated.as_deref()).unwrap_or_default();
+        for line in build_plan.lines() {
             self.log(line.replace(char::is_control, " ")).await?;
         }
-        Ok((BuildOutcome::Built, Box::pin(self.run(name, manifest, files)).await?))
+
+        let component = Box::pin(self.run(name, manifest, files)).await?;
+        Ok((BuildOutcome::Built, component))
     }
 
+    /// Waits until no other build of this image is running.
     async fn lock_image(&mut self, image: &str) -> Result<OwnedMutexGuard<()>, Refused> {
         let lock = self.core.build_locks.get(image);
         if let Ok(guard) = Arc::clone(&lock).try_lock_owned() {
@@ -371,6 +391,31 @@ impl<'a> Build<'a> {
         Ok(lock.lock_owned().await)
     }
 
+    /// Whether the service already names a built image that it can be deployed with.
+    async fn has_current_image(&self, state: &State, service: &Service) -> Result<bool, Refused> {
+        let Source::Image(image) = &service.source else { return Ok(false) };
+        if !is_built_image(image) {
+            return Ok(false);
+        }
+
+        if let Some(record) = current_record(state, &self.request.service, image) {
+            // The deploy keeps the image, but may change how it is built, for example with another build argument.
+            let is_outdated = record.spec.build.as_deref().is_some_and(|old| needs_build(old, &self.request.spec));
+            if is_outdated {
+                return Ok(false);
+            }
+
+            // Deploying an unchanged service must succeed even while the nodes that have its image are unreachable.
+            if record.local_image.is_some() {
+                return Ok(true);
+            }
+        }
+
+        let presence = self.find_image(image).await?;
+        Ok(presence == Presence::Usable)
+    }
+
+    /// The first of the names under which the cluster has an image that the service can run.
     async fn find_usable_image(&self, names: &ImageNames) -> Result<Option<String>, Refused> {
         for image in &names.usable {
             if self.find_image(image).await? == Presence::Usable {
@@ -382,7 +427,9 @@ impl<'a> Build<'a> {
 
     async fn find_image(&self, image: &str) -> Result<Presence, Refused> {
         let (state, candidates) = self.candidates().await?;
-        Ok(match Box::pin(self.find_architecture(&state, image)).await {
+        let architecture = Box::pin(self.find_architecture(&state, image)).await;
+
+        Ok(match architecture {
             Some(architecture) if node::accepts(&candidates, &architecture) => Presence::Usable,
             Some(_) => Presence::OtherArchitecture,
             None => Presence::Absent,
@@ -397,11 +444,13 @@ impl<'a> Build<'a> {
             return Some(copy.architecture.clone().unwrap_or_default());
         }
 
-        // Only the node that built an image has its name. The copies are found by their content.
+        // Only the node that built an image knows it by name, and that node may be gone. Other nodes may have copies,
+        // which are found by the content that a deployed revision has recorded.
         let service = &self.request.service;
         let running = running_service(state, &service.project, &service.project, image);
         let record = current_record(state, service, image).or(running.map(DeployedService::target_record))?;
         let local = record.local_image.as_ref()?;
+
         let holders = self.core.sessions.find_holders(state, &local.content, 1).await.ok()?;
         (!holders.is_empty()).then(|| local.architecture.clone())
     }
@@ -414,6 +463,7 @@ impl<'a> Build<'a> {
         Ok((Arc::clone(&overview.state), candidates))
     }
 
+    /// Builds on a node. Returns the WebAssembly component if the service is a module; an image stays on the node.
     async fn run(
         &mut self,
         image: String,
@@ -422,41 +472,7 @@ impl<'a> Build<'a> {
     ) -> Result<Option<Bytes>, Refused> {
         let service = self.request.service.clone();
         let state = self.core.read().await?;
-
-        let mut secrets = SortedMap::new();
-        for (id, name) in &self.request.spec.secrets {
-            let value = secret::open_project_secret(self.core, &state, &service.project, name)?;
-            secrets.insert(id.clone(), OpaqueBytes(value.expose().to_vec()));
-        }
-
-        let logins = state.registry_logins(&service.project);
-        let mut login_passwords = SortedMap::new();
-        for name in logins.values().filter_map(RegistryLogin::secret) {
-            let opened = self.core.vault.open_secret(&state, name);
-            // The node reports a missing password in the output of the build.
-            if let Some(value) = opened.map_err(|error| operation_failed(error_chain(&error)))? {
-                login_passwords.insert(name.clone(), OpaqueBytes(value.expose().to_vec()));
-            }
-        }
-
-        let spec = self.request.spec.clone();
-        let rebuild = self.request.rebuild;
-        let may_reach_host = self.may_reach_host();
-        let has_owners = state.version >= ClusterVersion::V3;
-        let image_user = has_owners.then(|| image::selection::image_user(&state, state.owner(&service.project)));
-        let job = Job {
-            service: service.clone(),
-            image,
-            spec,
-            manifest,
-            secrets,
-            logins,
-            login_passwords,
-            may_reach_host,
-            rebuild,
-            image_user,
-            module: self.request.module.clone(),
-        };
+        let job = self.create_job(&state, image, manifest)?;
 
         let (node_name, mut node) = self.open_node().await?;
         self.send(BuildMessage::Started { node: node_name.clone() }).await?;
@@ -466,6 +482,46 @@ impl<'a> Build<'a> {
         result.map_err(|error| {
             last_lines.push_front(format!("the build of {service} failed on {node_name}: {}", error_chain(&error)));
             operation_failed(Vec::from(last_lines).join("\n"))
+        })
+    }
+
+    /// Assembles the request to the node, with the decrypted build secrets and registry passwords.
+    fn create_job(&self, state: &State, image: String, manifest: Manifest) -> Result<Job, Refused> {
+        let project = &self.request.service.project;
+
+        let mut secrets = SortedMap::new();
+        for (id, name) in &self.request.spec.secrets {
+            let value = secret::open_project_secret(self.core, state, project, name)?;
+            secrets.insert(id.clone(), OpaqueBytes(value.expose().to_vec()));
+        }
+
+        let logins = state.registry_logins(project);
+        let mut login_passwords = SortedMap::new();
+        for name in logins.values().filter_map(RegistryLogin::secret) {
+            let opened = self.core.vault.open_secret(state, name);
+            let password = opened.map_err(|error| operation_failed(error_chain(&error)))?;
+
+            // A missing password is no error here. The node reports it in the output of the build.
+            if let Some(password) = password {
+                login_passwords.insert(name.clone(), OpaqueBytes(password.expose().to_vec()));
+            }
+        }
+
+        let has_owners = state.version >= ClusterVersion::V3;
+        let image_user = has_owners.then(|| image::selection::image_user(state, state.owner(project)));
+
+        Ok(Job {
+            service: self.request.service.clone(),
+            image,
+            spec: self.request.spec.clone(),
+            manifest,
+            secrets,
+            logins,
+            login_passwords,
+            may_reach_host: self.may_reach_host(),
+            rebuild: self.request.rebuild,
+            image_user,
+            module: self.request.module.clone(),
         })
     }
 
@@ -495,7 +551,7 @@ impl<'a> Build<'a> {
         node.send(job).await.map_err(BuildError::ConnectionLost)?;
 
         loop {
-            // The node enforces the time limit.
+            // This needs no timeout, because the node enforces the time limit of the build.
             let message = node.next::<NodeMessage>().await.and_then(|next| next.ok_or(StreamError::Ended));
             match message.map_err(BuildError::ConnectionLost)? {
                 NodeMessage::Ready => {}
@@ -504,6 +560,8 @@ impl<'a> Build<'a> {
                         Some(files) => send_files(Arc::clone(files), paths, node).await,
                         None => self.relay_files(&job.manifest, paths, node).await,
                     };
+
+                    // A node that fails stops reading, which makes the transfer fail. Its own message is more useful.
                     if let Err(error) = sent {
                         return Err(match node.next_with_timeout::<NodeMessage>(REASON_WAIT_MAX).await {
                             Ok(NodeMessage::Failed { reason }) => BuildError::Failed(reason),
@@ -527,6 +585,7 @@ impl<'a> Build<'a> {
         }
     }
 
+    /// Requests these files from the client, and forwards their contents to the node.
     async fn relay_files(
         &mut self,
         manifest: &Manifest,
@@ -558,12 +617,24 @@ impl<'a> Build<'a> {
         self.send(BuildMessage::Log { line }).await
     }
 
+    /// Sends a message to the client, if the build has one.
     async fn send(&mut self, message: BuildMessage) -> Result<(), Refused> {
         let Some(client) = self.client.as_deref_mut() else { return Ok(()) };
-        client
-            .send(&message)
-            .await
-            .map_err(|error| operation_failed(format!("the client disconnected: {}", error_chain(&error))))
+        let sent = client.send(&message).await;
+        sent.map_err(|error| operation_failed(format!("the client disconnected: {}", error_chain(&error))))
+    }
+}
+
+/// Explains why the build context at `path` in a checkout could not be read.
+fn context_refusal(service: &ServiceName, tree: &Tree, path: &Path, error: ReadError) -> Refused {
+    // If the path is in a submodule that was not checked out, that is the cause of the error.
+    if let Some(missing) = tree.find_missing_parent(path) {
+        return operation_failed(format!("{service}: {missing}"));
+    }
+
+    match error {
+        ReadError::Invalid(invalid) => invalid_request(format!("{service}: {invalid}"), invalid.fix.as_deref()),
+        error => operation_failed(format!("{service}: {}", error_chain(&error))),
     }
 }
 

@@ -1,4 +1,8 @@
-//! Preview environments: temporary copies of a project. Managing them requires permission to deploy the project.
+//! Handles the requests for preview environments. A preview is a temporary copy of a project, for example for a pull
+//! request. It is a project of its own, but managing it requires permission to deploy the original.
+//!
+//! [`plan`] derives the preview's services from the original and validates them like a deploy, and [`commit`] proposes
+//! the result. If the preview needs copies of volumes, [`data`] creates them in between.
 
 mod data;
 mod secrets;
@@ -39,7 +43,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// A validated preview.
 struct Plan {
     command: PutPreview,
+    /// The changes that a dry run of the command predicts.
     outcome: PutOutcome,
+    /// Messages for the user.
     notes: Vec<String>,
     inherited_secrets: Vec<SecretName>,
 }
@@ -52,22 +58,26 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::Previews { previews })
 }
 
+/// Creates a preview, or updates the one with this name.
 pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> ApiResult {
     core.authorize(caller, Verb::Deploy, Object::Project(&request.params.from))?;
-    version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
-    if !request.with_data && !mounts_versions(&*core.read().await?, &request.params.from) {
+    let requirement = preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data));
+    version::require(core, requirement).await?;
+
+    let needs_volume_copies = request.with_data || mounts_uploaded_files(&*core.read().await?, &request.params.from);
+    if !needs_volume_copies {
         return Box::pin(commit(core, caller, &request, &VolumeCopies::new())).await;
     }
 
-    // A separate task, so that the copy continues if the client disconnects.
+    // The copy runs in a separate task, so that it continues if the client disconnects.
     let core = core.clone();
     let caller = caller.clone();
     let task = orca_task::spawn(async move { Box::pin(put_with_copies(&core, &caller, &request)).await });
     task.await.map_err(|error| operation_failed(format!("copying the volumes failed: {error}")))?
 }
 
-/// Whether a revision of the project mounts uploaded files, which its previews need.
-fn mounts_versions(state: &State, project: &Label) -> bool {
+/// Whether a revision of the project mounts uploaded files. A preview needs those even if it has no copy of the data.
+fn mounts_uploaded_files(state: &State, project: &Label) -> bool {
     let services = state.services.iter().filter(|(name, _)| name.project == *project);
     let mut revisions = services.flat_map(|(_, deployed)| deployed.revisions.values());
     revisions.any(|record| record.spec.version_volumes().next().is_some())
@@ -76,7 +86,8 @@ fn mounts_versions(state: &State, project: &Label) -> bool {
 async fn put_with_copies(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
     let PreviewParams { from, name, .. } = &request.params;
     wait_for_removal(core, from, name).await?;
-    // Nothing is copied for a preview that would be refused.
+
+    // The preview is validated first, so that nothing is copied for one that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
     Box::pin(data::create(core, caller, request, &command.put)).await
 }
@@ -84,17 +95,13 @@ async fn put_with_copies(core: &Core, caller: &Caller, request: &PreviewRequest)
 /// Waits until an earlier preview of this name no longer exists, if it is being removed.
 pub async fn wait_for_removal(core: &Core, from: &Label, name: &Label) -> Result<(), Refused> {
     let mut states = core.raft.watch();
-    match timeout(REMOVAL_TIMEOUT, async {
-        states.wait_for(|state| !is_being_removed(state, from, name)).await.is_ok()
-    })
-    .await
-    {
-        Ok(_) => Ok(()),
-        Err(_) => {
-            let message = format!("preview {name} of {from} is still being removed");
-            Err(conflict(message, "try again when `orca env list` no longer shows it"))
-        }
+    let removal = async { states.wait_for(|state| !is_being_removed(state, from, name)).await.is_ok() };
+
+    if timeout(REMOVAL_TIMEOUT, removal).await.is_err() {
+        let message = format!("preview {name} of {from} is still being removed");
+        return Err(conflict(message, "try again when `orca env list` no longer shows it"));
     }
+    Ok(())
 }
 
 fn is_being_removed(state: &State, from: &Label, name: &Label) -> bool {
@@ -127,13 +134,15 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
     }
 
+    // The authorization below depends on the state, so the command must be refused if the state changes before it is
+    // applied. A cluster admin is authorized in any state.
+    let if_generation = if caller.rights().is_cluster_admin() { None } else { Some(state.generation) };
     let mut put = PutServices {
         project: project.name,
         services: project.services,
         prune: true,
         replace: true,
-        // The authorization holds only for this generation of the state.
-        if_generation: (!caller.rights().is_cluster_admin()).then_some(state.generation),
+        if_generation,
         settings: None,
         cancels_removal: true,
         allocates_addresses: true,
@@ -145,7 +154,8 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     };
     notes.extend(resolve_node_images(core, &state, &mut put, Some(&params.from)).await?);
 
-    // Validate with the preview's permissions.
+    // A preview has the permissions of its original project and may have secrets of its own. The checks below must see
+    // both, so they use a copy of the state in which the preview and its secrets already exist.
     let mut preview_state = state_with_preview(&state, &put.project, params);
     for (name, value) in secrets.clone() {
         let record = SecretRecord {
@@ -157,6 +167,8 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         };
         preview_state.secrets.insert(name, record);
     }
+
+    // Sealing the secrets may have created a data key after `state` was read.
     preview_state.data_keys.clone_from(&core.raft.state().data_keys);
 
     let addresses = Addresses::new(&state, &params.from, &params.name, &put.project);
@@ -167,6 +179,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let dry_run_result = dry_run_with_limits(&preview_state, &put, &caller.rights(), &Limits::CURRENT);
     let (outcome, _) = authorize_put(core, caller, &preview_state, &put, dry_run_result)?;
     certificate::check_services(core, &preview_state, &put.project, &put.services)?;
+
     if *with_data && state.previews.contains_key(&put.project) {
         notes.push(format!("the preview keeps its data; to copy it again, first run `orca env rm {}`", put.project));
     }
@@ -178,17 +191,19 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     Ok(Plan { command, outcome, notes, inherited_secrets: Vec::from_iter(inherited.names) })
 }
 
+/// Plans the preview and proposes it, with these copies as its volumes.
 async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &VolumeCopies) -> ApiResult {
     let mut attempts = 0;
     let (planned, mut notes, inherited_secrets, changed) = loop {
         attempts += 1;
         let Plan { command, outcome, notes, inherited_secrets } = Box::pin(plan(core, caller, request)).await?;
-        let retry_on_conflict = command.put.if_generation.is_some();
+        let may_retry = command.put.if_generation.is_some() && attempts < CONFLICT_ATTEMPTS_MAX;
         let command = Command::PutPreview(Box::new(PutPreview { volumes: copies.clone(), ..command }));
+
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, notes, inherited_secrets, changed),
-            // The state changed for an unrelated reason, and the caller did not request a conflict check.
-            Err(Refused { reason: Reason::Conflict, .. }) if retry_on_conflict && attempts < CONFLICT_ATTEMPTS_MAX => {}
+            // The state changed after `plan` read it. The caller did not request this check, so plan again.
+            Err(Refused { reason: Reason::Conflict, .. }) if may_retry => {}
             Err(refused) => return Err(refused),
         }
     };
@@ -217,13 +232,14 @@ pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
 /// The state as if the preview already existed.
 fn state_with_preview(state: &State, project: &Label, params: &PreviewParams) -> State {
     let PreviewParams { name, from, lifetime, .. } = params.clone();
+    let preview = Preview { name, from, since: monotonic_now(), lifetime, announced: false };
+
     let mut preview_state = state.clone();
-    preview_state
-        .previews
-        .insert(project.clone(), Preview { name, from, since: monotonic_now(), lifetime, announced: false });
+    preview_state.previews.insert(project.clone(), preview);
     preview_state
 }
 
+/// Describes a preview for a client. `project` is the preview's own project.
 pub fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
     let services = || state.services.iter().filter(|(name, _)| name.project == *project);
     let routes = services().flat_map(|(_, deployed)| deployed.spec().served_routes());
@@ -232,11 +248,14 @@ pub fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
     hosts.stable_sort();
     hosts.dedup();
 
+    // The expiry is stored in the cluster's monotonic time, but a client displays wall-clock time.
+    let expires_at = Timestamp(preview.expires_at().0.saturating_add_signed(state.wall_clock_offset_ms));
+
     PreviewInfo {
         name: preview.name.clone(),
         from: preview.from.clone(),
         project: project.clone(),
-        expires_at: Timestamp(preview.expires_at().0.saturating_add_signed(state.wall_clock_offset_ms)),
+        expires_at,
         is_being_removed: services().all(|(_, deployed)| deployed.removal.is_some()),
         hosts,
     }

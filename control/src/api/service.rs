@@ -1,4 +1,5 @@
-//! Operations on an existing service, and changes to the cluster settings.
+//! Handles the requests that operate an existing service, such as `orca scale` and `orca restart`, and those that
+//! change the cluster settings. A handler authorizes the caller, validates the request, and proposes a command to Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,26 +33,30 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     core.authorize(caller, Verb::Plan, Object::Cluster)?;
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
-    let settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
+    let changed_settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
 
-    let ineffective = warning::ineffective::settings_warnings(settings.as_ref().unwrap_or(&state.settings));
-    let acme = orca_cluster::plan::certificate::warnings(&state, settings.as_ref().unwrap_or(&state.settings));
-    let outcome = settings.map(|settings| PutOutcome {
-        settings: change::settings(&state.settings, &settings),
-        revoked_host_access: revoked_host_access(&state, &settings, None),
-        untrusted: find_untrusted_hosts(&state, Some(&settings), None),
-        warnings: warning::settings_warnings(&state.settings, &settings),
-        ..PutOutcome::default()
-    });
+    let mut outcome = match &changed_settings {
+        Some(settings) => PutOutcome {
+            settings: change::settings(&state.settings, settings),
+            revoked_host_access: revoked_host_access(&state, settings, None),
+            untrusted: find_untrusted_hosts(&state, Some(settings), None),
+            warnings: warning::settings_warnings(&state.settings, settings),
+            ..PutOutcome::default()
+        },
+        None => PutOutcome::default(),
+    };
 
-    let mut outcome = outcome.unwrap_or_default();
-    outcome.warnings.extend(ineffective);
-    outcome.warnings.extend(acme);
+    // These warnings describe the resulting settings and not the change, so they also apply if nothing changes.
+    let settings = changed_settings.as_ref().unwrap_or(&state.settings);
+    outcome.warnings.extend(warning::ineffective::settings_warnings(settings));
+    outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
+
     Ok(Response::Planned { generation: state.generation, outcome })
 }
 
 pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
     core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
+    // This is called only to validate the settings. The command is proposed even if they are unchanged.
     deploy::changed_settings(core, caller, &*core.read().await?, Some(settings.clone()))?;
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
 }
@@ -64,7 +69,9 @@ pub async fn scale(
     allow_empty_volumes: bool,
 ) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
-    // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
+
+    // The rules for scaling may differ between releases. They are checked here and not when the entry is applied,
+    // because a log entry must have the same effect in every release.
     check_scale(&*core.read().await?, &service, replicas).map_err(refusal_to_error)?;
 
     let command = Command::Scale { service, replicas };
@@ -88,12 +95,13 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
     let generation = changed.generation;
 
-    // A repeated command changes no routing tables, but the nodes may not have applied the earlier one yet.
-    let awaited_generation = changed.detail.is_some().then_some(generation);
+    // If the mode was already set, the command changes no routing tables, so no node receives this generation. A node
+    // may still lack the earlier change. `None` waits until each has applied the newest tables that it was sent.
+    let has_changed_mode = changed.detail.is_some();
+    let awaited_generation = has_changed_mode.then_some(generation);
     let is_applied = |overview: &Arc<Overview>| {
-        overview.term.is_some()
-            && overview.state.generation >= generation
-            && overview.view(monotonic_now()).nodes_behind(awaited_generation).is_empty()
+        let is_overview_current = overview.term.is_some() && overview.state.generation >= generation;
+        is_overview_current && overview.view(monotonic_now()).nodes_behind(awaited_generation).is_empty()
     };
 
     let mut overviews = core.overview.clone();
@@ -106,6 +114,7 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     let behind = overview.view(monotonic_now()).nodes_behind(awaited_generation);
     let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
     let nodes = if names.is_empty() { "all nodes".to_owned() } else { names.join(", ") };
+
     let mode = if enabled { "on" } else { "off" };
     let message = format!("maintenance mode is {mode} for {service}, but is not yet confirmed by {nodes}");
     Err(new_refusal(Reason::TimedOut, message, Some("check the nodes with `orca nodes`, then repeat the command")))
@@ -133,8 +142,10 @@ pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     propose_as_operator(core, caller, &service, Command::Promote { service: service.clone() }).await
 }
 
-/// For a service this is equivalent to running a command in a replica, and for a job to starting it. Host access
-/// requires the same permission as deploying it.
+/// Runs `command` once in a new container of the service. An empty `command` starts the service's job instead.
+///
+/// A command can do anything that the service can, so it requires the same permission as running one in a replica. If
+/// the service has host access, it also requires the permission to deploy that access.
 pub async fn run_once(
     core: &Core,
     caller: &Caller,
@@ -143,28 +154,32 @@ pub async fn run_once(
     attach: bool,
     input: Option<InputMode>,
 ) -> ApiResult {
-    let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
+    let has_command = !command.is_empty();
+    let verb = if has_command { Verb::Exec } else { Verb::Operate };
     core.authorize(caller, verb, Object::Project(&service.project))?;
 
     let state = core.read().await?;
-    if !command.is_empty() {
+    let is_module = state.services.get(&service).is_some_and(|deployed| deployed.spec().is_module());
+    if has_command {
         host_access::authorize_code_change(core, caller, &state, &service)?;
-    }
-
-    if command.is_empty() && state.services.get(&service).is_some_and(|deployed| deployed.spec().is_module()) {
+    } else if is_module {
         version::require(core, requirement::MODULE_RUNS).await?;
     }
 
-    // A job is retried, and its input could not be repeated.
-    let input = input.filter(|_| !command.is_empty());
-    // A terminal is optional, but a command must not mistake missing input for empty input.
+    // A job receives no input, because it may be retried and the input could not be repeated.
+    let input = if has_command { input } else { None };
+
+    // An older cluster cannot attach, and runs the command detached. That is acceptable for a terminal. Piped input
+    // would be lost, and the command would mistake that for empty input.
     if input == Some(InputMode::Pipe) {
         version::require(core, requirement::ATTACH).await?;
     }
 
-    let command = match attach && requirement::ATTACH.check(state.version).is_ok() {
-        true => Command::RunAttached { service, command, input },
-        false => Command::RunOnce { service, command },
+    let can_attach = requirement::ATTACH.check(state.version).is_ok();
+    let command = if attach && can_attach {
+        Command::RunAttached { service, command, input }
+    } else {
+        Command::RunOnce { service, command }
     };
     Ok(core.propose(caller, command).await?.response())
 }
@@ -181,6 +196,7 @@ pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes:
     Ok(core.propose(caller, Command::Remove { service, volumes }).await?.response())
 }
 
+/// Proposes a command that requires only the permission to operate the service's project.
 async fn propose_as_operator(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     Ok(core.propose(caller, command).await?.response())

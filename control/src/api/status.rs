@@ -1,4 +1,7 @@
-//! Read-only requests: status, diagnoses, history, nodes and live progress.
+//! Handles the read-only requests: status, diagnoses, history, nodes and live progress.
+//!
+//! Stored facts, such as revisions, are read from the cluster state. Facts about running replicas come from the
+//! leader's [`Overview`], which combines that state with the reports of the nodes.
 
 pub mod events;
 
@@ -41,29 +44,31 @@ const COUNTER_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
-    let object = match &service {
-        Some(service) => Object::Project(&service.project),
-        None => caller.project.as_ref().into(),
-    };
-    core.authorize(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, requested_object(caller, service.as_ref()))?;
 
     let disk = health::probe_disk_briefly(core).await;
     let overview = core.overview().await?;
-    let mut status = status::status_of(overview.view(monotonic_now()), &overview.waiting, |name| match &service {
+    let is_selected = |name: &ServiceName| match &service {
         Some(requested) => name == requested,
         None => caller.can_see(overview.state.owner(&name.project)),
-    });
+    };
+    let mut status = status::status_of(overview.view(monotonic_now()), &overview.waiting, is_selected);
+
     add_node_details(core, &mut status.nodes);
     if caller.project.is_none() {
         status.public_dns = status::public_names(&overview.state);
     }
+
+    // Without a quorum, this server responds from its own state. It has no reports, so it cannot tell what is running.
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }
 
     let scope = service.as_ref().map_or_else(|| health::visible_scope(caller), Scope::Service);
     let evaluation = health::evaluate_scope(core, &overview, scope, disk, LogWait::Brief).await;
-    status.services.iter_mut().for_each(|service| evaluation.apply(service));
+    for service_status in &mut status.services {
+        evaluation.apply(service_status);
+    }
     status.health = Some(evaluation.health);
 
     match service {
@@ -77,8 +82,8 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
 
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
-    let mut status =
-        service_status(&overview, &HttpsHosts::new(&overview.state), &service).ok_or_else(|| no_service(&service))?;
+    let status = service_status(&overview, &HttpsHosts::new(&overview.state), &service);
+    let mut status = status.ok_or_else(|| no_service(&service))?;
     if stale::is_active() {
         stale::mask_service(&mut status);
     }
@@ -121,11 +126,8 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     });
 
     let revisions = revisions.collect();
-    Ok(Response::History {
-        service,
-        revisions,
-        receipts: deployed.receipts.iter().map(Receipt::without_counters).collect(),
-    })
+    let receipts = deployed.receipts.iter().map(Receipt::without_counters).collect();
+    Ok(Response::History { service, revisions, receipts })
 }
 
 /// Returns the spec of a service. Only callers who could have written it may read it: `env` may contain passwords.
@@ -151,11 +153,7 @@ pub async fn revision_spec(core: &Core, caller: &Caller, service: ServiceName, r
 /// The executions of jobs and one-off commands of this service, or of all services that are visible to the caller and
 /// have any.
 pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
-    let object = match &service {
-        Some(service) => Object::Project(&service.project),
-        None => caller.project.as_ref().into(),
-    };
-    core.authorize(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, requested_object(caller, service.as_ref()))?;
 
     let overview = core.overview().await?;
     let view = overview.view(monotonic_now());
@@ -163,8 +161,8 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
     let is_selected = |name: &ServiceName, deployed: &DeployedService| match &service {
         Some(requested) => name == requested,
         None => {
-            caller.can_see(overview.state.owner(&name.project))
-                && (deployed.spec().job.is_some() || !deployed.attempts.is_empty())
+            let is_job_or_has_attempts = deployed.spec().job.is_some() || !deployed.attempts.is_empty();
+            is_job_or_has_attempts && caller.can_see(overview.state.owner(&name.project))
         }
     };
     let selected = overview.state.services.iter().filter(|(name, deployed)| is_selected(name, deployed));
@@ -191,12 +189,21 @@ pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::Nodes { nodes })
 }
 
-/// Adds the facts that are not part of the overview.
+/// The object to authorize for a request about one service or, without one, about all that are visible to the caller.
+fn requested_object<'a>(caller: &'a Caller, service: Option<&'a ServiceName>) -> Object<'a> {
+    match service {
+        Some(service) => Object::Project(&service.project),
+        None => caller.project.as_ref().into(),
+    }
+}
+
+/// Marks the leader, which the overview does not name. Without a quorum, masks the unknown facts instead.
 fn add_node_details(core: &Core, nodes: &mut [NodeStatus]) {
     if stale::is_active() {
         stale::mask_nodes(core, nodes);
         return;
     }
+
     let leader = core.raft.metrics().leader;
     for node in nodes {
         node.is_leader = leader.map(RaftId::node) == Some(node.id);
@@ -218,12 +225,10 @@ impl WatchTarget {
         match self {
             WatchTarget::Named(names) => names.clone(),
             WatchTarget::All { project } => {
-                let names = overview.state.services.keys();
                 let state = &overview.state;
-                names
-                    .filter(|name| project.as_ref().is_none_or(|own| own == state.owner(&name.project)))
-                    .cloned()
-                    .collect()
+                let is_visible =
+                    |name: &ServiceName| project.as_ref().is_none_or(|own| own == state.owner(&name.project));
+                state.services.keys().filter(|name| is_visible(name)).cloned().collect()
             }
         }
     }
@@ -245,22 +250,22 @@ pub async fn watch(
     only_changes: bool,
 ) -> Result<ItemStream<Progress>, Refused> {
     if services.len() > WATCHED_SERVICES_MAX {
-        return Err(invalid_request(
-            format!("there are {} services; one request can watch at most {WATCHED_SERVICES_MAX}", services.len()),
-            None,
-        ));
+        let count = services.len();
+        let message = format!("there are {count} services; one request can watch at most {WATCHED_SERVICES_MAX}");
+        return Err(invalid_request(message, None));
     }
 
     for service in &services {
         core.authorize(caller, Verb::See, Object::Project(&service.project))?;
     }
-    let target = match services.is_empty() {
-        true => {
-            core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
-            WatchTarget::All { project: caller.project.clone() }
-        }
-        false => WatchTarget::Named(services),
+    let target = if services.is_empty() {
+        core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+        WatchTarget::All { project: caller.project.clone() }
+    } else {
+        WatchTarget::Named(services)
     };
+
+    // If this server cannot provide an overview, the request is refused before the stream starts.
     core.overview().await?;
 
     let (sender, progress) = mpsc::channel(STREAM_QUEUE_CAPACITY);
@@ -276,6 +281,7 @@ pub async fn watch(
     Ok(progress)
 }
 
+/// Scans the watched services whenever the overview changes, and sends a message if a status or an event is new.
 async fn send_updates(
     core: &Core,
     target: &WatchTarget,
@@ -283,14 +289,16 @@ async fn send_updates(
     sender: &mpsc::Sender<Result<Progress, Refused>>,
 ) {
     let mut overviews = core.overview.clone();
-    let mut sent =
-        SentProgress { tracks_counters: matches!(target, WatchTarget::All { .. }), ..SentProgress::default() };
+    let covers_all_services = matches!(target, WatchTarget::All { .. });
+    let mut sent = SentProgress { covers_all_services, ..SentProgress::default() };
     let mut last_event_index = None;
     let mut evaluated_at: Option<Timestamp> = None;
 
     loop {
         let overview = Overview::clone(&overviews.borrow_and_update());
-        // There is nothing to send right after an election. The last status sent remains accurate enough.
+
+        // Right after an election, the overview has no term, and there is nothing to send. The last status sent remains
+        // accurate enough.
         if overview.term.is_some() {
             if let WatchTarget::All { project } = target
                 && evaluated_at.is_none_or(|at| monotonic_now().since(at) >= EVALUATION_INTERVAL)
@@ -302,9 +310,12 @@ async fn send_updates(
             }
 
             let services = target.names(&overview);
-            let (statuses, removed, has_changes) = sent.scan(&overview, &services, only_changes, now());
+            let ScanResult { statuses, removed, has_changes } = sent.scan(&overview, &services, only_changes, now());
+
             let events = new_events(&overview, &services, last_event_index);
-            last_event_index = overview.state.events.back().map(|event| event.index).or(last_event_index);
+            if let Some(newest) = overview.state.events.back() {
+                last_event_index = Some(newest.index);
+            }
 
             if has_changes || !events.is_empty() {
                 let removed = only_changes.then_some(removed);
@@ -314,94 +325,116 @@ async fn send_updates(
                     return;
                 }
             }
+
             sleep(target.scan_delay()).await;
         }
+
         if overviews.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// The status last sent to a watch for each service.
+/// The data last sent to the client of a watch, with which the next scan is compared.
 #[derive(Debug, Default)]
 struct SentProgress {
+    /// The status of each service, without its traffic counters.
     services: SortedMap<ServiceName, ServiceStatus>,
     has_scanned: bool,
-    /// Whether changed counters also trigger a periodic update.
-    tracks_counters: bool,
+    /// Whether the target is [`WatchTarget::All`]. Only such a watch is updated when just the counters have changed.
+    covers_all_services: bool,
     /// The counters last sent for each service, and the time at which they were sent.
     sent_counters: SortedMap<ServiceName, (Timestamp, Window)>,
     /// The latest findings. A watch of named services follows a rollout, and has none.
     evaluation: Evaluation,
 }
 
+/// The result of comparing the watched services with the [`SentProgress`].
+#[derive(Debug)]
+struct ScanResult {
+    /// The statuses to send: those that have changed with `only_changes`, and otherwise all.
+    statuses: Vec<ServiceStatus>,
+    /// The services that were removed since the last scan.
+    removed: Vec<ServiceName>,
+    /// Whether a message is due. It always is after the first scan, even if there are no services.
+    has_changes: bool,
+}
+
 impl SentProgress {
-    /// Returns the services to send, those removed since the last scan, and whether anything changed. The last minute's
-    /// counters change constantly, so they are sent only with other changes.
+    /// Compares the services with the data last sent, and records their current status as sent.
     fn scan(
         &mut self,
         overview: &Overview,
         services: &[ServiceName],
         only_changes: bool,
         now: Timestamp,
-    ) -> (Vec<ServiceStatus>, Vec<ServiceName>, bool) {
+    ) -> ScanResult {
         let https_hosts = HttpsHosts::new(&overview.state);
-        let mut has_changes = !std::mem::replace(&mut self.has_scanned, true);
-        let mut statuses = Vec::new();
-        let mut removed = Vec::new();
+        let is_first_scan = !self.has_scanned;
+        self.has_scanned = true;
 
-        if self.tracks_counters {
-            // Removed services are no longer in the list.
-            removed = self.services.keys().filter(|name| services.binary_search(name).is_err()).cloned().collect();
-            has_changes |= !removed.is_empty();
-            for name in &removed {
-                self.services.remove(name);
-                self.sent_counters.remove(name);
-            }
-        }
+        // A watch of all services lists only those that exist, so the loop below would not notice a removal.
+        let mut removed = if self.covers_all_services { self.remove_unlisted(services) } else { Vec::new() };
+        let mut statuses = Vec::new();
+        let mut has_changed_status = false;
 
         for name in services {
             let Some(mut status) = service_status(overview, &https_hosts, name) else {
                 if self.services.remove(name).is_some() {
-                    has_changes = true;
                     removed.push(name.clone());
                 }
                 continue;
             };
 
+            // The evaluation is periodic, so its finding may be about a problem that the service no longer has.
             if self.evaluation.is_current(&status) {
                 self.evaluation.apply(&mut status);
             }
 
-            let recent = std::mem::take(&mut status.recent_traffic);
+            // The traffic counters change constantly. They are left out of the comparison, or every scan of a busy
+            // service would cause a message.
+            let recent_traffic = std::mem::take(&mut status.recent_traffic);
             let requests = status.requests.take();
             let mut is_changed = self.services.get(name) != Some(&status);
             if is_changed {
                 self.services.insert(name.clone(), status.clone());
             }
-            if self.tracks_counters {
-                is_changed |= self.are_counters_due(name, &recent, now);
+
+            if self.covers_all_services {
+                is_changed |= self.are_counters_due(name, &recent_traffic, now);
                 if is_changed {
-                    self.sent_counters.insert(name.clone(), (now, recent.clone()));
+                    self.sent_counters.insert(name.clone(), (now, recent_traffic.clone()));
                 }
             }
 
-            has_changes |= is_changed;
+            has_changed_status |= is_changed;
             if is_changed || !only_changes {
-                status.recent_traffic = recent;
+                status.recent_traffic = recent_traffic;
                 status.requests = requests;
                 statuses.push(status);
             }
         }
 
-        (statuses, removed, has_changes)
+        let has_changes = is_first_scan || has_changed_status || !removed.is_empty();
+        ScanResult { statuses, removed, has_changes }
+    }
+
+    /// Removes the services that are not in the sorted list `services`, and returns their names.
+    fn remove_unlisted(&mut self, services: &[ServiceName]) -> Vec<ServiceName> {
+        let unlisted = self.services.keys().filter(|name| services.binary_search(name).is_err());
+        let removed: Vec<ServiceName> = unlisted.cloned().collect();
+
+        for name in &removed {
+            self.services.remove(name);
+            self.sent_counters.remove(name);
+        }
+        removed
     }
 
     /// Whether the service's counters differ from those last sent, and enough time has passed since.
     fn are_counters_due(&self, name: &ServiceName, recent: &Window, now: Timestamp) -> bool {
-        self.sent_counters
-            .get(name)
-            .is_none_or(|(at, sent)| counters_differ(sent, recent) && now.since(*at) >= COUNTER_UPDATE_INTERVAL)
+        let Some((sent_at, sent)) = self.sent_counters.get(name) else { return true };
+        counters_differ(sent, recent) && now.since(*sent_at) >= COUNTER_UPDATE_INTERVAL
     }
 }
 
@@ -411,15 +444,24 @@ fn counters_differ(old: &Window, new: &Window) -> bool {
 
 /// The services' events after the last one sent. Initially, the events of their current rollouts.
 fn new_events(overview: &Overview, services: &[ServiceName], last_sent: Option<(u64, u32)>) -> Vec<Event> {
-    // Thousands of events are stored in order, and only a few are new.
-    let newest = overview.state.events.iter().rev().map(|event| &**event);
-    let newest = newest.take_while(|event| last_sent.is_none_or(|last_sent| event.index > last_sent));
-    let relevant = newest.filter(|event| {
-        let service = event.service.as_ref().filter(|service| services.contains(service));
-        service.is_some_and(|service| last_sent.is_some() || is_in_current_rollout(overview, service, event))
-    });
+    let mut events = Vec::new();
 
-    let mut events: Vec<Event> = relevant.cloned().collect();
+    // Thousands of events are stored in order, and only a few are new, so the search starts at the end.
+    for event in overview.state.events.iter().rev() {
+        if last_sent.is_some_and(|last_sent| event.index <= last_sent) {
+            break;
+        }
+
+        let Some(service) = &event.service else { continue };
+        if !services.contains(service) {
+            continue;
+        }
+
+        if last_sent.is_some() || is_in_current_rollout(overview, service, event) {
+            events.push(Event::clone(event));
+        }
+    }
+
     events.reverse();
     events
 }

@@ -1,5 +1,13 @@
-//! Backups of the cluster state. Only servers write and read them, because servers already hold the state. If each
-//! server has its own repository, each gets a copy, so any surviving disk is sufficient for recovery.
+//! Backups of the cluster state, from which a cluster is recovered after the loss of all its servers. The leader
+//! exports the state as one file. This module writes that file to the backup repository, tests it, and fetches it for a
+//! restore. It also chooses the node on which a service's lost volumes are restored.
+//!
+//! The leader reaches the repository through the agent of a node. It sends the file only to servers, because they
+//! already hold the state. There are two kinds of repository:
+//!
+//! - A *bucket* is the same for all nodes, so one server writes one copy.
+//! - A *directory*, such as `/mnt/backups`, may be on each server's own disk. Every connected server therefore writes a
+//!   copy, and any surviving disk is sufficient for recovery.
 
 use std::time::Instant;
 
@@ -48,50 +56,62 @@ enum StateFileError {
     NoCluster,
 }
 
-/// Backs the state up. Returns the nodes whose repository has it now.
+/// A node that can run a service and can read a backup of its volumes.
+struct RecoveryCandidate {
+    node: NodeId,
+    /// The time of the newest such backup on this node.
+    backup_at: Timestamp,
+}
+
+/// Backs up the state, and records the result in the cluster. Returns the servers that wrote a copy.
+///
+/// A backup can be recorded as both created and failed, for example if only two of three servers wrote their copy.
 pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> SortedSet<NodeId> {
     let state = core.raft.state();
     let at = now();
+    let ExportedArchive { file, without_module } = match archive::export(&core.raft, &core.blobs).await {
+        Ok(exported) => exported,
+        Err(reason) => {
+            record_failure(core, reason, progress).await;
+            return SortedSet::new();
+        }
+    };
+
+    let is_bucket = !access.repository.is_directory();
     let mut created = Vec::<(NodeId, StateBackup)>::new();
     let mut failures = Vec::new();
-    let mut missing_modules = Vec::new();
+    for node in connected_servers(core, &state).await {
+        let backup = match write_state(core, access, node, &cluster_name(&state), at, &file, &created).await {
+            Ok(backup) => backup,
+            Err(error) => {
+                failures.push(format!("{}: {}", state.node_name(node), error_chain(&error)));
+                continue;
+            }
+        };
 
-    match archive::export(&core.raft, &core.blobs).await {
-        Ok(ExportedArchive { file: bytes, without_module }) => {
-            missing_modules = without_module;
-            for node in connected_servers(core, &state).await {
-                // All nodes see the same repository.
-                if !created.is_empty() && !access.repository.is_directory() {
-                    break;
-                }
-                let name = state.node_name(node);
-                match write_state(core, access, node, &cluster_name(&state), at, &bytes, &created).await {
-                    Ok(Some(backup)) => {
-                        record_repository(core, node, access).await;
-                        created.push((node, backup));
-                    }
-                    Ok(None) => record_repository(core, node, access).await,
-                    Err(error) => failures.push(format!("{name}: {}", error_chain(&error))),
-                }
-            }
-            if created.is_empty() && failures.is_empty() {
-                failures.push("no server is connected to write the backup".to_owned());
-            }
+        record_repository(core, node, access).await;
+        if let Some(backup) = backup {
+            created.push((node, backup));
         }
-        Err(reason) => failures.push(reason),
+
+        // A bucket needs only one copy, so it no longer matters that earlier servers failed to write it.
+        if is_bucket {
+            failures.clear();
+            break;
+        }
     }
 
     if let Some((_, backup)) = created.first() {
         record_update(core, BackupUpdate::StateCreated(backup.clone())).await;
         report_step(progress, BackupStep::StateCreated(backup.clone())).await;
+    } else if failures.is_empty() {
+        failures.push("no server is connected to write the backup".to_owned());
     }
 
-    // A bucket holds only one copy. With directories, a server that has no copy is reported.
-    if !created.is_empty() && !access.repository.is_directory() {
-        failures.clear();
+    // The file also contains the WebAssembly modules of the services. It is incomplete if this server lacks one.
+    for service in &without_module {
+        failures.push(format!("the module of {service} is missing; deploy it again"));
     }
-    failures
-        .extend(missing_modules.iter().map(|service| format!("the module of {service} is missing; deploy it again")));
     if !failures.is_empty() {
         record_failure(core, failures.join("; "), progress).await;
     }
@@ -99,21 +119,25 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
     created.into_iter().map(|(node, _)| node).collect()
 }
 
+/// Reports a failed or incomplete backup of the state in the log, in the cluster state and to the client.
 pub async fn record_failure(core: &Core, reason: String, progress: &ProgressSender) {
     warn!(why = reason, "the cluster's state was not backed up");
     record_update(core, BackupUpdate::StateFailed { reason: reason.clone() }).await;
     report_step(progress, BackupStep::StateFailed { reason }).await;
 }
 
+/// The servers whose agent is connected. This server comes first, because using it avoids a network transfer.
 pub(super) async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
     let mut servers = core.sessions.workers().await;
     servers.retain(|node| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server));
-    // This server comes first, which avoids a network transfer.
     servers.stable_sort_by_key(|node| *node != core.raft.id().node());
     servers
 }
 
-/// Returns `None` if the node's repository already has the state, as with a directory that several servers share.
+/// Has one server write the file to its repository. `created` are the copies that other servers have just written.
+///
+/// Several servers may share a directory, such as an NFS mount. If this server already sees one of those copies, it
+/// writes nothing, and the result is `None`.
 async fn write_state(
     core: &Core,
     access: &Access,
@@ -124,15 +148,8 @@ async fn write_state(
     created: &[(NodeId, StateBackup)],
 ) -> Result<Option<StateBackup>, StateFileError> {
     if !created.is_empty() {
-        let mut call = call_node(core, node, access, BackupTask::List).await;
-        let mut exists = false;
-        while let Some(step) = call.next().await {
-            if let BackupStep::StatesListed(states) = step {
-                exists |= states.iter().any(|state| created.iter().any(|(_, backup)| backup.id == state.id));
-            }
-        }
-        call.finish().await?;
-        if exists {
+        let stored_ids = list_backup_ids(core, access, node).await?;
+        if created.iter().any(|(_, backup)| stored_ids.contains(&backup.id)) {
             return Ok(None);
         }
     }
@@ -153,8 +170,22 @@ async fn write_state(
     backup.map(Some).ok_or(StateFileError::NoResult)
 }
 
+/// The IDs of the state backups in a node's repository.
+async fn list_backup_ids(core: &Core, access: &Access, node: NodeId) -> Result<Vec<String>, TaskError> {
+    let mut ids = Vec::new();
+    let mut call = call_node(core, node, access, BackupTask::List).await;
+    while let Some(step) = call.next().await {
+        if let BackupStep::StatesListed(backups) = step {
+            ids.extend(backups.into_iter().map(|backup| backup.id));
+        }
+    }
+
+    call.finish().await?;
+    Ok(ids)
+}
+
 impl BackupCall {
-    /// Sends a file after the request. Errors surface in the response.
+    /// Sends a file after the request. If that fails, [`BackupCall::finish`] reports the reason.
     async fn send_file(&mut self, bytes: &[u8]) {
         let Some(stream) = &mut self.stream else { return };
         let sending = async {
@@ -167,17 +198,24 @@ impl BackupCall {
         }
     }
 
-    /// Receives the requested file.
+    /// Receives the requested file, and fails as soon as it exceeds `size` bytes.
     async fn receive_file(mut self, size: u64) -> Result<Vec<u8>, StateFileError> {
-        let mut file = Vec::new();
+        // The request may not have reached the node.
         self.result?;
+
+        let mut file = Vec::new();
         while let Some(stream) = &mut self.stream {
             let received = timeout(IDLE_TIMEOUT, stream.next_item::<BackupStep>()).await;
-            match received.map_err(|_| TaskError::DownloadStalled { node: self.node.clone() })? {
-                Ok(Some(Item::Bytes(bytes))) if (file.len() + bytes.len()) as u64 > size => {
-                    return Err(StateFileError::TooLarge { expected: size });
+            let received = received.map_err(|_| TaskError::DownloadStalled { node: self.node.clone() })?;
+
+            match received {
+                Ok(Some(Item::Bytes(bytes))) => {
+                    let total_bytes = (file.len() + bytes.len()) as u64;
+                    if total_bytes > size {
+                        return Err(StateFileError::TooLarge { expected: size });
+                    }
+                    file.extend_from_slice(&bytes);
                 }
-                Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
                 Ok(Some(Item::Message(BackupStep::Failed { reason, .. }))) => {
                     return Err(TaskError::Failed(reason).into());
                 }
@@ -190,7 +228,7 @@ impl BackupCall {
     }
 }
 
-/// The file of a backup, if it is a state that this version can read.
+/// Downloads a backup through a node, and checks that it is complete and that this version of Orca can restore it.
 async fn read_state(
     core: &Core,
     access: &Access,
@@ -210,86 +248,123 @@ async fn read_state(
     }
 }
 
-/// A drill (test restore): reads the newest backup back, in each repository that has one.
+/// Runs a drill, which is a test restore: reads the newest backup in each repository, and records the result. The drill
+/// fails if any of them cannot be restored, or if there is none.
 pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
-    let mut newest = SortedMap::<NodeId, StateBackup>::new();
     let listing = list(core).await?;
-    // A restored cluster depends on the backups of an ancestor until it has its own.
-    let mut hosts = state.backup_hosts().into_iter();
-    let cluster =
-        hosts.rfind(|host| listing.states.iter().any(|(_, backup)| backup.cluster == *host)).unwrap_or_default();
-    for (node, backup) in listing.states.into_iter().filter(|(_, backup)| backup.cluster == cluster) {
-        if newest.get(&node).is_none_or(|previous| previous.at < backup.at) {
-            newest.insert(node, backup);
-        }
-    }
+    let backups = newest_backup_by_node(&state, listing.states);
 
     let at = now();
     let started = Instant::now();
     let mut tested_ids = SortedSet::new();
-    let mut snapshot = None;
-    let mut failure = None;
-    for (node, backup) in newest {
-        if tested_ids.insert(backup.id.clone()) {
-            let error = read_state(core, access, node, &backup).await.err();
-            failure = failure.or(error.map(|error| format!("{}: {}", state.node_name(node), error_chain(&error))));
-            snapshot = snapshot.max(Some((backup.at, backup.id)));
+    let mut newest_tested = None;
+    let mut first_failure = None;
+    for (node, backup) in backups {
+        // Nodes that share a directory list the same backup. It is read only once.
+        if !tested_ids.insert(backup.id.clone()) {
+            continue;
         }
+
+        if let Err(error) = read_state(core, access, node, &backup).await
+            && first_failure.is_none()
+        {
+            first_failure = Some(format!("{}: {}", state.node_name(node), error_chain(&error)));
+        }
+        newest_tested = newest_tested.max(Some((backup.at, backup.id)));
     }
+
     if tested_ids.is_empty() {
-        failure = Some(listing.read_errors.into_iter().next().unwrap_or_else(|| "no backup exists".to_owned()));
+        // A repository that could not be listed may well have a backup, so its error is the better explanation.
+        let read_error = listing.read_errors.first().cloned();
+        first_failure = Some(read_error.unwrap_or_else(|| "no backup exists".to_owned()));
     }
 
     let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let snapshot = snapshot.filter(|_| failure.is_none()).map(|(at, id)| (id, at));
-    let drill = Drill { at, snapshot, took_ms, reason: failure };
+    let snapshot = match first_failure {
+        Some(_) => None,
+        None => newest_tested.map(|(created_at, id)| (id, created_at)),
+    };
+    let drill = Drill { at, snapshot, took_ms, reason: first_failure };
+
     record_update(core, BackupUpdate::StateDrilled(drill.clone())).await;
     report_step(progress, BackupStep::StateDrilled(drill)).await;
     Ok(())
 }
 
-/// Returns a state backup and its time: the newest, or the one whose ID starts with `id`.
+/// Selects the newest backup of this cluster that each node can read.
+fn newest_backup_by_node(state: &State, backups: Vec<(NodeId, StateBackup)>) -> SortedMap<NodeId, StateBackup> {
+    // After each restore, a cluster stores its backups under a new name. Until it has written one, it depends on the
+    // backups under its previous name. `backup_hosts` lists these names, oldest first.
+    let has_backup = |name: &String| backups.iter().any(|(_, backup)| backup.cluster == *name);
+    let cluster = state.backup_hosts().into_iter().rfind(has_backup).unwrap_or_default();
+
+    let mut newest = SortedMap::<NodeId, StateBackup>::new();
+    for (node, backup) in backups {
+        if backup.cluster != cluster {
+            continue;
+        }
+        if newest.get(&node).is_none_or(|previous| previous.at < backup.at) {
+            newest.insert(node, backup);
+        }
+    }
+    newest
+}
+
+/// Returns the file and the time of the backup whose ID starts with `id`, or of the newest backup if there is no `id`.
 pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp), Refused> {
     let state = core.read().await?;
     let access = repository_access(core, &state)?;
     let listing = list(core).await?;
 
-    let hint = Some("`orca backup list --all` shows all backups");
     let selection = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
-    let (node, backup) = selection.ok_or_else(|| match (id, listing.read_errors.first()) {
-        (_, Some(reason)) => operation_failed(format!("the repository cannot be read: {reason}")),
-        (Some(id), None) => not_found(format!("there is no backup {id} of a cluster's state"), hint),
-        (None, None) => not_found("there is no backup of a cluster's state".to_owned(), hint),
-    })?;
+    let Some((node, backup)) = selection else {
+        return Err(no_backup_found(id, &listing.read_errors));
+    };
 
-    // Only the cluster's record shows that a skipped snapshot is not a newer backup of the state.
-    let is_recorded = state.backups.state.last.as_ref().is_some_and(|last| last.id == backup.id);
-    if let Some(warning) = listing.warnings.iter().find(|warning| warning.contains("snapshots/"))
-        && id.is_none()
-        && !is_recorded
-    {
+    // A listing skips a corrupt file below `snapshots/` with a warning. That file may be a newer backup of the state,
+    // unless the cluster has recorded the selected backup as its last. The user must then choose the older one by ID.
+    let is_last_recorded = state.backups.state.last.as_ref().is_some_and(|last| last.id == backup.id);
+    let may_be_outdated = id.is_none() && !is_last_recorded;
+    let skipped_snapshot = listing.warnings.iter().find(|warning| warning.contains("snapshots/"));
+    if may_be_outdated && let Some(warning) = skipped_snapshot {
         let hint = format!("to use the newest readable backup, add `--snapshot {}`", backup.short_id());
         return Err(conflict(warning.clone(), &hint));
     }
 
-    let file = read_state(core, &access, node, &backup).await;
-    let file = file.map_err(|error| {
+    let file = read_state(core, &access, node, &backup).await.map_err(|error| {
         operation_failed(format!("backup {} cannot be restored: {}", backup.short_id(), error_chain(&error)))
     })?;
     Ok((file, backup.at))
 }
 
-/// The node for a service whose volumes were lost with their node or with all servers: a suitable one whose repository has
-/// the newest backup, or the one with this ID. `None` for any other service.
+fn no_backup_found(id: Option<&str>, read_errors: &[String]) -> Refused {
+    // The backup may be in a repository that could not be listed.
+    if let Some(reason) = read_errors.first() {
+        return operation_failed(format!("the repository cannot be read: {reason}"));
+    }
+
+    let message = match id {
+        Some(id) => format!("there is no backup {id} of a cluster's state"),
+        None => "there is no backup of a cluster's state".to_owned(),
+    };
+    not_found(message, Some("`orca backup list --all` shows all backups"))
+}
+
+/// Chooses the node on which to restore a service whose volumes were lost, either with their node or with all servers.
+/// Returns `None` for any other service.
+///
+/// If the repository is a directory, only some nodes may have the backup. Of the nodes that can run the service, this
+/// prefers one that can read the backup whose ID starts with `id`, or the newest backup if there is no `id`.
 pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<Option<NodeId>, Refused> {
     let state = core.read().await?;
     let volumes = state.backed_up_volumes(service);
-    let is_disaster = !volumes.is_empty() && volumes.iter().all(|volume| is_lost(&state, volume));
-    let is_node_removed = state.has_volume_records()
-        && !volumes.is_empty()
-        && state.data_node(service).is_some_and(|node| !state.nodes.contains_key(&node));
-    if !is_disaster && !is_node_removed {
+    if volumes.is_empty() {
+        return Ok(None);
+    }
+
+    let is_disaster_recovery = volumes.iter().all(|volume| is_lost(&state, volume));
+    if !is_disaster_recovery && !is_data_node_removed(&state, service) {
         return Ok(None);
     }
 
@@ -297,50 +372,79 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
     let subject = RestoreSubject::Service(service.clone());
     let suitable_nodes = volume::suitable_restore_nodes(core, &subject).await?;
 
-    // A node that had the volumes earlier has older backups of them.
-    let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
-    let last_backup_at = last_backups.map(|last| last.at).max();
-    let is_candidate = |snapshot: &&Snapshot| {
-        volumes.contains(&snapshot.volume)
-            && id.map_or(Some(snapshot.at) >= last_backup_at, |id| snapshot.id.starts_with(id))
+    let last_backup_at = last_backup_time(&state, &volumes);
+    let is_requested = |snapshot: &Snapshot| match id {
+        Some(id) => snapshot.id.starts_with(id),
+        // A node that had the volumes earlier still has older backups of them, which must not make it a candidate.
+        None => last_backup_at.is_none_or(|last| snapshot.at >= last),
+    };
+
+    // All nodes see the same bucket. It is listed once, so that not every node receives its credentials.
+    let bucket_listing = if access.repository.is_directory() { None } else { Some(list(core).await?) };
+    let mut read_errors = match &bucket_listing {
+        Some(listing) => listing.read_errors.clone(),
+        None => Vec::new(),
     };
 
     let mut candidates = Vec::new();
-    let mut reasons = Vec::new();
-
-    // All nodes see the same bucket, so only one receives the credentials.
-    let bucket_listing = if access.repository.is_directory() { None } else { Some(list(core).await?) };
-    reasons.extend(bucket_listing.iter().flat_map(|listing| listing.read_errors.clone()));
-
-    for node in suitable_nodes.iter().copied() {
-        let snapshots = match &bucket_listing {
+    for &node in &suitable_nodes {
+        let listed = match &bucket_listing {
             Some(listing) => Ok(listing.snapshots.clone()),
             None => snapshots_on(core, node, &access).await,
         };
-        match snapshots {
-            Ok(all) => candidates
-                .extend(all.iter().filter(is_candidate).map(|snapshot| snapshot.at).max().map(|at| (at, node))),
-            Err(error) => reasons.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
+        let mut snapshots = match listed {
+            Ok(snapshots) => snapshots,
+            Err(error) => {
+                read_errors.push(format!("{}: {}", state.node_name(node), error_chain(&error)));
+                continue;
+            }
+        };
+
+        snapshots.retain(|snapshot| volumes.contains(&snapshot.volume) && is_requested(snapshot));
+        if let Some(backup_at) = snapshots.iter().map(|snapshot| snapshot.at).max() {
+            candidates.push(RecoveryCandidate { node, backup_at });
         }
     }
-    // The restore then uses an older backup with a warning, or reports that there is none.
-    if candidates.is_empty() && (!is_disaster || reasons.is_empty() && last_backup_at.is_none()) {
-        return Ok(suitable_nodes.first().copied());
-    }
 
-    let newest = candidates.iter().map(|(at, _)| *at).max();
-    candidates.retain(|(at, _)| Some(*at) == newest);
-    if let Some((_, node)) = candidates.into_iter().min_by_key(|(_, node)| state.services_pinned_to(*node).count()) {
+    if let Some(node) = best_recovery_node(&state, &candidates) {
         return Ok(Some(node));
     }
 
-    reasons.insert(0, format!("no connected node both has this backup of {service} and can run the service"));
+    // No suitable node has the backup. In a disaster recovery, the machine that holds it may not have joined yet, so
+    // this is an error unless there never was a backup. In the other cases, the restore continues on the best node: it
+    // uses an older backup with a warning, or reports that there is none.
+    let was_never_backed_up = read_errors.is_empty() && last_backup_at.is_none();
+    if !is_disaster_recovery || was_never_backed_up {
+        return Ok(suitable_nodes.first().copied());
+    }
+
+    let mut reasons = vec![format!("no connected node both has this backup of {service} and can run the service")];
+    reasons.extend(read_errors);
     let hint = format!(
         "join the machine that holds the repository; or, to use an older backup: {} --node {}",
         subject.command(),
         state.node_name(suitable_nodes[0])
     );
     Err(conflict(reasons.join("; "), &hint))
+}
+
+/// Whether the node that had the service's volumes has been removed from the cluster.
+fn is_data_node_removed(state: &State, service: &ServiceName) -> bool {
+    state.has_volume_records() && state.data_node(service).is_some_and(|node| !state.nodes.contains_key(&node))
+}
+
+/// The time of the newest backup that the cluster has recorded for any of these volumes.
+fn last_backup_time(state: &State, volumes: &SortedSet<VolumeName>) -> Option<Timestamp> {
+    let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
+    last_backups.map(|last| last.at).max()
+}
+
+/// The candidate with the newest backup. Among several, the one that holds the volumes of the fewest services.
+fn best_recovery_node(state: &State, candidates: &[RecoveryCandidate]) -> Option<NodeId> {
+    let newest_at = candidates.iter().map(|candidate| candidate.backup_at).max()?;
+    let with_newest = candidates.iter().filter(|candidate| candidate.backup_at == newest_at);
+    let best = with_newest.min_by_key(|candidate| state.services_pinned_to(candidate.node).count())?;
+    Some(best.node)
 }
 
 /// Whether the volume was lost with all servers, and has not been restored since.

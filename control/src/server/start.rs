@@ -1,4 +1,8 @@
-//! Start-up: bootstraps a cluster if the data directory is empty, opens Raft, and assembles the control plane.
+//! Starts the control plane of a server: bootstraps a cluster if the data directory is empty, opens Raft, waits for the
+//! cluster state, and assembles the [`Control`].
+//!
+//! Connections are admitted in two stages. Other servers come first, because this server may need an election to get
+//! the state. Agents and users are admitted once it has the state.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -6,7 +10,7 @@ use std::time::Duration;
 
 use orca_cluster::metrics::{MetricRecorder, MetricStore};
 use orca_model::id::NodeId;
-use orca_model::state::Cluster;
+use orca_model::state::{Cluster, State};
 use orca_task::BoxFuture;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::{LocalError, STARTING_MESSAGE};
@@ -37,8 +41,8 @@ use crate::session::{AgentServer, Sessions};
 use crate::store::disk;
 use crate::tasks::acme::AcmeIssuer;
 
-/// How long a start waits for the state of a cluster whose store this node has: replaying takes milliseconds, and
-/// with several control nodes, an election.
+/// How long a starting server waits for the cluster state. Replaying its own store takes milliseconds, but a cluster
+/// with several servers may first need an election.
 const STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Control {
@@ -59,18 +63,20 @@ impl Control {
         let http = HttpPorts::bind(&config).await?;
         let layout = Layout::new(&config.data_dir);
 
-        // An inaccessible store is not an absent one: bootstrapping again would overwrite the node's identity.
-        let exists = layout.raft_dir().try_exists().map(|exists| exists || layout.join_marker_file().exists());
-        let bootstrap_info = match exists.map_err(|source| StartError::Store { path: layout.raft_dir(), source })? {
-            true => bootstrap::load_pending_info(&layout),
-            false => {
-                // Detect a port conflict before the cluster is created. The real listeners need its identity.
-                std::net::UdpSocket::bind(config.listen_quic).map_err(|source| StartError::Quic {
-                    address: config.listen_quic,
-                    source: LocalError::Bind(source),
-                })?;
-                Some(bootstrap::create_cluster(&config, &layout, now()).await?)
-            }
+        // An inaccessible store must not be taken for an absent one: bootstrapping would overwrite the node's identity.
+        let has_store =
+            layout.raft_dir().try_exists().map_err(|source| StartError::Store { path: layout.raft_dir(), source })?;
+
+        // A server that is joining already belongs to a cluster, even if it has no store yet.
+        let belongs_to_cluster = has_store || layout.join_marker_file().exists();
+        let bootstrap_info = if belongs_to_cluster {
+            bootstrap::load_pending_info(&layout)
+        } else {
+            // The QUIC listener needs the identity that bootstrapping creates, so it cannot be opened yet. Binding its
+            // port briefly detects a conflict before the cluster is created.
+            std::net::UdpSocket::bind(config.listen_quic)
+                .map_err(|source| StartError::Quic { address: config.listen_quic, source: LocalError::Bind(source) })?;
+            Some(bootstrap::create_cluster(&config, &layout, now()).await?)
         };
 
         let api_listener = ApiListener::with_http_ports(&config, http)?;
@@ -108,6 +114,7 @@ impl Control {
         let refusals = Arc::new(refusals);
         api_listener.admit_servers(&raft, refusals.clone());
 
+        // Raft is running now, and must be shut down if any of these steps fails.
         let opened = async {
             let joining_node = layout.join_marker_file().exists().then_some(NodeId(raft_id));
             let record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
@@ -121,7 +128,6 @@ impl Control {
                 let reason = error_chain(&error);
                 listener.reject_pending(&reason);
                 api_listener.set_unavailable(reason);
-                // Close the store before returning the error.
                 raft.shutdown().await;
                 return Err(error);
             }
@@ -129,6 +135,7 @@ impl Control {
 
         api_listener.set_identity(identity);
         api_listener.set_certificate(authority.issue_server(&config.names, now()));
+
         // Stored timestamps may be in the future: the clock may have been ahead when they were written, or the machine
         // may have no battery-backed clock and not know the time yet. The monotonic clock must not be behind them.
         clock::advance(raft.state().latest_timestamp().max(now()));
@@ -137,8 +144,12 @@ impl Control {
         let vault = Arc::new(vault);
         let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
-        // This server has missed any restart announcement, and nodes need a moment to reconnect to it.
-        raft.state().nodes.keys().for_each(|node| inbox.record_restart_notice(*node, clock::monotonic_now()));
+
+        // While this server was down, it missed any restart announcement, and nodes need a moment to reconnect to it.
+        // Every node is therefore treated as if it had just announced a restart.
+        for node in raft.state().nodes.keys() {
+            inbox.record_restart_notice(*node, clock::monotonic_now());
+        }
 
         let core = Arc::new(Core {
             raft: raft.clone(),
@@ -175,11 +186,10 @@ impl Control {
             inbox: inbox.clone(),
             blobs,
         };
-        let overview = overview_sender.subscribe();
         let acme_issuer = AcmeIssuer {
             raft: raft.clone(),
             vault: vault.clone(),
-            overview,
+            overview: overview_sender.subscribe(),
             root: config.acme_root.clone(),
             check_address: config.acme_check_address,
         };
@@ -189,32 +199,33 @@ impl Control {
 
         let stop = CancellationToken::new();
         let handle = Handle { core: core.clone(), api_listener: api_listener.clone(), stop: stop.clone() };
-        info!(quic = %api_listener.quic_address(), http = %api_listener.http_address(), %cluster, "control node started");
-        let api_listener = api_listener.clone();
-        let names = config.names.clone();
-        let bootstrap_info = None;
+        info!(
+            quic = %api_listener.quic_address(),
+            http = %api_listener.http_address(),
+            %cluster,
+            "control node started"
+        );
+
         let control = Control {
             core,
             driver,
             acme_issuer,
             notifier,
             agent_server,
-            api_listener,
+            api_listener: api_listener.clone(),
             listener,
             refused,
             layout,
-            names,
-            bootstrap_info,
+            names: config.names.clone(),
+            bootstrap_info: None,
             stop,
         };
         Ok((control, handle))
     }
 }
 
-/// Waits until the state contains the cluster, and serves peers meanwhile, because several control nodes first need
-/// each other's votes. A `joining_node` also needs the newer records that the others wrote for it. A server that
-/// replaced its store waits for its new ID: with an earlier state, it would accept revoked tokens and delete modules
-/// that are in use.
+/// Waits until this server has a usable state, and returns the cluster's record. Meanwhile it serves the other servers,
+/// because they may need its vote to elect a leader. `joining_node` is this server, if it has not finished joining.
 async fn wait_for_cluster(
     raft: &Raft,
     joining_node: Option<NodeId>,
@@ -227,14 +238,9 @@ async fn wait_for_cluster(
     let mut deadline = std::pin::pin!(deadline);
 
     loop {
-        {
-            let state = states.borrow_and_update();
-            if let Some(cluster) = &state.cluster
-                && joining_node.is_none_or(|node| state.nodes.contains_key(&node))
-                && (raft.id().is_first() || raft.is_admitted())
-            {
-                return Ok(cluster.clone());
-            }
+        let cluster = cluster_if_caught_up(raft, &states.borrow_and_update(), joining_node);
+        if let Some(cluster) = cluster {
+            return Ok(cluster);
         }
 
         tokio::select! {
@@ -256,6 +262,25 @@ async fn wait_for_cluster(
             },
         }
     }
+}
+
+/// Returns the cluster's record if the state is recent enough for this server to start with it.
+fn cluster_if_caught_up(raft: &Raft, state: &State, joining_node: Option<NodeId>) -> Option<Cluster> {
+    let cluster = state.cluster.as_ref()?;
+
+    // A server that is joining also needs the newer records that the other servers wrote for it.
+    if joining_node.is_some_and(|node| !state.nodes.contains_key(&node)) {
+        return None;
+    }
+
+    // A server that replaced its store has a new Raft ID, and sees an old state until it applies the entry that added
+    // this ID. With that state, it would accept revoked tokens and delete modules that are in use.
+    let has_replaced_store = !raft.id().is_first();
+    if has_replaced_store && !raft.is_admitted() {
+        return None;
+    }
+
+    Some(cluster.clone())
 }
 
 /// Marks the join as complete. From then on, this server's store must exist.
