@@ -130,7 +130,7 @@ impl Builds {
         // The other build may have had the same source.
         if !job.rebuild
             && job.module.is_none()
-            && docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)?
+            && docker.images().has_complete_image(&job.image).await.map_err(BuildError::Engine)?
         {
             return Ok(None);
         }
@@ -138,7 +138,7 @@ impl Builds {
         let workspace = Arc::new(Workspace { directory: self.directory_of(&job.service), _guard: guard });
         let started = Instant::now();
         let started_at = now();
-        docker.check_disk_reserve(Reserve::Full).await.map_err(BuildError::NoSpace)?;
+        docker.images().check_disk_reserve(Reserve::Full).await.map_err(BuildError::NoSpace)?;
 
         // The limit includes the transfer, so that a slow client cannot hold the lock indefinitely.
         let build = async {
@@ -151,10 +151,10 @@ impl Builds {
             cli.build(&job, &workspace.directory, config.path(), docker.socket(), stream).await.map(|()| bytes)
         };
         let build = timeout(job.spec.timeout, Box::pin(build));
-        let result = match docker.keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await {
+        let result = match docker.images().keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await {
             Ok(Ok(Ok(bytes))) => Ok(bytes),
             // A step can allocate the rest of the disk, and fail, between two measurements.
-            Ok(Ok(Err(error))) => match docker.check_disk_reserve(Reserve::Full).await {
+            Ok(Ok(Err(error))) => match docker.images().check_disk_reserve(Reserve::Full).await {
                 Ok(()) => return Err(error),
                 Err(low_space) => Err(low_space),
             },
@@ -175,11 +175,11 @@ impl Builds {
             return taken.map_err(BuildError::ReadResult)?.map(Some);
         }
 
-        docker.mark_built(&job.image).await.map_err(BuildError::Engine)?;
+        docker.images().mark_built(&job.image).await.map_err(BuildError::Engine)?;
         if let Some(user) = &job.image_user {
-            docker.record_build(&job.image, &user.project).await.map_err(BuildError::Engine)?;
+            docker.images().record_build(&job.image, &user.project).await.map_err(BuildError::Engine)?;
         }
-        if !docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)? {
+        if !docker.images().has_complete_image(&job.image).await.map_err(BuildError::Engine)? {
             return Err(BuildError::NoLayers);
         }
 
@@ -323,11 +323,11 @@ async fn check_base_images(docker: &Docker, job: &Job, dockerfile: String) -> Re
     let images = images.map_err(BuildError::ReadDockerfile)?;
 
     for name in images.names {
-        if !Box::pin(docker.may_build_from(&name, user, job)).await.map_err(BuildError::Engine)? {
+        if !Box::pin(docker.images().may_build_from(&name, user, job)).await.map_err(BuildError::Engine)? {
             return Err(BuildError::ForeignImage(name));
         }
     }
-    if images.is_incomplete && docker.has_foreign_images(user).await.map_err(BuildError::Engine)? {
+    if images.is_incomplete && docker.images().has_foreign_images(user).await.map_err(BuildError::Engine)? {
         return Err(BuildError::UnknownBaseImage);
     }
     Ok(())

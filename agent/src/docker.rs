@@ -1,6 +1,12 @@
-//! The Docker client. It has one function for each action of the [`Reconciler`](orca_cluster::reconciler) and makes no
-//! decisions. Operations are idempotent, removing a missing object succeeds, and Docker's errors are returned as a
-//! typed [`Cause`].
+//! The agent's client of the Docker engine. It performs the actions of the [`Reconciler`](orca_cluster::reconciler) and
+//! makes no decisions.
+//!
+//! [`Docker`] holds the connection. The operations are on four types, one for each subject: [`Containers`], [`Images`],
+//! [`Networks`] and [`Storage`], as in `docker.containers().stop(replica, grace)`. Each of them borrows the connection
+//! and its own state. To use one in a spawned task, move a clone of the `Docker` into the task.
+//!
+//! An action may be repeated, for example after a restart of the agent. Operations are therefore idempotent, and
+//! removing a missing object succeeds. Docker's errors are returned as a typed [`Cause`].
 //!
 //! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
 //! policies are not used: only the reconciler decides when to restart a container.
@@ -12,15 +18,13 @@ pub(crate) mod storage;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, EndpointSettings};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
-use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited};
-use orca_model::collections::SortedSet;
+use orca_cluster::reconciler::{Condition, DiscoveredReplica};
 use orca_model::desired::project_of_network;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine};
@@ -30,8 +34,9 @@ use orca_transfer::docker::{DockerApi, RESPONSE_TIMEOUT, error, reference};
 pub use orca_transfer::docker::{Error, socket_from_environment};
 use orca_transfer::image::ImageSender;
 pub use orca_transfer::image::{Export, TransferError};
-use tokio::sync::{mpsc, watch};
 
+pub use self::container::Containers;
+use self::container::ContainersState;
 pub use self::container::attach::{AttachedInput, Attachment, RunState};
 pub use self::container::events::{ContainerEvent, Events};
 pub use self::container::exec::{
@@ -46,14 +51,17 @@ pub use self::container::role_directory::{
 pub use self::container::running::{RunningContainer, StartedContainer};
 pub use self::container::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::container::stats::Measurements;
+pub use self::image::Images;
+use self::image::ImagesState;
 pub use self::image::build::CacheRecord;
 pub(crate) use self::image::{disk_reserve, login};
-use self::network::address_owners::AddressOwners;
-pub use self::network::{DnsMode, NetworkMember};
+use self::network::NetworksState;
+pub use self::network::{DnsMode, NetworkMember, Networks};
+pub use self::storage::Storage;
+use self::storage::StorageState;
 pub use self::storage::scan::AnonymousVolumes;
 pub use self::storage::wal_spool::SpoolDirectory;
 use crate::clock::now;
-use crate::host::state::HostState;
 
 /// Marks this cluster's objects; its value is the cluster ID.
 const LABEL_CLUSTER: &str = "orca.cluster";
@@ -92,36 +100,10 @@ pub struct Docker {
 struct Inner {
     config: Config,
     api: DockerApi,
-    /// Held while a network is created and joined, or found unused and removed, so that it is not removed between
-    /// creation and joining, and no address is assigned twice.
-    networks: tokio::sync::Mutex<network::Allocations>,
-    network_settings: watch::Sender<network::NetworkSettings>,
-    /// See [`Docker::postpone_migration`].
-    is_migration_postponed: AtomicBool,
-    /// See [`Docker::lacks_live_restore`].
-    lacks_live_restore: AtomicBool,
-    /// The number of networks created or removed.
-    network_changes: AtomicU64,
-    dns_mode: watch::Sender<DnsMode>,
-    resolv_conf: network::resolv_conf::Settings,
-    address_owners: AddressOwners,
-    egress: network::egress::EgressState,
-    bridges: network::bridges::BridgeState,
-    host_state: Arc<HostState>,
-    ipv6: network::ipv6::Ipv6State,
-    images: image::ImageCache,
-    copy_labels: storage::labels::DesiredLabels,
-    host_label_directory: std::sync::OnceLock<PathBuf>,
-    wal_directory: std::sync::OnceLock<PathBuf>,
-    roles_directory: std::sync::OnceLock<PathBuf>,
-    /// When any pull last made progress.
-    last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
-    pause_state: watch::Sender<container::pause::PauseState>,
-    /// The containers that have an attachment for their next start.
-    attached: watch::Sender<SortedSet<ReplicaId>>,
-    processes: container::process::Processes,
-    /// Receives each container that this client starts; see [`Docker::started_containers`].
-    start_listener: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,
+    containers: ContainersState,
+    images: ImagesState,
+    networks: NetworksState,
+    storage: StorageState,
 }
 
 impl Docker {
@@ -132,30 +114,28 @@ impl Docker {
         let inner = Inner {
             api,
             config,
-            networks: tokio::sync::Mutex::default(),
-            network_settings: watch::Sender::default(),
-            is_migration_postponed: AtomicBool::new(false),
-            lacks_live_restore: AtomicBool::new(false),
-            network_changes: AtomicU64::new(0),
-            dns_mode: watch::Sender::new(DnsMode::Aliases),
-            resolv_conf: network::resolv_conf::Settings::default(),
-            address_owners: AddressOwners::default(),
-            egress: network::egress::EgressState::default(),
-            bridges: network::bridges::BridgeState::default(),
-            host_state: Arc::default(),
-            ipv6: network::ipv6::Ipv6State::default(),
-            images: image::ImageCache::new(image_sender),
-            copy_labels: storage::labels::DesiredLabels::default(),
-            host_label_directory: std::sync::OnceLock::new(),
-            wal_directory: std::sync::OnceLock::new(),
-            roles_directory: std::sync::OnceLock::new(),
-            last_pull_progress: tokio::time::Instant::now().into(),
-            pause_state: watch::Sender::default(),
-            attached: watch::Sender::default(),
-            processes: container::process::Processes::default(),
-            start_listener: parking_lot::Mutex::default(),
+            containers: ContainersState::default(),
+            images: ImagesState::new(image_sender),
+            networks: NetworksState::default(),
+            storage: StorageState::default(),
         };
         Docker { inner: Arc::new(inner) }
+    }
+
+    pub fn containers(&self) -> Containers<'_> {
+        Containers { docker: self, state: &self.inner.containers }
+    }
+
+    pub fn images(&self) -> Images<'_> {
+        Images { docker: self, state: &self.inner.images }
+    }
+
+    pub fn networks(&self) -> Networks<'_> {
+        Networks { docker: self, state: &self.inner.networks }
+    }
+
+    pub fn storage(&self) -> Storage<'_> {
+        Storage { docker: self, state: &self.inner.storage }
     }
 
     /// Returns information about the engine, or the reason it is unavailable.
@@ -175,12 +155,8 @@ impl Docker {
         }
     }
 
-    pub fn restore_journal(&self) -> &std::path::Path {
-        &self.config().restore_journal
-    }
-
-    pub(crate) fn address_owners(&self) -> &AddressOwners {
-        &self.inner.address_owners
+    pub fn socket(&self) -> &Path {
+        &self.config().socket
     }
 
     fn config(&self) -> &Config {
@@ -216,17 +192,6 @@ impl Docker {
         self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))
     }
 
-    /// The ID of a replica's container, if there is one.
-    async fn find(&self, replica: ReplicaId) -> Result<Option<String>, Cause> {
-        let mut containers = self.list(&[(LABEL_REPLICA, replica.to_string())]).await?;
-        Ok(containers.pop().and_then(|container| container.id))
-    }
-
-    /// Whether the replica has a container, in any state.
-    pub async fn has_container(&self, replica: ReplicaId) -> Result<bool, Cause> {
-        Ok(self.find(replica).await?.is_some())
-    }
-
     /// Returns [`None`] if the container does not exist.
     async fn inspect(&self, container: &str) -> Result<Option<ContainerInspectResponse>, Cause> {
         match self.client()?.inspect_container(container, None::<InspectContainerOptions>).await {
@@ -234,34 +199,6 @@ impl Docker {
             Err(error) if error::status(&error) == Some(404) => Ok(None),
             Err(error) => Err(self.cause(error)),
         }
-    }
-
-    /// Describes an Orca container from its labels and state.
-    async fn discover_replica(&self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
-        let identity = Identity::from_labels(inspected.config.as_ref()?.labels.as_ref()?)?;
-        let state = inspected.state.as_ref()?;
-
-        let condition = match state.status? {
-            ContainerStateStatusEnum::CREATED => Condition::Created,
-            ContainerStateStatusEnum::RUNNING
-            | ContainerStateStatusEnum::PAUSED
-            | ContainerStateStatusEnum::RESTARTING
-            | ContainerStateStatusEnum::STOPPING => Condition::Running {
-                address: address(inspected),
-                since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
-                has_healthcheck: container::healthcheck::has_healthcheck(inspected),
-            },
-            ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
-                code: state.exit_code.unwrap_or_default(),
-                out_of_memory: state.oom_killed.unwrap_or_default(),
-                is_interrupted: self.was_interrupted(inspected).await,
-                uptime_before_reboot: container::reboot::uptime_before_reboot(state, &self.config().socket),
-                last_lines: self.last_lines(inspected, None).await,
-            }),
-            ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,
-        };
-
-        Some(identity.into_discovered(condition))
     }
 }
 

@@ -132,8 +132,8 @@ impl Executor {
     /// Applies the settings in a desired state that are not specific to a replica.
     pub fn configure(&self, desired: &DesiredState) {
         self.config.wasm.allow_outbound(&desired.allow_outbound);
-        self.config.docker.set_overlay(&desired.tables);
-        self.config.docker.set_copy_labels(&desired.volumes);
+        self.config.docker.networks().set_overlay(&desired.tables);
+        self.config.docker.storage().set_copy_labels(&desired.volumes);
         self.config.discovery.announce(desired.tables.number);
         self.config.collector.apply(desired);
         self.configure_log_export(desired);
@@ -184,12 +184,12 @@ impl Executor {
     }
 
     pub(crate) fn lacks_live_restore(&self) -> bool {
-        self.config.docker.lacks_live_restore()
+        self.config.docker.containers().lacks_live_restore()
     }
 
     /// Scans the node's volumes; `None` on failure.
     pub async fn scan_volumes(self: Arc<Executor>, desired: DesiredVolumes) -> Option<VolumeReport> {
-        let scanned = self.config.docker.scan_volumes(desired, &self.config.anonymous_volumes).await;
+        let scanned = self.config.docker.storage().scan_volumes(desired, &self.config.anonymous_volumes).await;
         // A debug message is enough, because the node's report already shows an unresponsive engine.
         scanned.inspect_err(|cause| debug!(error = docker::cause_message(cause), "cannot scan volumes")).ok()
     }
@@ -263,7 +263,7 @@ impl Executor {
                     Workload::Container(_) => {
                         let stored = self.config.secret_sets.read(replica, &desired);
                         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, &secrets, name);
-                        let mut started = self.config.docker.start(replica, &desired, &unseal).await;
+                        let mut started = self.config.docker.containers().start(replica, &desired, &unseal).await;
                         if let ActionResult::Ended(exited) = &mut started {
                             self.redact_exit(replica, exited, &desired, &secrets);
                         }
@@ -280,21 +280,23 @@ impl Executor {
             Task::Probe { replica, purpose: _, probe, startup_response_wait, address, desired, secrets } => {
                 let probing = Box::pin(self.probe(replica, &probe, startup_response_wait, address, &desired, &secrets));
                 let result = match &desired.workload {
-                    Workload::Container(_) => self.config.docker.confirm_probe(replica, address, probing).await,
+                    Workload::Container(_) => {
+                        self.config.docker.containers().confirm_probe(replica, address, probing).await
+                    }
                     Workload::Module(_) => probing.await,
                 };
                 result.map_or(ActionResult::ProbeNotRun, ActionResult::Probed)
             }
             Task::Inspect { replica } => ActionResult::Inspected {
-                sockets: self.config.docker.listening_addresses(replica).await,
-                start_period: Box::pin(self.config.docker.start_period(replica)).await,
+                sockets: self.config.docker.containers().listening_addresses(replica).await,
+                start_period: Box::pin(self.config.docker.containers().start_period(replica)).await,
             },
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
                 Some(module) => {
                     module.stop(grace).await;
                     ActionResult::Stopped
                 }
-                None => self.config.docker.stop(replica, grace).await,
+                None => self.config.docker.containers().stop(replica, grace).await,
             },
             Task::Remove { replica, service, desired, erase } => {
                 let removed = self.remove(replica, &service, desired.as_deref(), erase).await;
@@ -338,10 +340,10 @@ impl Executor {
         }
 
         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
-        let created = docker.create(replica, desired, image, &[], &unseal).await;
+        let created = docker.containers().create(replica, desired, image, &[], &unseal).await;
         if stored.is_empty()
             && matches!(created, ActionResult::Failed(_))
-            && matches!(docker.has_container(replica).await, Ok(false))
+            && matches!(docker.containers().has_container(replica).await, Ok(false))
         {
             // A secret's value may have caused the failure, so the next attempt must use the current values.
             secret_sets.remove(replica);
@@ -364,7 +366,7 @@ impl Executor {
         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
 
         let resolved = match &spec.check {
-            Check::ImageHealthcheck => return self.config.docker.health_check_result(replica).await,
+            Check::ImageHealthcheck => return self.config.docker.containers().health_check_result(replica).await,
             Check::Tcp => {
                 Ok(ContainerProbe::Network(match desired.startup_request.clone().zip(startup_response_wait) {
                     Some((request, wait)) => ProbeRequest::Startup { request, wait },
@@ -396,14 +398,14 @@ impl Executor {
             Err(cause) => return Some(Err(ProbeFailure::Error(docker::cause_message(&cause)))),
         };
 
-        let mut pauses = self.config.docker.pause_watcher();
+        let mut pauses = self.config.docker.containers().pause_watcher();
         let result = loop {
             let pause_state = pauses.begin();
             let result = match &resolved {
                 ContainerProbe::Network(request) => probe(request, address, spec.timeout).await,
                 ContainerProbe::Command(argv) => {
                     let argv: Vec<String> = argv.iter().map(|argument| argument.to_string()).collect();
-                    self.config.docker.run_probe(replica, &argv, spec.timeout).await?
+                    self.config.docker.containers().run_probe(replica, &argv, spec.timeout).await?
                 }
             };
             // A probe that fails while a backup has paused containers does not indicate the replica's health.
@@ -502,6 +504,7 @@ impl Executor {
             return self
                 .config
                 .docker
+                .storage()
                 .remove_and_retain_data((replica, service), None, false, &self.config.anonymous_volumes)
                 .await;
         };
@@ -513,6 +516,7 @@ impl Executor {
                 let removed = self
                     .config
                     .docker
+                    .storage()
                     .remove_and_retain_data((replica, service), Some(desired), erase, &self.config.anonymous_volumes)
                     .await;
                 if removed == ActionResult::Removed {

@@ -126,7 +126,7 @@ impl RpcHandler {
 
     async fn container_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
         let request = docker::LogRequest { since: rpc.since, tail: rpc.tail, follow: rpc.follow };
-        let lines = match self.docker.logs(rpc.replica, request).await {
+        let lines = match self.docker.containers().logs(rpc.replica, request).await {
             Ok(lines) => lines,
             // The container was removed, and its lines were saved.
             Err(docker::Error::NoReplica(_)) => return self.module_logs(rpc, stream).await,
@@ -172,7 +172,7 @@ impl RpcHandler {
     }
 
     async fn images(&self, names: &SortedSet<String>, stream: Stream) -> Result<(), StreamError> {
-        let response = match self.docker.images(names).await {
+        let response = match self.docker.images().find_by_name(names).await {
             Ok(images) => Images::Found(images),
             Err(error) => Images::Failed { reason: error_chain(&error) },
         };
@@ -196,7 +196,7 @@ impl RpcHandler {
             env: rpc.environment.variables,
             working_directory: rpc.environment.working_directory,
         };
-        let started = self.docker.exec_as(rpc.replica, rpc.user, request).await;
+        let started = self.docker.containers().exec_as(rpc.replica, rpc.user, request).await;
         let docker::Exec { control, mut input, mut output } = match started {
             Ok(exec) => exec,
             Err(error) => {
@@ -260,7 +260,7 @@ impl RpcHandler {
     /// Relays a connection to a replica's port until the replica closes it.
     async fn connect(&self, replica: ReplicaId, port: u16, mut stream: Stream) -> Result<(), StreamError> {
         const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-        let connected = match self.docker.ip(replica).await {
+        let connected = match self.docker.containers().ip(replica).await {
             Ok(address) => match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
                 Ok(connected) => connected.map_err(|error| format!("port {port} of {replica}: {error}")),
                 Err(_elapsed) => Err(format!("timed out connecting to port {port} of {replica}")),

@@ -85,7 +85,7 @@ impl PostgresServers {
 
     /// Deletes the stored role of a replica whose container was removed.
     pub fn remove_role(&self, replica: ReplicaId) {
-        if let Some(Err(error)) = self.docker.role_directory(replica).map(|directory| directory.remove()) {
+        if let Some(Err(error)) = self.docker.containers().role_directory(replica).map(|directory| directory.remove()) {
             warn!(%replica, %error, "cannot delete the stored role of a PostgreSQL server");
         }
     }

@@ -247,10 +247,10 @@ impl Agent {
             state_directories,
             restore_journal: directory.join("restore.json"),
         });
-        docker.set_resolv_conf_directory(&directory.join("dns"));
-        docker.set_wal_directory(&directory.join("wal"));
-        docker.set_roles_directory(&directory.join("roles"));
-        if let Err(reason) = docker::storage::renames::undo(docker.restore_journal()) {
+        docker.networks().set_resolv_conf_directory(&directory.join("dns"));
+        docker.storage().set_wal_directory(&directory.join("wal"));
+        docker.containers().set_roles_directory(&directory.join("roles"));
+        if let Err(reason) = docker::storage::renames::undo(docker.storage().restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
         orca_task::spawn(backup::resume_paused_containers(docker.clone()));
@@ -367,8 +367,8 @@ impl Agent {
             executor,
             results,
             checkpoint: Checkpoint::in_directory(&directory),
-            events: docker.events(),
-            usage: docker.measure(USAGE_INTERVAL),
+            events: docker.containers().events(),
+            usage: docker.containers().measure(USAGE_INTERVAL),
             load: Default::default(),
             ipv6_addresses: Default::default(),
             symptoms,
@@ -400,7 +400,7 @@ impl Agent {
             receiver
         } else {
             tasks.spawn_boxed(gpu::monitor(gpu_sender));
-            tasks.spawn_boxed(docker.clone().monitor_live_restore());
+            tasks.spawn_boxed(docker.containers().monitor_live_restore());
             report_receiver
         };
         tasks.spawn_boxed(driver.run());

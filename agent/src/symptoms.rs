@@ -82,7 +82,7 @@ impl Sampler {
             symptoms.idle_since = series.idle_since;
             symptoms.error_line_totals = Some(error_lines.totals());
             symptoms.resolver = self.discovery.resolver_checks();
-            symptoms.host_network = self.docker.host_state().report();
+            symptoms.host_network = self.docker.networks().host_state().report();
             symptoms.certificate = Some(self.certificate());
             symptoms.wall_ahead_ms = wall_ahead_ms(now(), monotonic_now());
             self.symptoms.send_replace(Some(Arc::new(symptoms)));

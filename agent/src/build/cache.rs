@@ -71,13 +71,13 @@ impl HistoryFile {
             return Ok(0);
         }
 
-        let records = docker.build_cache().await?;
+        let records = docker.images().build_cache().await?;
         let unused: Vec<&CacheRecord> = records.iter().filter(|record| history.is_unused(record, until)).collect();
         if dry_run {
             return Ok(unused.iter().map(|record| record.bytes).sum());
         }
 
-        let bytes = docker.prune_build_cache(&unused).await?;
+        let bytes = docker.images().prune_build_cache(&unused).await?;
         self.update(|history| {
             history.cleaned_until = until;
             history
@@ -122,9 +122,9 @@ impl History {
 pub async fn remove_records_since(docker: &Docker, start: Timestamp) -> Result<(), Cause> {
     for _ in 0..REMOVAL_ROUNDS {
         sleep(RELEASE_DELAY / REMOVAL_ROUNDS).await;
-        let records = docker.build_cache().await?;
+        let records = docker.images().build_cache().await?;
         let created: Vec<&CacheRecord> = records.iter().filter(|record| record.created_at >= start).collect();
-        docker.prune_build_cache(&created).await?;
+        docker.images().prune_build_cache(&created).await?;
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ impl ClientConfig {
         }
 
         let name = format!("build.{}.{}", job.service.project, job.service.service);
-        let path = docker.create_secrets_directory().map_err(BuildError::Engine)?.join(name);
+        let path = docker.containers().create_secrets_directory().map_err(BuildError::Engine)?.join(name);
         let text = Zeroizing::new(Value::Object(config).to_string());
         orca_files::replace(&path, FILE_MODE, text.as_bytes()).map_err(BuildError::StoreLogins)?;
         Ok(ClientConfig::Temporary(path))

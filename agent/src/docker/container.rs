@@ -1,11 +1,11 @@
-//! Operations on containers.
+//! Runs the container of each replica: creates, starts, probes, pauses and removes it, and reads its events and logs.
 
 pub(super) mod attach;
 pub(super) mod create;
 pub(super) mod events;
 pub(super) mod exec;
 mod gpu;
-pub(super) mod healthcheck;
+mod healthcheck;
 mod interruption;
 mod lifecycle;
 pub mod listening;
@@ -15,10 +15,85 @@ mod oom;
 mod open_files;
 pub(super) mod pause;
 mod pid_namespace;
-pub(super) mod process;
-pub(super) mod reboot;
+mod process;
+mod reboot;
 mod records;
 pub(super) mod role_directory;
 pub(super) mod running;
 pub(super) mod secrets;
 pub(super) mod stats;
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+
+use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
+use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited};
+use orca_model::collections::SortedSet;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::Cause;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::{Docker, Identity, LABEL_REPLICA, StartedContainer, address, timestamp};
+
+/// The operations on containers; see [`Docker::containers`].
+#[derive(Debug, Clone, Copy)]
+pub struct Containers<'a> {
+    pub(super) docker: &'a Docker,
+    pub(super) state: &'a ContainersState,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ContainersState {
+    processes: process::Processes,
+    pause_state: watch::Sender<pause::PauseState>,
+    /// The containers that have an attachment for their next start.
+    attached: watch::Sender<SortedSet<ReplicaId>>,
+    /// Receives each container that this client starts; see [`Containers::started_containers`].
+    start_listener: Mutex<Option<mpsc::Sender<StartedContainer>>>,
+    roles_directory: OnceLock<PathBuf>,
+    /// See [`Containers::lacks_live_restore`].
+    lacks_live_restore: AtomicBool,
+}
+
+impl Containers<'_> {
+    /// The ID of a replica's container, if there is one.
+    pub(super) async fn find(self, replica: ReplicaId) -> Result<Option<String>, Cause> {
+        let mut containers = self.docker.list(&[(LABEL_REPLICA, replica.to_string())]).await?;
+        Ok(containers.pop().and_then(|container| container.id))
+    }
+
+    /// Whether the replica has a container, in any state.
+    pub async fn has_container(self, replica: ReplicaId) -> Result<bool, Cause> {
+        Ok(self.find(replica).await?.is_some())
+    }
+
+    /// Describes an Orca container from its labels and state.
+    async fn discover_replica(self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
+        let identity = Identity::from_labels(inspected.config.as_ref()?.labels.as_ref()?)?;
+        let state = inspected.state.as_ref()?;
+
+        let condition = match state.status? {
+            ContainerStateStatusEnum::CREATED => Condition::Created,
+            ContainerStateStatusEnum::RUNNING
+            | ContainerStateStatusEnum::PAUSED
+            | ContainerStateStatusEnum::RESTARTING
+            | ContainerStateStatusEnum::STOPPING => Condition::Running {
+                address: address(inspected),
+                since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
+                has_healthcheck: healthcheck::has_healthcheck(inspected),
+            },
+            ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
+                code: state.exit_code.unwrap_or_default(),
+                out_of_memory: state.oom_killed.unwrap_or_default(),
+                is_interrupted: self.was_interrupted(inspected).await,
+                uptime_before_reboot: reboot::uptime_before_reboot(state, self.docker.socket()),
+                last_lines: self.last_lines(inspected, None).await,
+            }),
+            ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::EMPTY => return None,
+        };
+
+        Some(identity.into_discovered(condition))
+    }
+}

@@ -26,7 +26,7 @@ use orca_model::spec::image::{ImageDataPaths, LocalImage, is_mutable_tag, is_rat
 use orca_model::time::Timestamp;
 use orca_transfer::image::{ImageSender, WeakMap, content_id, layers, sha256};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::access::is_pulled_as;
 use self::transfer::Download;
@@ -40,13 +40,22 @@ const SEARCHED_IMAGES_MAX: usize = 200;
 /// How long a registry may take to confirm a digest. A deploy waits for this.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The operations on images and the build cache; see [`Docker::images`].
+#[derive(Debug, Clone, Copy)]
+pub struct Images<'a> {
+    pub(super) docker: &'a Docker,
+    pub(super) state: &'a ImagesState,
+}
+
 #[derive(Debug)]
-pub(super) struct ImageCache {
+pub(super) struct ImagesState {
     /// Keyed by image ID. A search inspects only the images that are new since the last one.
     identities: Mutex<SortedMap<String, Arc<ImageIdentity>>>,
     sender: ImageSender,
     /// Keyed by content ID.
     downloads: WeakMap<Download>,
+    /// When any pull last made progress.
+    last_pull_progress: Mutex<Instant>,
 }
 
 /// The properties of an image that cannot change.
@@ -75,9 +84,14 @@ enum Marker {
     Owner,
 }
 
-impl ImageCache {
-    pub(super) fn new(sender: ImageSender) -> ImageCache {
-        ImageCache { identities: Mutex::default(), sender, downloads: WeakMap::default() }
+impl ImagesState {
+    pub(super) fn new(sender: ImageSender) -> ImagesState {
+        ImagesState {
+            identities: Mutex::default(),
+            sender,
+            downloads: WeakMap::default(),
+            last_pull_progress: Mutex::new(Instant::now()),
+        }
     }
 }
 
@@ -105,9 +119,9 @@ impl Marker {
     }
 }
 
-impl Docker {
+impl Images<'_> {
     /// Resolves these names to local images, omitting names that match none.
-    pub async fn images(&self, names: &SortedSet<String>) -> Result<SortedMap<String, LocalImage>, Error> {
+    pub async fn find_by_name(self, names: &SortedSet<String>) -> Result<SortedMap<String, LocalImage>, Error> {
         let mut names: Vec<&String> = names.iter().collect();
         if names.len() > CONCURRENT_INSPECTIONS {
             let local_images = self.list_images().await?;
@@ -122,7 +136,8 @@ impl Docker {
 
         let mut found = Vec::new();
         for name in names {
-            if let Some(image) = self.api().inspect_image(&Reference::parse(name).to_normalized_string()).await? {
+            if let Some(image) = self.docker.api().inspect_image(&Reference::parse(name).to_normalized_string()).await?
+            {
                 found.push((name.clone(), image));
             }
         }
@@ -130,7 +145,7 @@ impl Docker {
         Ok(join_all(found.into_iter().map(|(name, image)| self.describe(name, image))).await.into_iter().collect())
     }
 
-    async fn describe(&self, name: String, image: ImageInspect) -> (String, LocalImage) {
+    async fn describe(self, name: String, image: ImageInspect) -> (String, LocalImage) {
         let digests = self.registry_digests(&image, &Reference::parse(&name)).await;
         let id = image.id.clone().unwrap_or_default();
         let architecture = image.architecture.clone().filter(|architecture| !architecture.is_empty());
@@ -138,12 +153,13 @@ impl Docker {
         let data_paths = data_paths(&image);
         let changed_at = changed_at(&image);
         let access = self.access(&image);
-        let is_pulled = is_pulled_as(&name, image.repo_tags.as_deref().unwrap_or_default(), &self.config().cluster);
+        let is_pulled =
+            is_pulled_as(&name, image.repo_tags.as_deref().unwrap_or_default(), &self.docker.config().cluster);
         (name, LocalImage { id, digests, content, architecture, changed_at, data_paths, access, is_pulled })
     }
 
     /// Empty if the image was built or loaded.
-    pub(super) async fn registry_digests(&self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
+    pub(super) async fn registry_digests(self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
         let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
         let digests: Vec<String> = reference.matching_digests(repo_digests).map(str::to_owned).collect();
         let id = image.id.clone().unwrap_or_default();
@@ -154,7 +170,7 @@ impl Docker {
         digests
     }
 
-    async fn is_from_registry(&self, image: &ImageInspect, pinned: &str) -> bool {
+    async fn is_from_registry(self, image: &ImageInspect, pinned: &str) -> bool {
         if is_pulled(image) {
             return true;
         }
@@ -163,7 +179,7 @@ impl Docker {
             return false;
         }
 
-        let Ok(client) = self.client() else { return false };
+        let Ok(client) = self.docker.client() else { return false };
         match timeout(REGISTRY_TIMEOUT, client.inspect_registry_image(pinned, None)).await {
             Ok(Ok(_)) => true,
             // If it counted as local, a redeploy would fall back to it.
@@ -172,26 +188,26 @@ impl Docker {
         }
     }
 
-    fn has_marker(&self, image: &ImageInspect, marker: Marker) -> bool {
-        image.repo_tags.iter().flatten().any(|tag| marker.digest_in(&self.config().cluster, tag).is_some())
+    fn has_marker(self, image: &ImageInspect, marker: Marker) -> bool {
+        image.repo_tags.iter().flatten().any(|tag| marker.digest_in(&self.docker.config().cluster, tag).is_some())
     }
 
-    async fn list_images(&self) -> Result<Vec<ImageSummary>, Cause> {
-        self.client()?.list_images(None::<ListImagesOptions>).await.map_err(|error| self.cause(error))
+    async fn list_images(self) -> Result<Vec<ImageSummary>, Cause> {
+        self.docker.client()?.list_images(None::<ListImagesOptions>).await.map_err(|error| self.docker.cause(error))
     }
 
-    async fn newest_images(&self) -> Result<Vec<Arc<ImageIdentity>>, Cause> {
+    async fn newest_images(self) -> Result<Vec<Arc<ImageIdentity>>, Cause> {
         let mut summaries = self.list_images().await?;
         summaries.stable_sort_by_key(|image| std::cmp::Reverse(image.created));
         summaries.truncate(SEARCHED_IMAGES_MAX);
 
-        let cache = &self.inner.images.identities;
+        let cache = &self.state.identities;
         let mut identities = cache.lock().clone();
         identities.retain(|id, _| summaries.iter().any(|image| image.id == *id));
 
         summaries.retain(|image| !identities.contains_key(&image.id));
         for batch in summaries.chunks(CONCURRENT_INSPECTIONS) {
-            let inspections: Vec<_> = batch.iter().map(|image| self.api().inspect_image(&image.id)).collect();
+            let inspections: Vec<_> = batch.iter().map(|image| self.docker.api().inspect_image(&image.id)).collect();
             // An image that cannot be inspected is of no use, and must not hide the others.
             for image in join_all(inspections).await.into_iter().flatten().flatten() {
                 let Some(id) = image.id.clone() else { continue };
@@ -206,23 +222,23 @@ impl Docker {
     }
 
     /// Finds an image by its content ID, and tags it for the next lookup. `name` is tried before all other images.
-    pub(super) async fn find_content(&self, content: &str, name: Option<&str>) -> Result<Option<ImageInspect>, Cause> {
+    pub(super) async fn find_content(self, content: &str, name: Option<&str>) -> Result<Option<ImageInspect>, Cause> {
         let has_content = |image: &ImageInspect| content_id(image).as_deref() == Some(content);
         for marker in [Marker::Content, Marker::Used] {
-            let reference = marker.reference(&self.config().cluster, content);
-            if let Some(image) = self.api().inspect_image(&reference).await?.filter(has_content) {
+            let reference = marker.reference(&self.docker.config().cluster, content);
+            if let Some(image) = self.docker.api().inspect_image(&reference).await?.filter(has_content) {
                 return Ok(Some(image));
             }
         }
 
         let mut found = match name {
-            Some(name) => self.api().inspect_image(name).await?.filter(has_content),
+            Some(name) => self.docker.api().inspect_image(name).await?.filter(has_content),
             None => None,
         };
         if found.is_none() {
             let identity = self.newest_images().await?.into_iter().find(|image| image.content == content);
             if let Some(identity) = identity {
-                found = self.api().inspect_image(&identity.id).await?.filter(has_content);
+                found = self.docker.api().inspect_image(&identity.id).await?.filter(has_content);
             }
         }
 
@@ -233,15 +249,15 @@ impl Docker {
     }
 
     /// Records that Orca built the image of this name, so that a cleanup removes it when no revision needs it.
-    pub async fn mark_built(&self, name: &str) -> Result<(), Cause> {
-        let Some(image) = self.api().inspect_image(name).await? else { return Ok(()) };
+    pub async fn mark_built(self, name: &str) -> Result<(), Cause> {
+        let Some(image) = self.docker.api().inspect_image(name).await? else { return Ok(()) };
         let Some(content) = content_id(&image) else { return Ok(()) };
         self.mark(&image, Marker::Content, &content).await?;
         self.mark(&image, Marker::Name, &name_digest(name)).await
     }
 
     /// Records that Orca pulled this image, and that it set the name, if there is one.
-    pub(super) async fn mark_pulled(&self, image: &ImageInspect, name: Option<&str>) -> Result<(), Cause> {
+    pub(super) async fn mark_pulled(self, image: &ImageInspect, name: Option<&str>) -> Result<(), Cause> {
         self.mark(image, Marker::Pulled, image.id.as_deref().unwrap_or_default()).await?;
         match name {
             Some(name) => self.mark(image, Marker::Name, &name_digest(name)).await,
@@ -250,20 +266,20 @@ impl Docker {
     }
 
     /// Whether only another cluster on this engine has recorded the pull. Its cleanup would remove the image.
-    pub(super) fn is_pulled_by_other_cluster(&self, image: &ImageInspect) -> bool {
+    pub(super) fn is_pulled_by_other_cluster(self, image: &ImageInspect) -> bool {
         is_pulled(image) && !self.has_marker(image, Marker::Pulled)
     }
 
-    async fn mark(&self, image: &ImageInspect, marker: Marker, digest: &str) -> Result<(), Cause> {
-        self.tag(image, &marker.reference(&self.config().cluster, digest)).await
+    async fn mark(self, image: &ImageInspect, marker: Marker, digest: &str) -> Result<(), Cause> {
+        self.tag(image, &marker.reference(&self.docker.config().cluster, digest)).await
     }
 
-    async fn tag(&self, image: &ImageInspect, name: &str) -> Result<(), Cause> {
+    async fn tag(self, image: &ImageInspect, name: &str) -> Result<(), Cause> {
         let reference = Reference::parse(name);
         let options =
             TagImageOptionsBuilder::default().repo(reference.name).tag(reference.tag.unwrap_or("latest")).build();
         let id = image.id.as_deref().unwrap_or_default();
-        self.client()?.tag_image(id, Some(options)).await.map_err(|error| self.cause(error))
+        self.docker.client()?.tag_image(id, Some(options)).await.map_err(|error| self.docker.cause(error))
     }
 }
 

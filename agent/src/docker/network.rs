@@ -10,7 +10,7 @@
 
 pub(super) mod address_owners;
 mod addresses;
-pub(super) mod bridges;
+mod bridges;
 pub(super) mod egress;
 pub(super) mod ipv6;
 pub(super) mod resolv_conf;
@@ -18,7 +18,7 @@ pub(super) mod resolv_conf;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bollard::models::{
@@ -34,13 +34,16 @@ use orca_model::network::overlay::{Overlay, overlaps};
 use orca_model::report::network::HostRoute;
 use orca_model::report::replica::Cause;
 use orca_model::route::Tables;
+use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::timeout;
 
+use self::address_owners::AddressOwners;
 use super::{
     Docker, Identity, LABEL_CLUSTER, LABEL_NAMESERVER, LABEL_PORT, LABEL_RESOLVER, error, network_project,
     project_endpoint,
 };
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
+use crate::host::state::HostState;
 use crate::host::{mtu, routes};
 
 /// How long container creation waits for the DNS mode to be determined.
@@ -54,9 +57,36 @@ const SERVERS_MAX: usize = 3;
 const LABEL_SUBNET: &str = "orca.subnet";
 const OPTION_MTU: &str = "com.docker.network.driver.mtu";
 
+/// The operations on project networks, their firewall rules and the DNS settings of containers; see
+/// [`Docker::networks`].
+#[derive(Debug, Clone, Copy)]
+pub struct Networks<'a> {
+    pub(super) docker: &'a Docker,
+    pub(super) state: &'a NetworksState,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct NetworksState {
+    /// Held while a network is created and joined, or found unused and removed, so that it is not removed between
+    /// creation and joining, and no address is assigned twice.
+    allocations: Mutex<Allocations>,
+    settings: watch::Sender<NetworkSettings>,
+    /// See [`Networks::postpone_migration`].
+    is_migration_postponed: AtomicBool,
+    /// The number of networks created or removed.
+    network_changes: AtomicU64,
+    dns_mode: watch::Sender<DnsMode>,
+    resolv_conf: resolv_conf::Settings,
+    address_owners: AddressOwners,
+    egress: egress::EgressState,
+    bridges: bridges::BridgeState,
+    host_state: Arc<HostState>,
+    ipv6: ipv6::Ipv6State,
+}
+
 /// The parts of the routing tables that determine the networks and aliases of new containers.
 #[derive(Debug, Default)]
-pub(super) struct NetworkSettings {
+struct NetworkSettings {
     overlay: Option<Arc<Overlay>>,
     /// The underlay addresses of the other nodes.
     peers: Vec<IpAddr>,
@@ -82,14 +112,22 @@ pub(super) struct ProjectNetwork {
     subnet: Option<Ipv4Net>,
 }
 
-impl Docker {
+impl<'a> Networks<'a> {
+    pub(crate) fn address_owners(self) -> &'a AddressOwners {
+        &self.state.address_owners
+    }
+
+    pub(super) async fn lock_allocations(self) -> MutexGuard<'a, Allocations> {
+        self.state.allocations.lock().await
+    }
+
     /// Sets the subnets and aliases for containers created from now on.
-    pub fn set_overlay(&self, tables: &Tables) {
+    pub fn set_overlay(self, tables: &Tables) {
         let portless = tables.services.iter().filter(|(_, service)| !service.module && service.endpoint.port.is_none());
         // Tables list replicas without a port from the cluster version that introduced the overlay.
         let has_overlay = tables.overlay.is_some();
 
-        self.inner.network_settings.send_replace(NetworkSettings {
+        self.state.settings.send_replace(NetworkSettings {
             overlay: tables
                 .overlay
                 .clone()
@@ -104,20 +142,20 @@ impl Docker {
 
     /// Sets whether projects stay in networks whose subnet Docker chose. Traffic between two networks of a project depends
     /// on this process, so a migration is worthwhile only while the tunnel reaches a peer.
-    pub fn postpone_migration(&self, is_postponed: bool) {
-        self.inner.is_migration_postponed.store(is_postponed, Ordering::Relaxed);
+    pub fn postpone_migration(self, is_postponed: bool) {
+        self.state.is_migration_postponed.store(is_postponed, Ordering::Relaxed);
     }
 
     /// The MTU of networks that are created with a subnet of the overlay.
-    pub fn container_mtu(&self) -> u32 {
-        let peers = self.inner.network_settings.borrow().peers.clone();
+    pub fn container_mtu(self) -> u32 {
+        let peers = self.state.settings.borrow().peers.clone();
         mtu::container_mtu(&peers)
     }
 
     /// Selects the network for a container of the project, and creates it if necessary. `previous` is the network with
     /// which an existing container was created.
     pub(super) async fn ensure_network(
-        &self,
+        self,
         allocations: &mut Allocations,
         service: &ServiceName,
         dns_mode: DnsMode,
@@ -134,7 +172,7 @@ impl Docker {
         }
 
         let docker_managed = existing.iter().find(|network| network.subnet.is_none());
-        if let Some(network) = docker_managed.filter(|_| self.inner.is_migration_postponed.load(Ordering::Relaxed)) {
+        if let Some(network) = docker_managed.filter(|_| self.state.is_migration_postponed.load(Ordering::Relaxed)) {
             return Ok(network.clone());
         }
 
@@ -177,14 +215,15 @@ impl Docker {
     }
 
     /// This cluster's networks of the service's project.
-    async fn networks_of(&self, service: &ServiceName) -> Result<Vec<ProjectNetwork>, Cause> {
+    async fn networks_of(self, service: &ServiceName) -> Result<Vec<ProjectNetwork>, Cause> {
         let filters = HashMap::from([
-            ("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)]),
+            ("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)]),
             // This matches any part of a name.
             ("name", vec![network_name(service)]),
         ]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
-        let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
+        let networks =
+            self.docker.client()?.list_networks(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
         let project_networks = networks.into_iter().filter_map(|network| {
             let name = network.name.filter(|name| network_project(name).as_ref() == Some(&service.project))?;
@@ -195,32 +234,32 @@ impl Docker {
     }
 
     /// The project's subnet of the overlay, unless the overlay would hide a route, a node or a DNS server.
-    fn usable_subnet(&self, project: &Label) -> Option<Ipv4Net> {
-        let overlay = self.inner.network_settings.borrow().overlay.clone()?;
-        let peers = self.inner.network_settings.borrow().peers.clone();
+    fn usable_subnet(self, project: &Label) -> Option<Ipv4Net> {
+        let overlay = self.state.settings.borrow().overlay.clone()?;
+        let peers = self.state.settings.borrow().peers.clone();
         let hides_address = routes::first_shadowed_address(&overlay, peers).is_some();
         overlay.subnet(project).filter(|_| !hides_address && routes::first_overlapping_route(overlay.range).is_none())
     }
 
     /// The range of the overlay and the host's route that it would hide, if there is one.
-    fn overlap(&self) -> Option<(Ipv4Net, HostRoute)> {
-        let range = self.inner.network_settings.borrow().overlay.as_ref()?.range;
+    fn overlap(self) -> Option<(Ipv4Net, HostRoute)> {
+        let range = self.state.settings.borrow().overlay.as_ref()?.range;
         Some((range, routes::first_overlapping_route(range)?))
     }
 
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
-    async fn needs_one_network(&self, project: &Label, dns_mode: DnsMode) -> Result<bool, Cause> {
+    async fn needs_one_network(self, project: &Label, dns_mode: DnsMode) -> Result<bool, Cause> {
         let Some(resolver) = dns_mode.resolver() else { return Ok(true) };
         let has_service_unknown_to_resolver = {
-            let settings = self.inner.network_settings.borrow();
+            let settings = self.state.settings.borrow();
             settings.portless.iter().any(|(name, is_served)| name.project == *project && !is_served)
         };
         Ok(has_service_unknown_to_resolver || self.has_containers_without_resolver(project, resolver).await?)
     }
 
     /// Docker 20.10 would create a second network with the same name.
-    async fn check_name_is_free(&self, name: &str) -> Result<(), Cause> {
-        match self.client()?.inspect_network(name, None::<InspectNetworkOptions>).await {
+    async fn check_name_is_free(self, name: &str) -> Result<(), Cause> {
+        match self.docker.client()?.inspect_network(name, None::<InspectNetworkOptions>).await {
             Ok(_) => Err(Cause::Refused {
                 reason: format!(
                     "the Docker network {name} does not belong to this cluster; if nothing uses it, remove it: docker \
@@ -228,17 +267,17 @@ impl Docker {
                 ),
             }),
             Err(error) if error::status(&error) == Some(404) => Ok(()),
-            Err(error) => Err(self.cause(error)),
+            Err(error) => Err(self.docker.cause(error)),
         }
     }
 
-    async fn create_network(&self, name: &str, subnet: Option<Ipv4Net>) -> Result<ProjectNetwork, Cause> {
+    async fn create_network(self, name: &str, subnet: Option<Ipv4Net>) -> Result<ProjectNetwork, Cause> {
         // Docker checks only its own networks, not a bridge of another engine or one that an earlier engine left.
         if let Some(device) = subnet.and_then(routes::device_of) {
             return Err(Cause::Refused { reason: format!("the device {device} has that subnet") });
         }
 
-        let mut labels = HashMap::from([(LABEL_CLUSTER.to_owned(), self.config().cluster.clone())]);
+        let mut labels = HashMap::from([(LABEL_CLUSTER.to_owned(), self.docker.config().cluster.clone())]);
         labels.extend(subnet.map(|subnet| (LABEL_SUBNET.to_owned(), subnet.to_string())));
         let request = NetworkCreateRequest {
             name: name.to_owned(),
@@ -254,8 +293,8 @@ impl Docker {
         };
 
         self.restore_engine_chains().await;
-        let created = self.client()?.create_network(request).await;
-        self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+        let created = self.docker.client()?.create_network(request).await;
+        self.state.network_changes.fetch_add(1, Ordering::Relaxed);
         // The network is isolated before its first container starts.
         self.refresh_bridge_rules().await;
 
@@ -267,14 +306,14 @@ impl Docker {
             Err(error) if is_pool_exhausted(&error::message(&error)) => {
                 Err(Cause::Refused { reason: pool_exhausted_reason(name, self.overlap()) })
             }
-            Err(error) => Err(self.cause(error)),
+            Err(error) => Err(self.docker.cause(error)),
         }
     }
 
     /// Selects a static address, unless Docker assigns the network's addresses. `current` is kept if no other container
     /// has it. The caller must hold `allocations` until the container has the address.
     pub(super) async fn assign_address(
-        &self,
+        self,
         allocations: &mut Allocations,
         network: &ProjectNetwork,
         current: Option<Ipv4Addr>,
@@ -312,63 +351,63 @@ impl Docker {
     }
 
     /// All containers that are attached to a network, running or not.
-    async fn members(&self, network: &str) -> Result<Vec<ContainerSummary>, Cause> {
+    async fn members(self, network: &str) -> Result<Vec<ContainerSummary>, Cause> {
         let filters = HashMap::from([("network", vec![network])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))
+        self.docker.client()?.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))
     }
 
     /// Reconnects a stopped container that was disconnected, whose network was removed, or whose address is unusable.
     pub(super) async fn reconnect(
-        &self,
+        self,
         container: &str,
         desired: &DesiredReplica,
         keep_address: bool,
     ) -> Result<(), Cause> {
         let dns_mode = self.dns_mode().await;
         let mut endpoint = self.endpoint(desired).await?;
-        let inspected = self.inspect(container).await?.ok_or(Cause::RemovedExternally)?;
+        let inspected = self.docker.inspect(container).await?.ok_or(Cause::RemovedExternally)?;
         let previous = inspected.host_config.and_then(|host| host.network_mode);
         let networks = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
         let connected = project_endpoint(&networks, &desired.service.project);
 
-        let mut allocations = self.inner.networks.lock().await;
+        let mut allocations = self.lock_allocations().await;
         let network = self.ensure_network(&mut allocations, &desired.service, dns_mode, previous.as_deref()).await?;
 
-        let client = self.client()?;
+        let client = self.docker.client()?;
         if let Some((name, _)) = connected {
             let disconnect = NetworkDisconnectRequest { container: container.to_owned(), force: Some(true) };
-            client.disconnect_network(name, disconnect).await.map_err(|error| self.cause(error))?;
+            client.disconnect_network(name, disconnect).await.map_err(|error| self.docker.cause(error))?;
         }
 
         let current = connected.and_then(|(_, endpoint)| static_address(endpoint)).filter(|_| keep_address);
         endpoint.ipam_config = self.assign_address(&mut allocations, &network, current).await?;
         let connect = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
-        client.connect_network(&network.name, connect).await.map_err(|error| self.cause(error))
+        client.connect_network(&network.name, connect).await.map_err(|error| self.docker.cause(error))
     }
 
     /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
     /// a container joins concurrently.
-    pub(super) async fn remove_unused_networks(&self, service: &ServiceName) -> Result<(), Cause> {
-        let _allocations = self.inner.networks.lock().await;
+    pub(super) async fn remove_unused_networks(self, service: &ServiceName) -> Result<(), Cause> {
+        let _allocations = self.lock_allocations().await;
         for ProjectNetwork { name, .. } in self.networks_of(service).await? {
             if !self.members(&name).await?.is_empty() {
                 continue;
             }
 
-            let removed = self.client()?.remove_network(&name).await;
-            self.inner.network_changes.fetch_add(1, Ordering::Relaxed);
+            let removed = self.docker.client()?.remove_network(&name).await;
+            self.state.network_changes.fetch_add(1, Ordering::Relaxed);
             if let Err(error) = removed
                 && !matches!(error::status(&error), Some(403 | 404 | 409))
             {
-                return Err(self.cause(error));
+                return Err(self.docker.cause(error));
             }
         }
         Ok(())
     }
 
     /// A container's endpoint settings on its project's network.
-    pub(super) async fn endpoint(&self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
+    pub(super) async fn endpoint(self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
         // One-off containers receive no requests: the service name is reserved for serving replicas.
         if desired.phase == DesiredPhase::RunOnce {
             return Ok(EndpointSettings::default());
@@ -379,14 +418,14 @@ impl Docker {
         let qualified_name = format!("{service}.{project}");
         let mut aliases = match self.dns_mode().await {
             DnsMode::Pending | DnsMode::Aliases => {
-                let settings = self.inner.network_settings.borrow();
+                let settings = self.state.settings.borrow();
                 let service_aliases = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
                 service_aliases.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
             }
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{qualified_name}.{SEARCH_DOMAIN}")];
                 let is_unknown_to_resolver =
-                    self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&false);
+                    self.state.settings.borrow().portless.get(&desired.service) == Some(&false);
                 if is_unknown_to_resolver {
                     // Before cluster version 2, the tables list no replica of a service without a port.
                     aliases.extend([name, qualified_name]);
@@ -406,53 +445,54 @@ impl Docker {
 
     /// Whether any of the project's containers use only Docker's DNS, because they were created while Orca's resolver
     /// was unavailable.
-    async fn has_containers_without_resolver(&self, project: &Label, resolver: Ipv4Addr) -> Result<bool, Cause> {
+    async fn has_containers_without_resolver(self, project: &Label, resolver: Ipv4Addr) -> Result<bool, Cause> {
         let containers = self.containers_without_resolver(resolver).await?;
         Ok(containers.iter().any(|identity| identity.service.project == *project))
     }
 
-    async fn containers_without_resolver(&self, resolver: Ipv4Addr) -> Result<Vec<Identity>, Cause> {
+    async fn containers_without_resolver(self, resolver: Ipv4Addr) -> Result<Vec<Identity>, Cause> {
         let resolver = resolver.to_string();
-        let labels = self.list(&[]).await?.into_iter().filter_map(|container| container.labels);
+        let labels = self.docker.list(&[]).await?.into_iter().filter_map(|container| container.labels);
         let others = labels.filter(|labels| labels.get(LABEL_RESOLVER) != Some(&resolver));
         Ok(others.filter_map(|labels| Identity::from_labels(&labels)).collect())
     }
 
     /// The replicas that resolve only this node's services, because they were created while Orca's resolver was
     /// unavailable.
-    pub(crate) async fn replicas_without_resolver(&self) -> Result<SortedSet<ReplicaId>, Cause> {
+    pub(crate) async fn replicas_without_resolver(self) -> Result<SortedSet<ReplicaId>, Cause> {
         let Some(resolver) = self.dns_mode().await.resolver() else { return Ok(SortedSet::new()) };
         Ok(self.containers_without_resolver(resolver).await?.into_iter().map(|identity| identity.replica).collect())
     }
 
     /// Sets the DNS mode for containers created from now on.
-    pub fn set_dns_mode(&self, dns_mode: DnsMode) {
-        self.inner.dns_mode.send_replace(dns_mode);
+    pub fn set_dns_mode(self, dns_mode: DnsMode) {
+        self.state.dns_mode.send_replace(dns_mode);
     }
 
     /// Returns the DNS mode as soon as it is known.
-    pub(crate) async fn dns_mode(&self) -> DnsMode {
-        let mut dns_mode = self.inner.dns_mode.subscribe();
+    pub(crate) async fn dns_mode(self) -> DnsMode {
+        let mut dns_mode = self.state.dns_mode.subscribe();
         let determined = timeout(DNS_MODE_TIMEOUT, dns_mode.wait_for(|dns_mode| *dns_mode != DnsMode::Pending)).await;
         // The sender lives in `self`.
         determined.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |dns_mode| *dns_mode)
     }
 
     /// Increases when a network is created or removed.
-    pub fn network_changes(&self) -> u64 {
-        self.inner.network_changes.load(Ordering::Relaxed)
+    pub fn network_changes(self) -> u64 {
+        self.state.network_changes.load(Ordering::Relaxed)
     }
 
     /// The running containers in the networks of their projects.
-    pub async fn network_members(&self) -> Result<Vec<NetworkMember>, Cause> {
-        Ok(self.list(&[]).await?.into_iter().filter_map(network_member).collect())
+    pub async fn network_members(self) -> Result<Vec<NetworkMember>, Cause> {
+        Ok(self.docker.list(&[]).await?.into_iter().filter_map(network_member).collect())
     }
 
     /// The project of each network, and its addresses. A project may have several networks.
-    pub async fn project_subnets(&self) -> Result<Vec<(Label, Ipv4Net)>, Cause> {
-        let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
+    pub async fn project_subnets(self) -> Result<Vec<(Label, Ipv4Net)>, Cause> {
+        let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)])]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
-        let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
+        let networks =
+            self.docker.client()?.list_networks(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
         let subnets = networks.into_iter().flat_map(|network| {
             let project = network.name.as_deref().and_then(network_project);
@@ -477,11 +517,12 @@ pub struct NetworkMember {
 }
 
 /// How containers find services by name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DnsMode {
     /// Not determined yet.
     Pending,
     /// Docker resolves the containers of the same project on the same node.
+    #[default]
     Aliases,
     /// Containers query Orca's resolver at this address.
     Resolver(Ipv4Addr),

@@ -1,4 +1,5 @@
-//! Volume operations for restores, moves between nodes, and reports to the leader.
+//! Provides the volumes and host directories that containers mount, and operates on them for backups, restores, moves
+//! between nodes, and reports to the leader.
 
 pub(crate) mod drill;
 mod host_labels;
@@ -11,3 +12,28 @@ pub(crate) mod scan;
 pub(crate) mod transfer;
 pub(super) mod volume;
 pub(super) mod wal_spool;
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use super::Docker;
+
+/// The operations on volumes and host directories; see [`Docker::storage`].
+#[derive(Debug, Clone, Copy)]
+pub struct Storage<'a> {
+    pub(super) docker: &'a Docker,
+    pub(super) state: &'a StorageState,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct StorageState {
+    copy_labels: labels::DesiredLabels,
+    host_label_directory: OnceLock<PathBuf>,
+    wal_directory: OnceLock<PathBuf>,
+}
+
+impl<'a> Storage<'a> {
+    pub fn restore_journal(self) -> &'a Path {
+        &self.docker.config().restore_journal
+    }
+}

@@ -26,7 +26,7 @@ pub async fn fetch(
         result => result.ok().flatten(),
     };
 
-    match docker.fetch(desired, unseal, progress).await {
+    match docker.images().fetch(desired, unseal, progress).await {
         ActionResult::Fetched { image, digest, pulled } => {
             ActionResult::Fetched { image, digest, pulled: pulled.or(peer_transfer) }
         }
@@ -41,7 +41,7 @@ async fn copy_from_peer(
     container: &Container,
     progress: &mut (dyn FnMut(PullProgress) + Send),
 ) -> Result<Option<PullSummary>, Cause> {
-    let Some(content) = docker.missing_content(container).await? else { return Ok(None) };
+    let Some(content) = docker.images().missing_content(container).await? else { return Ok(None) };
     let pull_failure = |reason: String| Cause::PullFailed {
         image: container.image.clone(),
         reason: format!("{PEER_COPY_FAILURE}: {reason}"),
@@ -50,7 +50,7 @@ async fn copy_from_peer(
 
     let started_at = Instant::now();
     let mut stream = session.open_image_stream(&content).await.map_err(|error| pull_failure(error_chain(&error)))?;
-    match docker.receive_image(None, None, &mut stream, progress).await {
+    match docker.images().receive_image(None, None, &mut stream, progress).await {
         Ok(bytes) => {
             // The image is loaded, whether or not the server receives the confirmation.
             let _ = stream.finish().await;

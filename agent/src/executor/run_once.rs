@@ -40,7 +40,7 @@ impl RunOnceMarkers {
         .await?;
 
         if is_recorded {
-            return if docker.has_container(replica).await? { Ok(false) } else { Err(Cause::Lost) };
+            return if docker.containers().has_container(replica).await? { Ok(false) } else { Err(Cause::Lost) };
         }
 
         write_error::retry(|| self.create_marker(&path)).await?;

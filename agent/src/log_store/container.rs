@@ -174,7 +174,7 @@ impl ContainerLog {
         }
 
         let sink = self.open_sink().await?;
-        match self.inputs.docker.open_log(self.replica, sink.resume.since()).await? {
+        match self.inputs.docker.containers().open_log(self.replica, sink.resume.since()).await? {
             LogAccess::NotStarted => {
                 self.state = State::NotStarted;
                 Ok(())
@@ -244,7 +244,7 @@ impl ContainerLog {
     async fn copy_from_api(&mut self, mut requests: Option<&mut watch::Receiver<u64>>) -> Result<(), docker::Error> {
         let mut sink = self.open_sink().await?;
         let request = LogRequest { since: sink.resume.since(), tail: None, follow: requests.is_some() };
-        let entries = self.inputs.docker.log_entries(self.replica, request).await?;
+        let entries = self.inputs.docker.containers().log_entries(self.replica, request).await?;
         let mut batches = Box::pin(entries.ready_chunks(API_BATCH_ENTRIES));
 
         loop {

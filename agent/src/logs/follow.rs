@@ -70,7 +70,7 @@ impl Follower {
 
     async fn follow_container(&mut self) -> EndOfLog {
         let request = LogRequest { since: Some(self.position.at), tail: None, follow: true };
-        let lines = match self.docker.log_entries(self.replica, request).await {
+        let lines = match self.docker.containers().log_entries(self.replica, request).await {
             Ok(lines) => lines,
             Err(docker::Error::NoReplica(_)) => return EndOfLog::Absent,
             Err(error) => {

@@ -121,7 +121,7 @@ impl Callers {
         let is_known = networks.iter().any(|(_, network)| network.contains(&address));
         let age_max = if is_known { CACHE_TTL } else { REFRESH_INTERVAL_MIN };
 
-        *change_count != docker.network_changes() || refreshed_at.elapsed() > age_max
+        *change_count != docker.networks().network_changes() || refreshed_at.elapsed() > age_max
     }
 
     async fn refresh(&self, address: Ipv4Addr, docker: &Docker) {
@@ -131,8 +131,8 @@ impl Callers {
         }
 
         // Read the counter first, so that a change during the refresh triggers another.
-        let change_count = docker.network_changes();
-        let listed = timeout(DOCKER_TIMEOUT, docker.project_subnets()).await;
+        let change_count = docker.networks().network_changes();
+        let listed = timeout(DOCKER_TIMEOUT, docker.networks().project_subnets()).await;
 
         let mut cache = self.cache.write();
         match listed {

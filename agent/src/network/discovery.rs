@@ -171,8 +171,8 @@ impl Discovery {
             Callers::from_docker(docker.clone(), networks.into_iter().map(|(net, project)| (project, net)).collect());
         let discovery =
             Discovery::start_with_callers(callers, direct, switch, docker.clone(), forwarding, previous, tasks);
-        tasks.spawn_boxed(docker.maintain_egress_rules());
-        tasks.spawn_boxed(docker.maintain_ipv6());
+        tasks.spawn_boxed(docker.networks().maintain_egress_rules());
+        tasks.spawn_boxed(docker.networks().maintain_ipv6());
         tasks.spawn_boxed(check::run(docker, discovery.tables.subscribe(), discovery.checks.clone()));
         discovery
     }
@@ -206,7 +206,7 @@ impl Discovery {
             docker: docker.clone(),
         });
 
-        docker.set_dns_mode(DnsMode::Pending);
+        docker.networks().set_dns_mode(DnsMode::Pending);
         tasks.spawn_boxed(admission::admit_forwarded(forwarded_clients, Arc::clone(&state)));
         tasks.spawn_boxed(follow_tables(
             state,
@@ -267,7 +267,7 @@ impl Discovery {
 /// Tracks containers that do not use Orca's resolver and never will. New containers do use it, so the set only shrinks.
 async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<SortedSet<ReplicaId>>>) {
     loop {
-        if let Ok(replicas) = docker.replicas_without_resolver().await {
+        if let Ok(replicas) = docker.networks().replicas_without_resolver().await {
             *tracked.lock() = replicas;
         }
         tokio::time::sleep(SCAN_INTERVAL).await;
@@ -304,14 +304,14 @@ async fn follow_tables(
             None => {
                 open = None;
                 service_range::remove_lookup_program(&state);
-                docker.set_dns_mode(DnsMode::Aliases);
+                docker.networks().set_dns_mode(DnsMode::Aliases);
             }
             Some(range) => {
                 let (opened, steering_failure) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
-                docker.set_nameserver(network::direct_resolver(range));
-                docker.set_service_range(range);
-                docker.set_dns_mode(match &opened {
+                docker.networks().set_nameserver(network::direct_resolver(range));
+                docker.networks().set_service_range(range);
+                docker.networks().set_dns_mode(match &opened {
                     Ok(_) => DnsMode::Resolver(network::resolver(range)),
                     Err(_) => DnsMode::Aliases,
                 });
@@ -346,7 +346,7 @@ async fn follow_tables(
             }
         }
 
-        docker.host_state().set_service_range(open.as_ref().map(|open| open.range));
+        docker.networks().host_state().set_service_range(open.as_ref().map(|open| open.range));
         drop(early_resolver.take());
         if open.is_none() {
             state.sockets.replace(Vec::new());

@@ -24,10 +24,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Returns a task that runs until it is dropped, which leaves the kernel as it is.
 pub(crate) fn maintain(docker: Docker, table: Table) -> impl Future<Output = ()> {
-    docker.set_bridge_table(table);
+    docker.networks().set_bridge_table(table);
 
     async move {
-        let host_state = docker.host_state();
+        let host_state = docker.networks().host_state();
         tokio::join!(
             follow_bridges(&docker),
             follow_changes(&host_state, HostChanges::subscribe_to_firewall().ok(), HostState::reconcile_firewall),
@@ -47,7 +47,7 @@ async fn follow_bridges(docker: &Docker) {
     loop {
         let devices = Some(bridge_devices());
         // A device exists before Docker lists its network, so a list is final only if the devices are not new.
-        if devices != listed && docker.refresh_bridge_rules().await && devices == previous {
+        if devices != listed && docker.networks().refresh_bridge_rules().await && devices == previous {
             listed.clone_from(&devices);
         }
 

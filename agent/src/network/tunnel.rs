@@ -86,7 +86,7 @@ impl TunnelHandle {
     ) -> TunnelHandle {
         let channels = Arc::<Channels>::default();
         let (requests, requested) = mpsc::channel(1);
-        let started = docker.started_containers();
+        let started = docker.containers().started_containers();
         let task = TunnelTask::new(directory, switch, docker, Arc::clone(&channels));
         tasks.spawn_boxed(async move {
             handed_over.run_until_cancelled(Box::pin(task.run(started, requested))).await;

@@ -147,7 +147,7 @@ impl Relay<'_> {
         }
 
         if !self.input.is_complete()
-            && let Err(error) = docker.kill_attached(self.replica).await
+            && let Err(error) = docker.containers().kill_attached(self.replica).await
         {
             warn!(replica = %self.replica, error = error_chain(&error), "cannot kill a command whose input is incomplete");
         }

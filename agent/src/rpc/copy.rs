@@ -67,7 +67,7 @@ fn no_process(replica: ReplicaId) -> io::Error {
 
 impl Container {
     fn open(docker: &Docker, replica: ReplicaId) -> io::Result<Container> {
-        let pid = docker.observed_pid(replica).ok_or_else(|| no_process(replica))?;
+        let pid = docker.containers().observed_pid(replica).ok_or_else(|| no_process(replica))?;
 
         let root = File::open(format!("/proc/{pid}/root")).map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => io::Error::other("Orca must run as root on the node to copy files"),
@@ -89,7 +89,7 @@ impl Container {
 }
 
 fn is_running(docker: &Docker, replica: ReplicaId, pid: u32) -> bool {
-    docker.observed_pid(replica) == Some(pid) && !docker.has_exited(replica)
+    docker.containers().observed_pid(replica) == Some(pid) && !docker.containers().has_exited(replica)
 }
 
 fn real_id(status: &str, key: &str) -> Option<u32> {

@@ -11,16 +11,18 @@ use crate::docker::{Docker, TransferError};
 pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result<(), StreamError> {
     let mut ignore = |_: PullProgress| {};
     let result = match rpc {
-        ImageRpc::Send { content_id: content } => match docker.export_content(&content).await {
-            Ok(export) => docker.image_sender().send(&export, &mut stream, &mut ignore).await,
+        ImageRpc::Send { content_id: content } => match docker.images().export_content(&content).await {
+            Ok(export) => docker.images().image_sender().send(&export, &mut stream, &mut ignore).await,
             Err(error) => Err(error),
         },
-        ImageRpc::Stream { content } => Box::pin(docker.stream_content(&content, &mut stream)).await.map(|()| 0),
-        ImageRpc::Receive { name, owner } => {
-            docker.receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore).await
+        ImageRpc::Stream { content } => {
+            Box::pin(docker.images().stream_content(&content, &mut stream)).await.map(|()| 0)
         }
-        ImageRpc::IsPublic { name } => return stream.respond(&docker.is_public(&name).await).await,
-        ImageRpc::Cleanup(cleanup) => return stream.respond(&docker.clean_up(&cleanup).await).await,
+        ImageRpc::Receive { name, owner } => {
+            docker.images().receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore).await
+        }
+        ImageRpc::IsPublic { name } => return stream.respond(&docker.images().is_public(&name).await).await,
+        ImageRpc::Cleanup(cleanup) => return stream.respond(&docker.images().clean_up(&cleanup).await).await,
     };
     match result {
         Ok(_) => stream.finish().await,

@@ -65,7 +65,8 @@ impl Monitor {
         assignment: Assignment,
         reports: watch::Sender<PostgresReports>,
     ) -> Monitor {
-        let accepted_start = docker.role_directory(replica).and_then(|directory| directory.accepted_start());
+        let accepted_start =
+            docker.containers().role_directory(replica).and_then(|directory| directory.accepted_start());
         Monitor {
             docker,
             replica,
@@ -92,7 +93,7 @@ impl Monitor {
     pub async fn store_role(&self) -> io::Result<()> {
         let lock = Arc::clone(&self.store_lock).lock_owned().await;
         let assignment = self.assigned.borrow().clone();
-        let directory = self.docker.role_directory(self.replica).ok_or(io::ErrorKind::NotFound)?;
+        let directory = self.docker.containers().role_directory(self.replica).ok_or(io::ErrorKind::NotFound)?;
 
         let settings = assignment.settings();
         let (has_changed, lock) = in_span::spawn_blocking(move || (directory.write(&settings), lock)).await?;
@@ -110,7 +111,7 @@ impl Monitor {
 
     /// If this fails, the controller repeats it through the session.
     async fn reload(&self) {
-        let Some(pid) = self.docker.observed_pid(self.replica) else { return };
+        let Some(pid) = self.docker.containers().observed_pid(self.replica) else { return };
         if let Ok(server) = self.inspect_process(pid).await
             && let Err(error) = server.reload()
         {
@@ -135,7 +136,7 @@ impl Monitor {
         loop {
             sleep(TICK_INTERVAL).await;
             let Some(desired) = self.stored.borrow().as_ref().map(|stored| stored.desired.clone()) else { continue };
-            let is_paused = self.docker.is_paused_by_backup(self.replica);
+            let is_paused = self.docker.containers().is_paused_by_backup(self.replica);
             self.controller.lock().handle_tick(&desired, is_paused, monotonic_now());
             self.publish();
         }
@@ -185,7 +186,7 @@ impl Monitor {
 
     /// After a restore of the cluster state, only the copy's label shows that it has commits which the other copy lacks.
     async fn promote(&self, assignment: &Assignment, checks: &mut Checks) {
-        match timeout(ENGINE_TIMEOUT, self.docker.label_copy(&assignment.location)).await {
+        match timeout(ENGINE_TIMEOUT, self.docker.storage().label_copy(&assignment.location)).await {
             Ok(Ok(())) => execute(&Statement::Promote, &mut checks.connection).await,
             Ok(Err(cause)) => {
                 warn!(error = cause_message(&cause), "cannot label the standby's copy before its promotion")
@@ -247,17 +248,17 @@ impl Monitor {
             return Err(Finding::Down { shutdown_checkpoint });
         }
 
-        let pid = match self.docker.observed_pid(self.replica) {
+        let pid = match self.docker.containers().observed_pid(self.replica) {
             Some(pid) => pid,
-            None if self.docker.has_exited(self.replica) => return Err(down),
-            None => match timeout(ENGINE_TIMEOUT, self.docker.process(self.replica)).await {
+            None if self.docker.containers().has_exited(self.replica) => return Err(down),
+            None => match timeout(ENGINE_TIMEOUT, self.docker.containers().process(self.replica)).await {
                 Ok(Ok(process)) => process.ok_or(down)?.0,
                 Ok(Err(_)) | Err(_) => return Err(Finding::Unknown),
             },
         };
 
         if !has_root {
-            let found = timeout(ENGINE_TIMEOUT, self.docker.directory_of(&assignment.location)).await;
+            let found = timeout(ENGINE_TIMEOUT, self.docker.storage().directory_of(&assignment.location)).await;
             let Ok(Ok(root)) = found else { return Err(Finding::Unknown) };
             self.location.lock().root = Some(root);
         }
@@ -299,7 +300,7 @@ impl Monitor {
     async fn store_accepted_start(&self, stored_start: &mut Option<String>) {
         let accepted = self.controller.lock().accepted_start().map(str::to_owned);
         let Some(accepted) = accepted.filter(|accepted| stored_start.as_ref() != Some(accepted)) else { return };
-        let Some(directory) = self.docker.role_directory(self.replica) else { return };
+        let Some(directory) = self.docker.containers().role_directory(self.replica) else { return };
 
         *stored_start = Some(accepted.clone());
         if let Ok(Err(error)) = in_span::spawn_blocking(move || directory.write_accepted_start(&accepted)).await {
@@ -364,5 +365,5 @@ async fn identify_primary(docker: Docker, replica: ReplicaId) -> Option<PrimaryI
          'service=orca_standby replication=true'"
     );
     let argv = ["/bin/sh".to_owned(), "-c".to_owned(), command];
-    PrimaryIdentity::parse(&docker.run(replica, &argv, IDENTIFICATION_TIMEOUT).await.ok()?.output)
+    PrimaryIdentity::parse(&docker.containers().run(replica, &argv, IDENTIFICATION_TIMEOUT).await.ok()?.output)
 }

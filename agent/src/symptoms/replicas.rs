@@ -55,7 +55,7 @@ impl ReplicaMeter {
             });
 
             if container.lookup_due.is_some_and(|due| due <= now) && Instant::now() < deadline {
-                match timeout_at(deadline, docker.process(*id)).await {
+                match timeout_at(deadline, docker.containers().process(*id)).await {
                     Ok(Ok(Some((pid, _)))) => {
                         container.cgroups = Cgroups::of_process(pid);
                         container.lookup_due = None;

@@ -330,7 +330,7 @@ impl Backups<'_> {
                     continue;
                 }
                 (WorkerMessage::CheckIdle, _) => {
-                    worker.respond(&worker_reply(self.docker.check_no_writers(locations).await)).await;
+                    worker.respond(&worker_reply(self.docker.containers().check_no_writers(locations).await)).await;
                     continue;
                 }
                 (WorkerMessage::BackupMode(request), _) => {
@@ -343,11 +343,11 @@ impl Backups<'_> {
                 }
                 (WorkerMessage::Pause, _) => {
                     if crash_guard.is_none() {
-                        let started = self.docker.start_guard(Path::new(OWN_BINARY));
+                        let started = self.docker.containers().start_guard(Path::new(OWN_BINARY));
                         crash_guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
                     }
-                    let result =
-                        self.docker.pause_writers(locations, pause_limit).await.map(|writers| paused = Some(writers));
+                    let result = self.docker.containers().pause_writers(locations, pause_limit).await;
+                    let result = result.map(|writers| paused = Some(writers));
                     worker.respond(&worker_reply(result)).await;
                     continue;
                 }
@@ -413,7 +413,7 @@ impl Backups<'_> {
 
     async fn run_pre_backup_command(&self, replica: ReplicaId, command: &[String]) -> Result<(), BackupError> {
         let program = command.first().cloned().unwrap_or_default();
-        match self.with_heartbeats(self.docker.run(replica, command, PRE_BACKUP_TIMEOUT)).await {
+        match self.with_heartbeats(self.docker.containers().run(replica, command, PRE_BACKUP_TIMEOUT)).await {
             Ok(docker::ExecResult { code: 0, .. }) => Ok(()),
             Ok(docker::ExecResult { code, output }) => {
                 Err(BackupError::PreBackupExited { program, code, output: docker::output_tail(&output) })
@@ -432,7 +432,7 @@ impl Backups<'_> {
 
     /// The directory of a volume's copy. Fails if this process cannot read it.
     async fn directory_of(&self, location: &Location) -> Result<PathBuf, BackupError> {
-        let directory = self.docker.directory_of(location).await?;
+        let directory = self.docker.storage().directory_of(location).await?;
         match fs::read_dir(&directory) {
             Ok(_) => Ok(directory),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(BackupError::RootRequired(directory)),
@@ -507,7 +507,7 @@ impl Backups<'_> {
     async fn swap(&self, volumes: &SortedSet<VolumeName>) -> Result<(), BackupError> {
         let mut exchanges = Vec::new();
         for volume in volumes {
-            self.docker.check_volume_free(volume).await?;
+            self.docker.storage().check_volume_free(volume).await?;
             let directory = self.default_directory(volume).await?;
             let staged = sibling_path(&directory, STAGING_DIRECTORY).join(volume.volume.hyphenated());
             if !staged.is_dir() {
@@ -516,7 +516,7 @@ impl Backups<'_> {
             exchanges.push(Rename { from: staged, to: directory, is_exchange: true });
         }
 
-        Ok(renames::apply(self.docker.restore_journal(), exchanges)?)
+        Ok(renames::apply(self.docker.storage().restore_journal(), exchanges)?)
     }
 
     /// Tests that each volume can be restored. With `check`, it also checks the integrity of the repository.
@@ -575,12 +575,12 @@ fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {
 
 /// Resumes the containers that a backup left paused when the previous server process was killed.
 pub async fn resume_paused_containers(docker: Docker) {
-    let recorded_pauses = docker.recorded_pauses();
-    docker.resume_with_retries().await;
+    let recorded_pauses = docker.containers().recorded_pauses();
+    docker.containers().resume_with_retries().await;
     // After a failure, the next backup tries again.
-    let _ = docker.remove_check_containers(is_claimed).await;
+    let _ = docker.storage().remove_check_containers(is_claimed).await;
 
-    docker.resume_when_paused(recorded_pauses, || true).await;
+    docker.containers().resume_when_paused(recorded_pauses, || true).await;
 }
 
 /// A sibling of a volume's data directory, inside Docker's directory for that volume.
@@ -601,11 +601,11 @@ async fn remove_temporary_data(docker: &Docker) {
 /// Deletes the leftovers of restores and drills next to this cluster's volumes. The caller holds [`CLEANUP_LOCK`].
 async fn remove_unclaimed_data(docker: &Docker) {
     // Until an interrupted swap is undone, a staging directory may have the only copy of a volume's data.
-    if let Err(reason) = renames::undo(docker.restore_journal()) {
+    if let Err(reason) = renames::undo(docker.storage().restore_journal()) {
         return warn!(why = reason, "cannot delete temporary restore data");
     }
 
-    let directories = match docker.volume_directories().await {
+    let directories = match docker.storage().volume_directories().await {
         Ok(directories) => directories,
         Err(error) => return warn!(error = error_chain(&error), "cannot scan volumes for temporary restore data"),
     };
@@ -623,7 +623,7 @@ async fn remove_unclaimed_data(docker: &Docker) {
     }
 
     // A switch that has failed since the check above may have left the only copy of a volume's data here.
-    if docker.restore_journal().exists() {
+    if docker.storage().restore_journal().exists() {
         return;
     }
 

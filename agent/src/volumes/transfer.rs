@@ -107,9 +107,9 @@ async fn prepare(
         Ok(Zeroizing::new(value.0.clone()))
     };
     for replica in replicas {
-        let checked = match docker.fetch(replica, &unseal, |_| {}).await {
+        let checked = match docker.images().fetch(replica, &unseal, |_| {}).await {
             ActionResult::Failed(cause) => Err(cause.into()),
-            _ => docker.check_host_paths(replica),
+            _ => docker.storage().check_host_paths(replica),
         };
         checked.map_err(|error| {
             TransferError::Replica(format!("cannot run {}: {}", replica.service, error_chain(&error)))
@@ -118,10 +118,10 @@ async fn prepare(
 
     let mut locations = SortedMap::new();
     for (volume, used_locations) in volumes {
-        locations.insert(volume.clone(), docker.unused_location(volume, used_locations).await?);
+        locations.insert(volume.clone(), docker.storage().unused_location(volume, used_locations).await?);
     }
 
-    let root = docker.volumes_root().await?;
+    let root = docker.storage().volumes_root().await?;
     let disk = spawn_blocking(move || rustix::fs::statvfs(&root)).await?.map_err(io::Error::from)?;
     Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
@@ -173,11 +173,11 @@ async fn send_paused(
     senders: Vec<TreeSender>,
     stream: &mut Stream,
 ) -> Result<Vec<TreeSender>, TransferError> {
-    let _guard = docker.start_guard(Path::new("/proc/self/exe")).inspect_err(|error| {
+    let _guard = docker.containers().start_guard(Path::new("/proc/self/exe")).inspect_err(|error| {
         warn!(%error, "cannot start the process that unpauses containers if the server crashes");
     });
 
-    let paused = docker.pause_writers(locations, pause_limit).await.map_err(TransferError::Pause)?;
+    let paused = docker.containers().pause_writers(locations, pause_limit).await.map_err(TransferError::Pause)?;
     let sent = timeout_at(paused.deadline, send_pass(senders, true, stream, |_| {})).await;
     paused.resume().await.map_err(TransferError::Pause)?;
 
@@ -211,7 +211,7 @@ async fn receive(
 ) -> Result<(), TransferError> {
     let mut directories: Vec<(VolumeName, PathBuf)> = Vec::new();
     for (volume, location) in volumes {
-        directories.push((volume.clone(), docker.create_location(volume, location).await?));
+        directories.push((volume.clone(), docker.storage().create_location(volume, location).await?));
     }
 
     let (result_sender, mut result_receiver) = mpsc::channel(1);

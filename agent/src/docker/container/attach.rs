@@ -15,7 +15,7 @@ use tracing::info;
 
 use super::exec::{ExecInput, ExecOutput, Output, OutputFrameDecoder, Size, upgrade};
 use super::logs::Source;
-use crate::docker::{Docker, Error, error, is_running};
+use crate::docker::{Containers, Docker, Error, error, is_running};
 
 /// Docker's default keys for detaching from a terminal begin with Ctrl-P, which shells need. These bytes are not UTF-8.
 const DETACH_KEYS: &str = "%FF,%FE,%FD,%FC";
@@ -44,11 +44,11 @@ pub enum RunState {
     Finished,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// `None` if the container has already started, so that the start of its output may be missing.
-    pub async fn attach(&self, replica: ReplicaId) -> Result<Option<Attachment>, Error> {
+    pub async fn attach(self, replica: ReplicaId) -> Result<Option<Attachment>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
-        let config = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?.config.unwrap_or_default();
+        let config = self.docker.inspect(&id).await?.ok_or(Error::NoReplica(replica))?.config.unwrap_or_default();
         let has_input = config.open_stdin == Some(true);
         let is_terminal = config.tty == Some(true);
 
@@ -56,13 +56,13 @@ impl Docker {
         if is_terminal {
             path = format!("{path}&detachKeys={DETACH_KEYS}");
         }
-        let connection = upgrade(&self.config().socket, replica, &path, String::new()).await?;
+        let connection = upgrade(self.docker.socket(), replica, &path, String::new()).await?;
 
         // The state is checked after connecting, because the start waits only until its timeout.
         if self.run_state(replica).await? != RunState::NotStarted {
             return Ok(None);
         }
-        self.inner.attached.send_if_modified(|attached| attached.insert(replica));
+        self.state.attached.send_if_modified(|attached| attached.insert(replica));
 
         let (reader, writer) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {
@@ -73,30 +73,30 @@ impl Docker {
         };
         let input = has_input.then_some(AttachedInput { writer, is_terminal });
 
-        Ok(Some(Attachment { output, input, docker: self.clone(), replica }))
+        Ok(Some(Attachment { output, input, docker: self.docker.clone(), replica }))
     }
 
     /// Fails if the container is not running.
-    pub async fn resize(&self, replica: ReplicaId, size: Size) -> Result<(), Error> {
+    pub async fn resize(self, replica: ReplicaId, size: Size) -> Result<(), Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let options = ResizeContainerTTYOptions { h: size.rows.into(), w: size.columns.into() };
-        self.client()?.resize_container_tty(&id, options).await.map_err(|error| self.cause(error).into())
+        self.docker.client()?.resize_container_tty(&id, options).await.map_err(|error| self.docker.cause(error).into())
     }
 
     /// Kills the container without a grace period, if it is running.
-    pub async fn kill_attached(&self, replica: ReplicaId) -> Result<(), Error> {
+    pub async fn kill_attached(self, replica: ReplicaId) -> Result<(), Error> {
         let Some(id) = self.find(replica).await? else { return Ok(()) };
         let options = KillContainerOptionsBuilder::default().signal("SIGKILL").build();
-        match self.client()?.kill_container(&id, Some(options)).await {
+        match self.docker.client()?.kill_container(&id, Some(options)).await {
             Ok(()) => Ok(()),
             Err(error) if matches!(error::status(&error), Some(404 | 409)) => Ok(()),
-            Err(error) => Err(self.cause(error).into()),
+            Err(error) => Err(self.docker.cause(error).into()),
         }
     }
 
-    pub async fn run_state(&self, replica: ReplicaId) -> Result<RunState, Error> {
+    pub async fn run_state(self, replica: ReplicaId) -> Result<RunState, Error> {
         let Some(id) = self.find(replica).await? else { return Ok(RunState::Finished) };
-        let Some(inspected) = self.inspect(&id).await? else { return Ok(RunState::Finished) };
+        let Some(inspected) = self.docker.inspect(&id).await? else { return Ok(RunState::Finished) };
 
         Ok(if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
             RunState::NotStarted
@@ -109,10 +109,10 @@ impl Docker {
 
     /// Returns when a client is attached to the container, or after its timeout. An attachment counts for one start, because
     /// a failed start closes it.
-    pub(super) async fn wait_for_client(&self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
+    pub(super) async fn wait_for_client(self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Some(timeout) = desired.attach_timeout else { return Ok(()) };
 
-        let mut attached = self.inner.attached.subscribe();
+        let mut attached = self.state.attached.subscribe();
         let waiting = async { attached.wait_for(|attached| attached.contains(&replica)).await.is_ok() };
         if tokio::time::timeout(timeout, waiting).await.is_err() {
             // Without a client, the container would wait for its input forever.
@@ -122,14 +122,14 @@ impl Docker {
             info!(%replica, "no client has attached; starting the container without one");
         }
 
-        self.inner.attached.send_if_modified(|attached| attached.remove(&replica));
+        self.state.attached.send_if_modified(|attached| attached.remove(&replica));
         Ok(())
     }
 }
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        self.docker.inner.attached.send_if_modified(|attached| attached.remove(&self.replica));
+        self.docker.containers().state.attached.send_if_modified(|attached| attached.remove(&self.replica));
     }
 }
 

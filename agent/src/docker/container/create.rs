@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerCreateResponse, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountType,
-    MountVolumeOptions, NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
+    MountVolumeOptions, NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use orca_cluster::reconciler::ActionResult;
@@ -19,7 +19,6 @@ use orca_model::spec::VolumeSource;
 use orca_model::spec::container::Ulimit;
 use orca_model::spec::device::Device;
 use orca_model::spec::init::is_init;
-use orca_model::volume::{Location, scan};
 
 use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
@@ -27,8 +26,8 @@ use crate::docker::network::{egress, ipv6, resolv_conf};
 use crate::docker::storage::nfs;
 use crate::docker::storage::volume::docker_volume_name;
 use crate::docker::{
-    DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
-    LABEL_SERVICE, error,
+    Containers, DnsMode, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER,
+    LABEL_REVISION, LABEL_SERVICE, error,
 };
 
 /// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
@@ -37,10 +36,10 @@ pub(in crate::docker) const PIDS_MAX: i64 = 4096;
 /// This capability would let a container impersonate another on its network.
 const NET_RAW: &str = "NET_RAW";
 
-impl Docker {
+impl Containers<'_> {
     /// Creates the replica's container from an image ID. `hosts` are extra entries for its `/etc/hosts`.
     pub async fn create(
-        &self,
+        self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         image: &str,
@@ -51,7 +50,7 @@ impl Docker {
     }
 
     async fn try_create(
-        &self,
+        self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         image: &str,
@@ -59,14 +58,14 @@ impl Docker {
         unseal: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
         let container = container_spec(desired)?;
-        self.create_host_paths(container)?;
-        self.check_mounts(container)?;
+        self.docker.storage().create_host_paths(container)?;
+        self.docker.storage().check_mounts(container)?;
 
         let mut mounts = self.volume_mounts(desired, container).await?;
-        let file_mounts = Box::pin(self.volume_file_mounts(container, &mounts)).await?;
+        let file_mounts = Box::pin(self.docker.storage().volume_file_mounts(container, &mounts)).await?;
         mounts.extend(file_mounts);
-        mounts.extend(Box::pin(self.wal_mounts(container)).await?);
-        let wal_arguments = Box::pin(self.wal_arguments(container, image)).await?;
+        mounts.extend(Box::pin(self.docker.storage().wal_mounts(container)).await?);
+        let wal_arguments = Box::pin(self.docker.storage().wal_arguments(container, image)).await?;
 
         let init = match container.init {
             Some(init) => init,
@@ -90,15 +89,16 @@ impl Docker {
 
         let gpus = Box::pin(self.gpu_access(&container.gpus)).await?;
         let ulimits = self.ulimits(container).await;
-        let dns_mode = self.dns_mode().await;
-        let mut endpoint = self.endpoint(desired).await?;
+        let networks = self.docker.networks();
+        let dns_mode = networks.dns_mode().await;
+        let mut endpoint = networks.endpoint(desired).await?;
 
-        let mut allocations = self.inner.networks.lock().await;
+        let mut allocations = networks.lock_allocations().await;
         let network_name = if container.host.network {
             None
         } else {
-            let network = self.ensure_network(&mut allocations, &desired.service, dns_mode, None).await?;
-            endpoint.ipam_config = self.assign_address(&mut allocations, &network, None).await?;
+            let network = networks.ensure_network(&mut allocations, &desired.service, dns_mode, None).await?;
+            endpoint.ipam_config = networks.assign_address(&mut allocations, &network, None).await?;
             Some(network.name)
         };
 
@@ -157,7 +157,7 @@ impl Docker {
         }
 
         let name = container_name(replica, desired);
-        let created = Box::pin(self.create_container(&self.client()?, replica, &name, body)).await;
+        let created = Box::pin(self.create_container(&self.docker.client()?, replica, &name, body)).await;
         drop(allocations);
 
         match created {
@@ -170,12 +170,12 @@ impl Docker {
             Err(error) => match error::status(&error) {
                 Some(409) => self.adopt(replica, &name).await,
                 Some(404) => Err(image_missing(container)),
-                _ => Err(self.cause(error)),
+                _ => Err(self.docker.cause(error)),
             },
         }
     }
 
-    async fn ulimits(&self, container: &Container) -> Vec<ResourcesUlimits> {
+    async fn ulimits(self, container: &Container) -> Vec<ResourcesUlimits> {
         let configured = &container.options.ulimits;
         let mut ulimits: Vec<_> = configured.iter().map(|(name, limits)| ulimit(name, *limits)).collect();
         if !configured.contains_key(NOFILE) {
@@ -186,7 +186,7 @@ impl Docker {
 
     /// Creates the container with [Orca's `resolv.conf`](resolv_conf) if possible.
     async fn create_container(
-        &self,
+        self,
         client: &bollard::Docker,
         replica: ReplicaId,
         name: &str,
@@ -194,7 +194,7 @@ impl Docker {
     ) -> Result<ContainerCreateResponse, bollard::errors::Error> {
         let options = CreateContainerOptionsBuilder::default().name(name).build();
 
-        if let Some(body) = self.with_resolv_conf(replica, &body).await {
+        if let Some(body) = self.docker.networks().with_resolv_conf(replica, &body).await {
             match client.create_container(Some(options.clone()), body).await {
                 // An engine in another mount namespace, such as a snap, does not see the data directory.
                 Err(error) if error::message(&error).contains(resolv_conf::FILE_SUFFIX) => {
@@ -208,20 +208,23 @@ impl Docker {
     }
 
     /// Whether the container's command is the image's own init process.
-    async fn has_own_init(&self, container: &Container, image: &str) -> Result<bool, Cause> {
+    async fn has_own_init(self, container: &Container, image: &str) -> Result<bool, Cause> {
         let command_line = match &container.options.entrypoint {
             Some(entrypoint) => [entrypoint.as_slice(), container.command.as_slice()].concat(),
-            None => self.command_line(image, &container.command).await?.ok_or_else(|| image_missing(container))?,
+            None => {
+                let found = self.docker.images().command_line(image, &container.command).await?;
+                found.ok_or_else(|| image_missing(container))?
+            }
         };
         Ok(is_init(&command_line))
     }
 
     /// Adopts the existing container with this name, if it belongs to this replica.
-    async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
-        let inspected = self.inspect(name).await?;
+    async fn adopt(self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
+        let inspected = self.docker.inspect(name).await?;
         let labels = inspected.and_then(|inspected| inspected.config?.labels);
         match labels.as_ref().and_then(Identity::from_labels) {
-            Some(identity) if identity.cluster == self.config().cluster && identity.replica == replica => {
+            Some(identity) if identity.cluster == self.docker.config().cluster && identity.replica == replica => {
                 Ok(ActionResult::Created)
             }
             _ => Err(Cause::Refused {
@@ -234,7 +237,7 @@ impl Docker {
     }
 
     fn labels(
-        &self,
+        self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         container: &Container,
@@ -243,7 +246,7 @@ impl Docker {
     ) -> HashMap<String, String> {
         let digest = container.digest.clone().unwrap_or_else(|| image.to_owned());
         let mut labels = vec![
-            (LABEL_CLUSTER, self.config().cluster.clone()),
+            (LABEL_CLUSTER, self.docker.config().cluster.clone()),
             (LABEL_REPLICA, replica.to_string()),
             (LABEL_SERVICE, desired.service.to_string()),
             (LABEL_REVISION, desired.revision.to_string()),
@@ -262,15 +265,15 @@ impl Docker {
 
     /// The volumes in the service's configuration, and the image's `VOLUME` paths whose location the cluster has
     /// recorded.
-    async fn volume_mounts(&self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
+    async fn volume_mounts(self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
         let mut mounts = Vec::new();
         for volume in &container.volumes {
             let (typ, source) = match (&volume.source, container.mounts.get(&volume.path)) {
                 (VolumeSource::Named(_), Some(recorded)) => {
-                    (MountType::VOLUME, self.recorded_volume(desired, recorded).await?)
+                    (MountType::VOLUME, self.docker.storage().recorded_volume(desired, recorded).await?)
                 }
                 (VolumeSource::Named(name), None) => {
-                    (MountType::VOLUME, self.ensure_volume(desired, volume_name(desired, name)).await?)
+                    (MountType::VOLUME, self.docker.storage().ensure_volume(desired, volume_name(desired, name)).await?)
                 }
                 (VolumeSource::Host(path), _) => (MountType::BIND, path.clone()),
                 (VolumeSource::Nfs(export), _) => {
@@ -280,7 +283,7 @@ impl Docker {
             };
 
             if let Some(subpath) = &volume.subpath {
-                self.prepare_subpath(&source, subpath).await?;
+                self.docker.storage().prepare_subpath(&source, subpath).await?;
             }
             let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
             if let Some(options) = &mut volume_mount.volume_options {
@@ -293,54 +296,17 @@ impl Docker {
 
         for (path, recorded) in &container.mounts {
             if container.volumes.iter().all(|volume| volume.path != *path) {
-                mounts.push(mount(MountType::VOLUME, self.recorded_volume(desired, recorded).await?, path, false));
+                let name = self.docker.storage().recorded_volume(desired, recorded).await?;
+                mounts.push(mount(MountType::VOLUME, name, path, false));
             }
         }
 
         if let Some(path) = &container.options.docker_socket {
             // A read-only mount would not restrict requests to a socket.
-            mounts.push(mount(MountType::BIND, self.config().socket.to_string_lossy().into_owned(), path, false));
+            mounts.push(mount(MountType::BIND, self.docker.socket().to_string_lossy().into_owned(), path, false));
         }
 
         Ok(mounts)
-    }
-
-    /// The name of the Docker volume that a volume record refers to. Its existence is checked here, because the engine
-    /// would replace a missing volume with an empty one.
-    async fn recorded_volume(&self, desired: &DesiredReplica, recorded: &scan::Mount) -> Result<String, Cause> {
-        let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
-        match &recorded.location {
-            Location::Docker(name) if recorded.create => self.ensure_volume(desired, name.clone()).await,
-            Location::Docker(name) => {
-                let owned = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
-                owned.map(|volume| volume.name).ok_or_else(missing)
-            }
-            Location::Host(_) => Err(missing()),
-        }
-    }
-
-    /// Ensures that a named volume exists and belongs to Orca.
-    async fn ensure_volume(&self, desired: &DesiredReplica, name: String) -> Result<String, Cause> {
-        let request = VolumeCreateRequest {
-            name: Some(name.clone()),
-            labels: Some(HashMap::from([
-                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
-                (LABEL_SERVICE.to_owned(), desired.service.to_string()),
-            ])),
-            ..Default::default()
-        };
-
-        // An existing volume is returned unchanged.
-        let volume = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
-        match volume.labels.get(LABEL_CLUSTER) {
-            Some(owner) if *owner == self.config().cluster => Ok(name),
-            _ => Err(Cause::Refused {
-                reason: format!(
-                    "the Docker volume {name} does not belong to this cluster; rename or remove it: docker volume rm \
-                     {name}"
-                ),
-            }),
-        }
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::oom::{self, OomKills, Termination};
 use super::process::Process;
 use super::records::ContainerRecords;
-use super::{healthcheck, interruption};
+use super::{Containers, healthcheck, interruption};
 use crate::docker::{
     Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, format_seconds, is_running, now, timestamp,
 };
@@ -130,18 +130,18 @@ impl Drop for Events {
 /// The [`Events`] receiver was dropped.
 struct Closed;
 
-impl Docker {
-    pub fn events(&self) -> Events {
+impl Containers<'_> {
+    pub fn events(self) -> Events {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let watcher = EventWatcher {
-            docker: self.clone(),
+            docker: self.docker.clone(),
             sender,
             engine: Engine::Unknown,
             reported_exits: SortedMap::new(),
             oom: OomKills::default(),
             received_signals: SortedMap::new(),
             replica_by_container: SortedMap::new(),
-            records: ContainerRecords::new(self),
+            records: ContainerRecords::new(self.docker),
             unreadable: SortedSet::new(),
             retry_at: Instant::now(),
             retry_backoff: RETRY_BACKOFF,
@@ -149,7 +149,7 @@ impl Docker {
         Events {
             receiver,
             task: orca_task::spawn(watcher.run()),
-            processes: self.inner.processes.subscribe(),
+            processes: self.state.processes.subscribe(),
             exiting: None,
         }
     }
@@ -203,7 +203,7 @@ impl EventWatcher {
             let engine = self.docker.engine().await;
             let is_ready = matches!(engine, Engine::Ready { .. });
             if is_ready {
-                self.docker.compare_pid_namespaces().await;
+                self.docker.containers().compare_pid_namespaces().await;
             }
 
             if engine != self.engine {
@@ -327,10 +327,10 @@ impl EventWatcher {
 
     /// Describes a container, and records its process if it is running or its exit if it has exited.
     async fn track_container(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
-        let discovered = self.docker.discover_replica(&inspected).await?;
+        let discovered = self.docker.containers().discover_replica(&inspected).await?;
 
         if is_running(&inspected) {
-            self.docker.inner.processes.track(discovered.replica, &inspected);
+            self.docker.containers().state.processes.track(discovered.replica, &inspected);
             self.records.insert(&inspected);
         }
         if let Condition::Exited(_) = discovered.condition
@@ -422,7 +422,7 @@ impl EventWatcher {
                 self.reported_exits.remove(&replica);
                 self.records.remove(replica);
                 self.records.save();
-                self.docker.inner.processes.forget(replica);
+                self.docker.containers().state.processes.forget(replica);
                 self.send_runtime_event(RuntimeEvent::Vanished { replica }).await
             }
             Some(action) if action.starts_with("health_status") => {
@@ -437,7 +437,7 @@ impl EventWatcher {
         match self.inspect_container(&id).await? {
             Inspection::Present(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
-                self.docker.inner.processes.track(replica, &inspected);
+                self.docker.containers().state.processes.track(replica, &inspected);
                 self.records.insert(&inspected);
                 self.records.save();
                 let has_healthcheck = healthcheck::has_healthcheck(&inspected);
@@ -473,7 +473,8 @@ impl EventWatcher {
             stop_signal = inspected.config.as_ref().and_then(|config| config.stop_signal.clone()).unwrap_or_default();
             exit.oom_killed = state.oom_killed.unwrap_or_default();
             exit.has_memory_limit = inspected.host_config.as_ref().and_then(|host| host.memory) > Some(0);
-            last_lines = self.docker.last_lines(&inspected, previous_exit.map(|previous_exit| previous_exit.end)).await;
+            let previous_end = previous_exit.map(|previous_exit| previous_exit.end);
+            last_lines = self.docker.containers().last_lines(&inspected, previous_end).await;
             self.reported_exits.insert(replica, ReportedExit { finished, end });
         }
 

@@ -28,7 +28,7 @@ use tokio_util::codec::{BytesCodec, Decoder, FramedRead};
 
 pub use self::run::RunError;
 use super::logs::Source;
-use crate::docker::{Docker, Error, RESPONSE_TIMEOUT, error};
+use crate::docker::{Containers, Docker, Error, RESPONSE_TIMEOUT, error};
 use crate::in_span;
 
 /// The maximum length of an output frame; the engine's frames are 32 KiB.
@@ -106,14 +106,14 @@ impl fmt::Debug for Exec {
     }
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Starts a command in the replica's container.
-    pub async fn exec(&self, replica: ReplicaId, request: ExecRequest) -> Result<Exec, Error> {
+    pub async fn exec(self, replica: ReplicaId, request: ExecRequest) -> Result<Exec, Error> {
         self.exec_as(replica, None, request).await
     }
 
-    /// As [`exec`](Docker::exec), with `USER[:GROUP]` instead of the container's user.
-    pub async fn exec_as(&self, replica: ReplicaId, user: Option<String>, request: ExecRequest) -> Result<Exec, Error> {
+    /// As [`exec`](Containers::exec), with `USER[:GROUP]` instead of the container's user.
+    pub async fn exec_as(self, replica: ReplicaId, user: Option<String>, request: ExecRequest) -> Result<Exec, Error> {
         let container = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let is_terminal = request.terminal.is_some();
 
@@ -128,16 +128,16 @@ impl Docker {
             user,
             ..Default::default()
         };
-        let created = match self.client()?.create_exec(&container, config).await {
+        let created = match self.docker.client()?.create_exec(&container, config).await {
             Ok(created) => created,
             Err(error) if error::status(&error) == Some(404) => return Err(Error::NoReplica(replica)),
             Err(error) if error::status(&error) == Some(409) => return Err(Error::NotRunning(replica)),
-            Err(error) => return Err(self.cause(error).into()),
+            Err(error) => return Err(self.docker.cause(error).into()),
         };
 
         self.wait_until_unpaused(&container).await;
         let body = serde_json::json!({ "Detach": false, "Tty": is_terminal }).to_string();
-        let connection = upgrade(&self.config().socket, replica, &format!("/exec/{}/start", created.id), body).await?;
+        let connection = upgrade(self.docker.socket(), replica, &format!("/exec/{}/start", created.id), body).await?;
 
         let (reader, input) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {
@@ -147,7 +147,7 @@ impl Docker {
             Box::pin(FramedRead::new(reader, OutputFrameDecoder))
         };
 
-        let control = ExecControl { docker: self.clone(), id: created.id };
+        let control = ExecControl { docker: self.docker.clone(), id: created.id };
         if let Some(size) = request.terminal {
             control.resize(size).await?;
         }

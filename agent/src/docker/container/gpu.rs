@@ -14,7 +14,7 @@ use orca_model::report::replica::Cause;
 use orca_model::resource::GpuVendor;
 use serde_json::Value;
 
-use crate::docker::{Docker, RESPONSE_TIMEOUT};
+use crate::docker::{Containers, RESPONSE_TIMEOUT};
 use crate::host::gpu::{HostGpus, discover};
 
 /// The kind of the devices that `nvidia-ctk cdi generate` describes.
@@ -27,13 +27,14 @@ pub(super) struct GpuAccess {
     files: SortedSet<PathBuf>,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// The devices are discovered again, because a container may be created before the first periodic discovery.
-    pub(super) async fn gpu_access(&self, assigned: &[GpuId]) -> Result<GpuAccess, Cause> {
+    pub(super) async fn gpu_access(self, assigned: &[GpuId]) -> Result<GpuAccess, Cause> {
         if assigned.is_empty() {
             return Ok(GpuAccess::default());
         }
-        let info = self.api().get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.cause(error))?;
+        let info =
+            self.docker.api().get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.docker.cause(error))?;
         GpuAccess::for_devices(assigned, &discover().await, &info)
     }
 }

@@ -11,7 +11,7 @@ use bollard::models::{ContainerInspectResponse, Health, HealthConfig, HealthStat
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::ProbeFailure;
 
-use crate::docker::{Docker, is_running};
+use crate::docker::{Containers, is_running};
 
 /// The engine's default for a check that specifies no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -34,11 +34,11 @@ fn config(inspected: &ContainerInspectResponse) -> Option<&HealthConfig> {
     }
 }
 
-impl Docker {
+impl Containers<'_> {
     /// The result of the replica's own health check; `None` if the engine does not respond.
-    pub async fn health_check_result(&self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
+    pub async fn health_check_result(self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
         let id = self.find(replica).await.ok()??;
-        let inspected = self.inspect(&id).await.ok()??;
+        let inspected = self.docker.inspect(&id).await.ok()??;
         // The container's exit is reported separately.
         if !is_running(&inspected) {
             return None;
@@ -56,14 +56,14 @@ impl Docker {
     }
 
     /// The time for which the replica's own health check may fail after a start.
-    pub async fn start_period(&self, replica: ReplicaId) -> Option<Duration> {
+    pub async fn start_period(self, replica: ReplicaId) -> Option<Duration> {
         let id = self.find(replica).await.ok()??;
-        let inspected = self.inspect(&id).await.ok()??;
+        let inspected = self.docker.inspect(&id).await.ok()??;
         positive_duration(config(&inspected)?.start_period)
     }
 
     async fn run_check(
-        &self,
+        self,
         replica: ReplicaId,
         inspected: &ContainerInspectResponse,
     ) -> Option<Result<(), ProbeFailure>> {

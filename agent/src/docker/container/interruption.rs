@@ -12,7 +12,7 @@ use futures_util::TryStreamExt as _;
 use orca_model::time::Timestamp;
 use tokio::time::timeout;
 
-use crate::docker::{Docker, format_seconds, now, timestamp};
+use crate::docker::{Containers, format_seconds, now, timestamp};
 
 /// SIGKILL alone is `docker kill`, which counts as a failure.
 const SIGKILL: &str = "9";
@@ -21,11 +21,11 @@ const RELOAD_SIGNALS: [(&str, &str); 3] = [("1", "HUP"), ("10", "USR1"), ("12", 
 /// The engine has its past events in memory.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Docker {
+impl Containers<'_> {
     /// Whether an exited container was stopped from outside, while Orca did not receive the engine's events.
-    pub(in crate::docker) async fn was_interrupted(&self, inspected: &ContainerInspectResponse) -> bool {
+    pub(super) async fn was_interrupted(self, inspected: &ContainerInspectResponse) -> bool {
         let finished_at = inspected.state.as_ref().and_then(|state| state.finished_at.as_deref()).and_then(timestamp);
-        if precedes_engine_start(finished_at, &self.config().socket) {
+        if precedes_engine_start(finished_at, self.docker.socket()) {
             return true;
         }
 
@@ -37,7 +37,7 @@ impl Docker {
     }
 
     /// The `kill` events since the container's last start. The engine keeps only its last 256 events.
-    async fn past_kill_events(&self, inspected: &ContainerInspectResponse) -> Option<Vec<EventMessage>> {
+    async fn past_kill_events(self, inspected: &ContainerInspectResponse) -> Option<Vec<EventMessage>> {
         let started_at = timestamp(inspected.state.as_ref()?.started_at.as_deref()?)?;
         let filters = HashMap::from([("container", vec![inspected.id.clone()?]), ("event", vec!["kill".to_owned()])]);
         let options = EventsOptionsBuilder::default()
@@ -46,7 +46,7 @@ impl Docker {
             .filters(&filters)
             .build();
 
-        let client = self.client().ok()?;
+        let client = self.docker.client().ok()?;
         timeout(HISTORY_TIMEOUT, client.events(Some(options)).try_collect::<Vec<_>>()).await.ok()?.ok()
     }
 }

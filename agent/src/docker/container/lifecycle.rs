@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
 use bollard::query_parameters::{
-    ContainerArchiveInfoOptionsBuilder, KillContainerOptionsBuilder, ListContainersOptionsBuilder,
-    RemoveContainerOptionsBuilder, RemoveVolumeOptions, StartContainerOptions, StopContainerOptionsBuilder,
+    ContainerArchiveInfoOptionsBuilder, KillContainerOptionsBuilder, RemoveContainerOptionsBuilder,
+    StartContainerOptions, StopContainerOptionsBuilder,
 };
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica};
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica};
@@ -19,15 +19,15 @@ use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
 use super::create::{container_spec, grace_seconds, volume_name};
-use super::healthcheck;
 use super::listening::port_holder;
 use super::secrets::{Environment, UnsealSecret, redact_secrets};
+use super::{Containers, healthcheck};
 use crate::docker::network::address_owners::Owner;
 use crate::docker::network::{resolv_conf, static_address};
-use crate::docker::storage::nfs;
+use crate::docker::storage::{Storage, nfs, renames};
 use crate::docker::{
-    Docker, Error, LABEL_REPLICA, RESPONSE_TIMEOUT, address, error, ip, is_on_host_network, is_on_project_network,
-    is_running, pid, project_endpoint,
+    Error, RESPONSE_TIMEOUT, address, error, ip, is_on_host_network, is_on_project_network, is_running, pid,
+    project_endpoint,
 };
 
 /// The address is normally assigned when the start returns; the retries are for an engine under load.
@@ -42,14 +42,14 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 const GO_MODE_DIRECTORY: u32 = 1 << 31;
 const GO_MODE_LINK: u32 = 1 << 27;
 
-impl Docker {
+impl Containers<'_> {
     /// Starts a created or exited container and returns its address. Succeeds if it is already running.
-    pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> ActionResult {
+    pub async fn start(self, replica: ReplicaId, desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> ActionResult {
         self.try_start(replica, desired, unseal).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_start(
-        &self,
+        self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         unseal: UnsealSecret<'_>,
@@ -71,7 +71,7 @@ impl Docker {
     }
 
     async fn start_existing(
-        &self,
+        self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         unseal: UnsealSecret<'_>,
@@ -81,16 +81,16 @@ impl Docker {
             None => return Err(Cause::RemovedExternally),
         };
         let is_one_off = desired.phase == DesiredPhase::RunOnce;
-        let pending_start =
-            self.address_owners().begin_start(Owner { replica, service: desired.service.clone(), is_one_off });
+        let owner = Owner { replica, service: desired.service.clone(), is_one_off };
+        let pending_start = self.docker.networks().address_owners().begin_start(owner);
 
         let mut assigned = None;
-        let existing = self.inspect(&id).await?.map(Box::new);
+        let existing = self.docker.inspect(&id).await?.map(Box::new);
         if let Some(inspected) = existing.as_deref() {
             assigned = assigned_address(inspected, &desired.service);
             if is_running(inspected) {
                 pending_start.set_address(ipv4(address(inspected)));
-                self.inner.processes.track(replica, inspected);
+                self.state.processes.track(replica, inspected);
                 self.announce_start(replica, &desired.service.project, inspected).await;
                 return Ok(ActionResult::Started {
                     address: address(inspected),
@@ -117,7 +117,7 @@ impl Docker {
 
             // The container was disconnected from its network and would be unreachable.
             if !is_on_host_network(inspected) && !is_on_project_network(inspected, &desired.service.project) {
-                Box::pin(self.reconnect(&id, desired, true)).await?;
+                Box::pin(self.docker.networks().reconnect(&id, desired, true)).await?;
             }
         }
 
@@ -126,11 +126,10 @@ impl Docker {
             check_port(desired).await?;
         }
         if !spec.volumes.is_empty() || !spec.mounts.is_empty() {
-            crate::docker::storage::renames::undo(self.restore_journal())
-                .map_err(|reason| Cause::Refused { reason })?;
-            Box::pin(self.label_mounted_copies(spec)).await?;
+            renames::undo(self.docker.storage().restore_journal()).map_err(|reason| Cause::Refused { reason })?;
+            Box::pin(self.docker.storage().label_mounted_copies(spec)).await?;
         }
-        self.check_mounts(spec)?;
+        self.docker.storage().check_mounts(spec)?;
         // The files are written again, because a tmpfs does not survive a reboot.
         if spec.secrets_as == SecretsAs::Files || !spec.options.files.is_empty() {
             self.write_files(replica, &Environment::resolve(desired, spec, unseal)?)?;
@@ -138,7 +137,7 @@ impl Docker {
 
         if let Some(inspected) = existing.as_deref() {
             if !spec.options.merges.is_empty() || !spec.options.volume_files.is_empty() {
-                Box::pin(Docker::update_volumes(spec, inspected, is_new(inspected))).await?;
+                Box::pin(Storage::update_volumes(spec, inspected, is_new(inspected))).await?;
             }
             // The command may be one of the merged files.
             if is_new(inspected) {
@@ -152,7 +151,7 @@ impl Docker {
 
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !spec.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
-            Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
+            Box::pin(self.docker.networks().reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired).await?;
             pending_start.set_address(None);
             started = Box::pin(self.start_container(replica, &id, spec)).await?;
@@ -161,7 +160,7 @@ impl Docker {
         match started {
             Ok(()) => {}
             Err(error) if error::status(&error) == Some(304) => {}
-            Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.cause(error))),
+            Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.docker.cause(error))),
         }
 
         let (address, has_healthcheck) = self.wait_for_address(replica, &id, desired).await?;
@@ -171,33 +170,33 @@ impl Docker {
 
     /// Starts a container once its network restrictions are in effect, and returns the engine's response.
     async fn start_container(
-        &self,
+        self,
         replica: ReplicaId,
         id: &str,
         spec: &Container,
     ) -> Result<Result<(), bollard::errors::Error>, Cause> {
-        let restricted_start = self.prepare_egress(replica, spec.options.is_internet_blocked).await?;
-        let client = self.client()?;
+        let restricted_start = self.docker.networks().prepare_egress(replica, spec.options.is_internet_blocked).await?;
+        let client = self.docker.client()?;
         let start = client.start_container(id, None::<StartContainerOptions>);
-        let started = Box::pin(self.start_with_ipv6(replica, id, start)).await;
+        let started = Box::pin(self.docker.networks().start_with_ipv6(replica, id, start)).await;
 
         if let Some(restricted_start) = restricted_start {
             drop(restricted_start);
-            self.refresh_egress_rules().await;
+            self.docker.networks().refresh_egress_rules().await;
         }
         Ok(started)
     }
 
     /// Returns the container's address and whether its image has a health check.
     async fn wait_for_address(
-        &self,
+        self,
         replica: ReplicaId,
         id: &str,
         desired: &DesiredReplica,
     ) -> Result<(Option<SocketAddr>, bool), Cause> {
         for _ in 0..ADDRESS_ATTEMPTS {
-            let Some(inspected) = self.inspect(id).await? else { return Err(Cause::RemovedExternally) };
-            self.inner.processes.track(replica, &inspected);
+            let Some(inspected) = self.docker.inspect(id).await? else { return Err(Cause::RemovedExternally) };
+            self.state.processes.track(replica, &inspected);
 
             // If the container has exited since its start, a separate event reports the details.
             let has_healthcheck = healthcheck::has_healthcheck(&inspected);
@@ -217,7 +216,7 @@ impl Docker {
 
     /// Looks for the command before the container is started. Otherwise the init process would report a missing
     /// command as an ordinary exit.
-    async fn check_command(&self, id: &str, inspected: &ContainerInspectResponse) -> Result<(), Cause> {
+    async fn check_command(self, id: &str, inspected: &ContainerInspectResponse) -> Result<(), Cause> {
         // The command that the engine will run, entry point first, after merging the image and the desired state.
         let Some(command) = inspected.path.as_deref().filter(|path| !path.is_empty()) else { return Ok(()) };
 
@@ -235,7 +234,7 @@ impl Docker {
         let mut problem = "no such file in the image".to_owned();
         for candidate in &candidates {
             let options = ContainerArchiveInfoOptionsBuilder::default().path(candidate).build();
-            match self.client()?.get_container_archive_info(id, Some(options)).await {
+            match self.docker.client()?.get_container_archive_info(id, Some(options)).await {
                 Ok(file) if file.file_mode & GO_MODE_LINK != 0 => return Ok(()),
                 Ok(file) if file.file_mode & GO_MODE_DIRECTORY != 0 => problem = format!("{candidate} is a directory"),
                 Ok(file) if file.file_mode & 0o111 == 0 => problem = format!("{candidate} is not executable"),
@@ -252,15 +251,15 @@ impl Docker {
     }
 
     /// Signals the replica's process to stop, kills it after `grace`, and returns when it has exited.
-    pub async fn stop(&self, replica: ReplicaId, grace: Duration) -> ActionResult {
+    pub async fn stop(self, replica: ReplicaId, grace: Duration) -> ActionResult {
         self.try_stop(replica, grace).await.map_or_else(ActionResult::Failed, |()| ActionResult::Stopped)
     }
 
-    async fn try_stop(&self, replica: ReplicaId, grace: Duration) -> Result<(), Cause> {
+    async fn try_stop(self, replica: ReplicaId, grace: Duration) -> Result<(), Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(()) };
 
         let options = StopContainerOptionsBuilder::default().t(grace_seconds(grace)).build();
-        let client = self.client_with_timeout(RESPONSE_TIMEOUT.saturating_add(grace))?;
+        let client = self.docker.client_with_timeout(RESPONSE_TIMEOUT.saturating_add(grace))?;
 
         match client.stop_container(&id, Some(options)).await {
             Ok(()) => {}
@@ -272,7 +271,7 @@ impl Docker {
                     Ok(()) => {}
                     // The container was removed or has exited.
                     Err(error) if matches!(error::status(&error), Some(404 | 409)) => {}
-                    Err(error) => return Err(self.cause(error)),
+                    Err(error) => return Err(self.docker.cause(error)),
                 }
             }
         }
@@ -280,23 +279,24 @@ impl Docker {
     }
 
     /// Removes a replica's container, running or not, and its secret files. With `erase`, also removes its volumes.
-    pub async fn remove(&self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> ActionResult {
+    pub async fn remove(self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> ActionResult {
         self.try_remove(replica, desired, erase).await.map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
-    /// Like [`remove`](Docker::remove), for a discovered container that is in no desired state. Its volumes are kept.
-    pub async fn remove_orphan(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
+    /// Like [`remove`](Containers::remove), for a discovered container that is in no desired state. Its volumes are
+    /// kept.
+    pub async fn remove_orphan(self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
         self.remove_container(replica, service, false)
             .await
             .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
-    async fn try_remove(&self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> Result<(), Cause> {
+    async fn try_remove(self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> Result<(), Cause> {
         self.remove_container(replica, &desired.service, erase).await?;
         if erase {
             for volume in &container_spec(desired)?.volumes {
                 if let VolumeSource::Named(name) = &volume.source {
-                    self.erase_volume(&volume_name(desired, name)).await?;
+                    self.docker.storage().erase_volume(&volume_name(desired, name)).await?;
                 }
             }
         }
@@ -304,28 +304,28 @@ impl Docker {
     }
 
     /// Removes a replica's container, its files and its project's unused networks.
-    async fn remove_container(&self, replica: ReplicaId, service: &ServiceName, erase: bool) -> Result<(), Cause> {
+    async fn remove_container(self, replica: ReplicaId, service: &ServiceName, erase: bool) -> Result<(), Cause> {
         if let Some(id) = self.find(replica).await? {
             // `v` deletes the container's anonymous volumes.
             let options = RemoveContainerOptionsBuilder::default().force(true).v(erase).build();
-            match self.client()?.remove_container(&id, Some(options)).await {
+            match self.docker.client()?.remove_container(&id, Some(options)).await {
                 Ok(()) => {}
                 Err(error) if error::status(&error) == Some(404) => {}
                 Err(error) if error::status(&error) == Some(409) => self.await_removal(&id, &error).await?,
-                Err(error) => return Err(self.cause(error)),
+                Err(error) => return Err(self.docker.cause(error)),
             }
         }
 
-        self.address_owners().remove(replica);
-        self.remove_resolv_conf(replica);
+        self.docker.networks().address_owners().remove(replica);
+        self.docker.networks().remove_resolv_conf(replica);
         self.remove_secrets(replica)?;
-        self.remove_unused_networks(service).await
+        self.docker.networks().remove_unused_networks(service).await
     }
 
     /// Waits for a removal that is already in progress to finish.
-    async fn await_removal(&self, id: &str, error: &bollard::errors::Error) -> Result<(), Cause> {
+    async fn await_removal(self, id: &str, error: &bollard::errors::Error) -> Result<(), Cause> {
         for _ in 0..REMOVAL_ATTEMPTS {
-            if self.inspect(id).await?.is_none() {
+            if self.docker.inspect(id).await?.is_none() {
                 return Ok(());
             }
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
@@ -333,46 +333,17 @@ impl Docker {
         Err(Cause::Refused { reason: error::message(error) })
     }
 
-    pub(in crate::docker) async fn erase_volume(&self, name: &str) -> Result<(), Cause> {
-        let client = self.client()?;
-        match client.inspect_volume(name).await {
-            Ok(volume) if self.owns(&volume) => {}
-            // Never erase a volume that Orca does not own.
-            Ok(_) => return Ok(()),
-            Err(error) if error::status(&error) == Some(404) => return Ok(()),
-            Err(error) => return Err(self.cause(error)),
-        }
-
-        match client.remove_volume(name, None::<RemoveVolumeOptions>).await {
-            Ok(()) => Ok(()),
-            Err(error) if error::status(&error) == Some(404) => Ok(()),
-            Err(error) if error::status(&error) == Some(409) => match self.volume_user(name).await? {
-                Some(by) => Err(Cause::VolumeBusy { volume: name.to_owned(), by }),
-                None => Err(self.cause(error)),
-            },
-            Err(error) => Err(self.cause(error)),
-        }
-    }
-
-    /// The replica whose container has this volume.
-    pub(in crate::docker) async fn volume_user(&self, name: &str) -> Result<Option<ReplicaId>, Cause> {
-        let filters = std::collections::HashMap::from([("volume", vec![name])]);
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let users = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-        Ok(users.into_iter().find_map(|user| user.labels?.get(LABEL_REPLICA)?.parse().ok()))
-    }
-
     /// The IP address of a running replica.
-    pub async fn ip(&self, replica: ReplicaId) -> Result<IpAddr, Error> {
+    pub async fn ip(self, replica: ReplicaId) -> Result<IpAddr, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
-        let inspected = self.inspect(&id).await?.filter(is_running).ok_or(Error::NotRunning(replica))?;
+        let inspected = self.docker.inspect(&id).await?.filter(is_running).ok_or(Error::NotRunning(replica))?;
         ip(&inspected).ok_or(Error::NotRunning(replica))
     }
 
     /// The process of a running replica, and whether it shares the host's network.
-    pub async fn process(&self, replica: ReplicaId) -> Result<Option<(u32, bool)>, Cause> {
+    pub async fn process(self, replica: ReplicaId) -> Result<Option<(u32, bool)>, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(None) };
-        let Some(inspected) = self.inspect(&id).await? else { return Ok(None) };
+        let Some(inspected) = self.docker.inspect(&id).await? else { return Ok(None) };
         Ok(pid(&inspected).map(|pid| (pid, is_on_host_network(&inspected))))
     }
 }

@@ -9,7 +9,7 @@ use orca_model::collections::StableSort as _;
 use orca_model::id::ReplicaId;
 use orca_model::spec::Transport;
 
-use crate::docker::Docker;
+use super::Containers;
 
 /// The kernel's `TCP_LISTEN` and `TCP_CLOSE` as they appear in the tables. A listening UDP socket is in the latter
 /// state.
@@ -18,10 +18,10 @@ const UNCONNECTED: &str = "07";
 /// Docker serves DNS on this address inside a container's namespace.
 const DOCKER_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
-impl Docker {
+impl Containers<'_> {
     /// [`None`] if the sockets cannot be read, or on the host network, where the tables include the sockets of all
     /// processes.
-    pub async fn listening_addresses(&self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
+    pub async fn listening_addresses(self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
         let (pid, is_on_host_network) = self.process(replica).await.ok()??;
         if is_on_host_network {
             return None;

@@ -3,29 +3,33 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::docker::Docker;
+use super::Containers;
 
 /// The engine runs several programs to respond, so it is not queried with every report.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
-impl Docker {
+impl Containers<'_> {
     /// Whether the setting was disabled when the engine last responded.
-    pub(crate) fn lacks_live_restore(&self) -> bool {
-        self.inner.lacks_live_restore.load(Ordering::Relaxed)
+    pub(crate) fn lacks_live_restore(self) -> bool {
+        self.state.lacks_live_restore.load(Ordering::Relaxed)
     }
 
     /// Never returns.
-    pub(crate) async fn monitor_live_restore(self) {
-        loop {
-            if let Some(is_enabled) = Box::pin(self.read_live_restore()).await {
-                self.inner.lacks_live_restore.store(!is_enabled, Ordering::Relaxed);
+    pub(crate) fn monitor_live_restore(self) -> impl Future<Output = ()> + use<> {
+        let docker = self.docker.clone();
+        async move {
+            let containers = docker.containers();
+            loop {
+                if let Some(is_enabled) = Box::pin(containers.read_live_restore()).await {
+                    containers.state.lacks_live_restore.store(!is_enabled, Ordering::Relaxed);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn read_live_restore(&self) -> Option<bool> {
-        let client = self.client().ok()?;
+    async fn read_live_restore(self) -> Option<bool> {
+        let client = self.docker.client().ok()?;
         client.info().await.ok()?.live_restore_enabled
     }
 }

@@ -30,7 +30,7 @@ pub use self::record::{LogEntry, LogLine, Source};
 pub use self::tailer::{LogAccess, LogTailer};
 use self::watch::Watch;
 use crate::docker::error::status;
-use crate::docker::{Docker, Error, is_running, now, timestamp};
+use crate::docker::{Containers, Error, is_running, now, timestamp};
 use crate::in_span;
 
 /// The engine records the start time late, so the process may have been writing for this long before it.
@@ -54,10 +54,10 @@ pub struct LogRequest {
     pub follow: bool,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// The lines of a replica, oldest first. A gap appears as a notice on stderr.
     pub async fn logs(
-        &self,
+        self,
         replica: ReplicaId,
         request: LogRequest,
     ) -> Result<impl Stream<Item = Result<LogLine, Error>> + Send + use<>, Error> {
@@ -66,17 +66,17 @@ impl Docker {
 
     /// The lines of a replica and the gaps between them, oldest first.
     pub async fn log_entries(
-        &self,
+        self,
         replica: ReplicaId,
         mut request: LogRequest,
     ) -> Result<impl Stream<Item = Result<LogEntry, Error>> + Send + use<>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
-        let inspected = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
+        let inspected = self.docker.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
         request.follow &= is_running(&inspected);
 
         let limits = limits(&inspected);
-        let client = self.client()?;
-        let docker = self.clone();
+        let client = self.docker.client()?;
+        let docker = self.docker.clone();
         let created = inspected.created.as_deref().and_then(timestamp).unwrap_or_default();
         let files = open_files(inspected.log_path, limits, request).await;
 
@@ -111,12 +111,12 @@ impl Docker {
 
     /// The tail of a container's output since its last start, which was after the previous exit, if that is known.
     pub(in crate::docker) async fn last_lines(
-        &self,
+        self,
         inspected: &ContainerInspectResponse,
         previous_exit: Option<Timestamp>,
     ) -> Vec<String> {
         let Some(id) = inspected.id.as_deref() else { return Vec::new() };
-        let Ok(client) = self.client() else { return Vec::new() };
+        let Ok(client) = self.docker.client() else { return Vec::new() };
 
         let started = inspected.state.as_ref().and_then(|state| timestamp(state.started_at.as_deref()?));
         let since = started

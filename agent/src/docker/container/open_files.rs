@@ -12,8 +12,7 @@ use orca_model::spec::container::Ulimit;
 use orca_task::spawn_blocking;
 use serde_json::Value;
 
-use super::pid_namespace;
-use crate::docker::Docker;
+use super::{Containers, pid_namespace};
 
 /// The name of the limit in `ulimits`.
 pub const NOFILE: &str = "nofile";
@@ -21,9 +20,9 @@ pub const NOFILE: &str = "nofile";
 const OPEN_FILES_MAX: u64 = 1 << 20;
 const ENGINE_CONFIG_DEFAULT: &str = "/etc/docker/daemon.json";
 
-impl Docker {
-    pub(super) async fn default_open_files(&self) -> Option<Ulimit> {
-        let engine_pid = pid_namespace::find_engine(&self.config().socket).await?;
+impl Containers<'_> {
+    pub(super) async fn default_open_files(self) -> Option<Ulimit> {
+        let engine_pid = pid_namespace::find_engine(self.docker.socket()).await?;
         let limit = spawn_blocking(move || read_default(Path::new("/proc"), engine_pid)).await.ok()??;
         Some(Ulimit { soft: limit, hard: limit })
     }

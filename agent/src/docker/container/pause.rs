@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 pub use self::guard::{GUARD_ARGUMENT, guard};
-use crate::docker::{Docker, Identity, LABEL_CLUSTER, cause_message, error, is_running};
+use crate::docker::{Containers, Docker, Identity, LABEL_CLUSTER, cause_message, error, is_running};
 
 /// How long a pause waits for the commands that are starting in its containers.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ static PAUSE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
-pub(in crate::docker) struct PauseState {
+pub(super) struct PauseState {
     containers: SortedMap<String, String>,
     /// The limit of the latest pause.
     limit: Duration,
@@ -120,9 +120,9 @@ pub struct WritingReplica {
     pub pid: i64,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
-    pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<PausedContainers, PauseError> {
+    pub async fn pause_writers(self, locations: &[Location], limit: Duration) -> Result<PausedContainers, PauseError> {
         let pause_lock = PAUSE_LOCK.lock().await;
         self.resume_leftover_pauses().await?;
 
@@ -135,7 +135,7 @@ impl Docker {
         file::replace(&pause_list_path, ids.join("\n").as_bytes())?;
 
         let mut is_shutting_down = false;
-        self.inner.pause_state.send_modify(|state| {
+        self.state.pause_state.send_modify(|state| {
             is_shutting_down = state.is_shutting_down;
             if !is_shutting_down {
                 state.containers.clone_from(&containers);
@@ -148,7 +148,7 @@ impl Docker {
 
         let paused_by_user = paused_by_user.into_iter().map(|writer| writer.id).collect();
         let mut paused = PausedContainers {
-            docker: self.clone(),
+            docker: self.docker.clone(),
             locations: locations.to_vec(),
             paused_by_user,
             deadline: Instant::now(),
@@ -179,19 +179,19 @@ impl Docker {
 
     /// Returns when this process neither pauses the container nor is about to. A command calls it after it is created and
     /// before it starts, so a pause that begins later finds the command in the container's list.
-    pub(super) async fn wait_until_unpaused(&self, id: &str) {
+    pub(super) async fn wait_until_unpaused(self, id: &str) {
         // The sender is a part of `self`, so waiting cannot fail.
-        let _ = self.inner.pause_state.subscribe().wait_for(|state| !state.containers.contains_key(id)).await;
+        let _ = self.state.pause_state.subscribe().wait_for(|state| !state.containers.contains_key(id)).await;
     }
 
-    async fn wait_for_starting_execs(&self, id: &str) -> Result<(), Cause> {
+    async fn wait_for_starting_execs(self, id: &str) -> Result<(), Cause> {
         let request_deadline = Instant::now() + EXEC_REQUEST_TIMEOUT;
-        for exec in self.inspect(id).await?.and_then(|inspected| inspected.exec_ids).unwrap_or_default() {
+        for exec in self.docker.inspect(id).await?.and_then(|inspected| inspected.exec_ids).unwrap_or_default() {
             loop {
-                let inspected = match self.client()?.inspect_exec(&exec).await {
+                let inspected = match self.docker.client()?.inspect_exec(&exec).await {
                     Ok(inspected) => inspected,
                     Err(error) if error::status(&error) == Some(404) => break,
-                    Err(error) => return Err(self.cause(error)),
+                    Err(error) => return Err(self.docker.cause(error)),
                 };
                 let has_started = inspected.pid.is_some_and(|pid| pid != 0) || inspected.exit_code.is_some();
                 if has_started || (inspected.running != Some(true) && Instant::now() >= request_deadline) {
@@ -203,22 +203,22 @@ impl Docker {
         Ok(())
     }
 
-    async fn pause(&self, id: &str, name: &str) -> Result<(), PauseError> {
-        let docker = self.clone();
+    async fn pause(self, id: &str, name: &str) -> Result<(), PauseError> {
+        let docker = self.docker.clone();
         let container_id = id.to_owned();
         // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
         let pausing = orca_task::spawn(async move {
             let client = docker.client().map_err(|cause| cause_message(&cause))?;
             let result = client.pause_container(&container_id).await;
-            let is_still_needed = docker.inner.pause_state.borrow().containers.contains_key(&container_id);
-            if !is_still_needed && let Err(cause) = docker.unpause_one(&container_id).await {
-                docker.resume_later(&PauseError::Engine(cause));
+            let is_still_needed = docker.containers().state.pause_state.borrow().containers.contains_key(&container_id);
+            if !is_still_needed && let Err(cause) = docker.containers().unpause_one(&container_id).await {
+                docker.containers().resume_later(&PauseError::Engine(cause));
             }
             result.map_err(|error| error::message(&error).to_string())
         });
 
         let Err(reason) = pausing.await? else { return Ok(()) };
-        match self.inspect(id).await {
+        match self.docker.inspect(id).await {
             // The container has exited in the meantime and can no longer write.
             Ok(None) => Ok(()),
             Ok(Some(inspected)) if !is_running(&inspected) => Ok(()),
@@ -227,20 +227,20 @@ impl Docker {
     }
 
     /// Fails if any container, running or not, can write to these locations.
-    pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), PauseError> {
+    pub async fn check_no_writers(self, locations: &[Location]) -> Result<(), PauseError> {
         let writers = self.writers(locations, true).await.map_err(PauseError::Engine)?;
         writers.first().map_or(Ok(()), |writer| Err(PauseError::StillMounted(writer.name.clone())))
     }
 
     /// The running replicas of this cluster that can write to these locations.
-    pub async fn writing_replicas(&self, locations: &[Location]) -> Result<Vec<WritingReplica>, PauseError> {
+    pub async fn writing_replicas(self, locations: &[Location]) -> Result<Vec<WritingReplica>, PauseError> {
         let mut replicas = Vec::new();
         for writer in self.writers(locations, false).await.map_err(PauseError::Engine)? {
-            let Some(inspected) = self.inspect(&writer.id).await.map_err(PauseError::Engine)? else { continue };
+            let Some(inspected) = self.docker.inspect(&writer.id).await.map_err(PauseError::Engine)? else { continue };
             let labels = inspected.config.and_then(|config| config.labels).unwrap_or_default();
 
             if let Some(identity) = Identity::from_labels(&labels)
-                && identity.cluster == self.config().cluster
+                && identity.cluster == self.docker.config().cluster
                 && let Some(pid) = inspected.state.and_then(|state| state.pid)
             {
                 replicas.push(WritingReplica { replica: identity.replica, pid });
@@ -250,39 +250,40 @@ impl Docker {
         Ok(replicas)
     }
 
-    async fn writers(&self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
+    async fn writers(self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
         let options = ListContainersOptionsBuilder::default().all(include_stopped).build();
-        let containers = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let containers =
+            self.docker.client()?.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
         let writers = containers.into_iter().filter(|container| self.can_write(container, locations));
         Ok(writers.filter_map(Writer::from_summary).collect())
     }
 
-    fn can_write(&self, container: &ContainerSummary, locations: &[Location]) -> bool {
+    fn can_write(self, container: &ContainerSummary, locations: &[Location]) -> bool {
         let cluster = container.labels.as_ref().and_then(|labels| labels.get(LABEL_CLUSTER));
-        let is_in_this_cluster = cluster == Some(&self.config().cluster);
+        let is_in_this_cluster = cluster == Some(&self.docker.config().cluster);
 
         let mut writable = container.mounts.iter().flatten().filter(|mount| mount.rw != Some(false));
         writable.any(|mount| locations.iter().any(|location| mount_overlaps(mount, location, is_in_this_cluster)))
     }
 
-    pub fn is_paused_by_backup(&self, replica: ReplicaId) -> bool {
+    pub fn is_paused_by_backup(self, replica: ReplicaId) -> bool {
         let suffix = format!("-{replica}");
-        self.inner.pause_state.borrow().containers.values().any(|name| name.ends_with(&suffix))
+        self.state.pause_state.borrow().containers.values().any(|name| name.ends_with(&suffix))
     }
 
     /// Returns a watcher for whether any containers are paused.
-    pub fn pause_watcher(&self) -> PauseWatcher {
-        PauseWatcher(self.inner.pause_state.subscribe())
+    pub fn pause_watcher(self) -> PauseWatcher {
+        PauseWatcher(self.state.pause_state.subscribe())
     }
 
     /// The file that lists the paused containers. A reboot clears its directory, and also ends every pause.
-    fn pause_list_path(&self) -> PathBuf {
-        self.config().runtime_directory.join(&self.config().cluster).join("paused")
+    fn pause_list_path(self) -> PathBuf {
+        self.docker.config().runtime_directory.join(&self.docker.config().cluster).join("paused")
     }
 
     /// Resumes the containers that this process or its predecessor left paused.
-    pub async fn resume_leftover_pauses(&self) -> Result<(), PauseError> {
+    pub async fn resume_leftover_pauses(self) -> Result<(), PauseError> {
         let pause_list_path = self.pause_list_path();
         let Ok(ids) = std::fs::read_to_string(&pause_list_path) else { return Ok(()) };
 
@@ -292,7 +293,7 @@ impl Docker {
         }
 
         let not_paused = self.unpause(ids.lines()).await?;
-        if self.is_pausing() || (!not_paused.is_empty() && self.inner.pause_state.borrow().is_shutting_down) {
+        if self.is_pausing() || (!not_paused.is_empty() && self.state.pause_state.borrow().is_shutting_down) {
             // The pause may still be pending in the engine, so the next start checks again.
             return Ok(());
         }
@@ -302,13 +303,17 @@ impl Docker {
         Ok(())
     }
 
-    fn is_pausing(&self) -> bool {
-        !self.inner.pause_state.borrow().containers.is_empty()
+    fn is_pausing(self) -> bool {
+        !self.state.pause_state.borrow().containers.is_empty()
     }
 
-    /// Repeats [`resume_leftover_pauses`](Docker::resume_leftover_pauses) until it succeeds. No pause begins during an
-    /// attempt.
-    pub(crate) async fn resume_with_retries(&self) {
+    async fn status(self, id: &str) -> Result<Option<ContainerStateStatusEnum>, Cause> {
+        Ok(self.docker.inspect(id).await?.and_then(|inspected| inspected.state?.status))
+    }
+
+    /// Repeats [`resume_leftover_pauses`](Containers::resume_leftover_pauses) until it succeeds. No pause begins
+    /// during an attempt.
+    pub(crate) async fn resume_with_retries(self) {
         let mut is_logged = false;
         loop {
             let pause_lock = PAUSE_LOCK.lock().await;
@@ -327,19 +332,18 @@ impl Docker {
     }
 
     /// The IDs of the containers that a backup may have paused.
-    pub fn recorded_pauses(&self) -> Vec<String> {
+    pub fn recorded_pauses(self) -> Vec<String> {
         std::fs::read_to_string(self.pause_list_path()).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     /// Resumes each of these containers as soon as it is paused, unless this process has paused it. Returns after
     /// [`LATE_PAUSE_TIMEOUT`] at the latest.
-    pub(crate) async fn resume_when_paused(&self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
+    pub(crate) async fn resume_when_paused(self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
         let deadline = Instant::now() + LATE_PAUSE_TIMEOUT;
         while !ids.is_empty() && Instant::now() < deadline && is_needed() {
             for id in std::mem::take(&mut ids) {
-                let status =
-                    self.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.state?.status));
-                let is_paused_by_this_process = self.inner.pause_state.borrow().containers.contains_key(&id);
+                let status = self.status(&id).await;
+                let is_paused_by_this_process = self.state.pause_state.borrow().containers.contains_key(&id);
                 let is_done = match status {
                     _ if is_paused_by_this_process => true,
                     Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
@@ -355,24 +359,26 @@ impl Docker {
     }
 
     /// Resumes these containers, and returns the IDs of those that were not paused.
-    async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, PauseError> {
-        let resumed = join_all(ids.map(async |id| match self.unpause_one(id).await {
-            Ok(was_paused) => Ok((!was_paused).then_some(id)),
-            Err(cause) => Err(PauseError::ResumeRefused { id: id.to_owned(), reason: cause_message(&cause) }),
+    async fn unpause<'a>(self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, PauseError> {
+        let resumed = join_all(ids.map(|id| async move {
+            match self.unpause_one(id).await {
+                Ok(was_paused) => Ok((!was_paused).then_some(id)),
+                Err(cause) => Err(PauseError::ResumeRefused { id: id.to_owned(), reason: cause_message(&cause) }),
+            }
         }));
         Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
     /// Resumes a container. Returns false if it was not paused.
-    async fn unpause_one(&self, id: &str) -> Result<bool, Cause> {
+    async fn unpause_one(self, id: &str) -> Result<bool, Cause> {
         let mut attempts = 1;
         loop {
-            let Err(error) = self.client()?.unpause_container(id).await else { return Ok(true) };
-            let state = self.inspect(id).await.map(|inspected| inspected.and_then(|inspected| inspected.state?.status));
+            let Err(error) = self.docker.client()?.unpause_container(id).await else { return Ok(true) };
+            let state = self.status(id).await;
             match state {
                 Ok(state) if state != Some(ContainerStateStatusEnum::PAUSED) => return Ok(false),
                 Ok(_) | Err(_) if attempts < RESUME_ATTEMPTS => attempts += 1,
-                Ok(_) => return Err(self.cause(error)),
+                Ok(_) => return Err(self.docker.cause(error)),
                 Err(cause) => return Err(cause),
             }
             sleep(RESUME_ATTEMPT_DELAY).await;
@@ -380,18 +386,19 @@ impl Docker {
     }
 
     /// Resumes all containers before returning, even while the runtime is shutting down.
-    fn resume_now(&self) {
-        let containers = self.inner.pause_state.borrow().containers.clone();
+    fn resume_now(self) {
+        let containers = self.state.pause_state.borrow().containers.clone();
         if containers.is_empty() {
             return;
         }
 
-        let docker = self.clone();
+        let docker = self.docker.clone();
         let resuming = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(PauseError::ResumeRuntime)?;
-            let resumed =
-                async { timeout(RESUME_TIMEOUT, docker.unpause(containers.keys().map(String::as_str))).await };
+            let resumed = async {
+                timeout(RESUME_TIMEOUT, docker.containers().unpause(containers.keys().map(String::as_str))).await
+            };
             match runtime.block_on(resumed) {
                 Ok(Ok(not_paused)) if not_paused.is_empty() => Ok(()),
                 // The pause may still be pending in the engine and this process may exit now, so the next process
@@ -407,8 +414,8 @@ impl Docker {
     }
 
     /// Ends the pause: deletes the list of paused containers if they were resumed, and otherwise retries.
-    fn finish_pause(&self, resume_error: Option<&PauseError>) {
-        self.inner.pause_state.send_modify(|state| state.containers.clear());
+    fn finish_pause(self, resume_error: Option<&PauseError>) {
+        self.state.pause_state.send_modify(|state| state.containers.clear());
         match resume_error {
             None => drop(std::fs::remove_file(self.pause_list_path())),
             Some(error) => self.resume_later(error),
@@ -416,12 +423,12 @@ impl Docker {
     }
 
     /// Retries until it succeeds. If this process exits first, the next one takes over.
-    fn resume_later(&self, error: &PauseError) {
+    fn resume_later(self, error: &PauseError) {
         error!(why = error_chain(error), "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let docker = self.clone();
+        let docker = self.docker.clone();
         runtime.spawn_boxed(async move {
-            docker.resume_with_retries().await;
+            docker.containers().resume_with_retries().await;
         });
     }
 }
@@ -437,23 +444,23 @@ impl Writer {
 impl PausedContainers {
     /// Resumes the containers. Fails if any container, paused or not, may have written to the volume meanwhile.
     pub async fn resume(self) -> Result<(), PauseError> {
-        let containers = self.docker.inner.pause_state.borrow().containers.clone();
-        let not_paused = self.docker.unpause(containers.keys().map(String::as_str)).await;
-        self.docker.inner.pause_state.send_modify(|state| state.containers.clear());
+        let containers = self.docker.containers().state.pause_state.borrow().containers.clone();
+        let not_paused = self.docker.containers().unpause(containers.keys().map(String::as_str)).await;
+        self.docker.containers().state.pause_state.send_modify(|state| state.containers.clear());
 
         // The engine may since have completed an earlier pause request.
         let retry_error = match &not_paused {
-            Ok(not_paused) => self.docker.unpause(not_paused.iter().copied()).await.err(),
+            Ok(not_paused) => self.docker.containers().unpause(not_paused.iter().copied()).await.err(),
             Err(_) => None,
         };
-        self.docker.finish_pause(not_paused.as_ref().err().or(retry_error.as_ref()));
+        self.docker.containers().finish_pause(not_paused.as_ref().err().or(retry_error.as_ref()));
 
         let not_paused = not_paused?;
         if let Some(name) = not_paused.first().and_then(|id| containers.get(*id)) {
             return Err(PauseError::ResumedEarly(name.clone()));
         }
 
-        let writers = self.docker.writers(&self.locations, false).await.map_err(PauseError::Engine)?;
+        let writers = self.docker.containers().writers(&self.locations, false).await.map_err(PauseError::Engine)?;
         let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
@@ -464,7 +471,7 @@ impl PausedContainers {
 
 impl Drop for PausedContainers {
     fn drop(&mut self) {
-        self.docker.resume_now();
+        self.docker.containers().resume_now();
     }
 }
 
@@ -474,8 +481,8 @@ pub struct ResumeGuard(pub Docker);
 
 impl Drop for ResumeGuard {
     fn drop(&mut self) {
-        self.0.inner.pause_state.send_modify(|state| state.is_shutting_down = true);
-        self.0.resume_now();
+        self.0.containers().state.pause_state.send_modify(|state| state.is_shutting_down = true);
+        self.0.containers().resume_now();
     }
 }
 

@@ -23,14 +23,14 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::docker::{Docker, address, is_running, pid};
+use crate::docker::{Containers, address, is_running, pid};
 
 /// The timeout for the inspection that confirms a probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most recent process of each replica.
 #[derive(Debug, Default)]
-pub(in crate::docker) struct Processes {
+pub(super) struct Processes {
     by_replica: watch::Sender<SortedMap<ReplicaId, Process>>,
     /// Set once the engine's process or a container's PID has been verified. From then on, a PID that does not exist
     /// means that the process has exited.
@@ -54,24 +54,24 @@ enum State {
     Exited,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Checks whether the engine's PIDs are valid here. Otherwise this is known only once a container has outlived its
     /// inspection, and one that exits immediately would count as running until Docker reports the exit.
-    pub(super) async fn compare_pid_namespaces(&self) {
-        if super::pid_namespace::is_shared(&self.config().socket).await {
-            self.inner.processes.shares_pid_namespace.store(true, Ordering::Relaxed);
+    pub(super) async fn compare_pid_namespaces(self) {
+        if super::pid_namespace::is_shared(self.docker.socket()).await {
+            self.state.processes.shares_pid_namespace.store(true, Ordering::Relaxed);
         }
     }
 
     /// Runs a probe of a container, and accepts its result only if the container's process still exists afterwards.
     /// [`None`] if there is no result, or if a success cannot be confirmed.
     pub async fn confirm_probe(
-        &self,
+        self,
         replica: ReplicaId,
         probed_address: Option<SocketAddr>,
         probe: impl Future<Output = Option<Result<(), ProbeFailure>>>,
     ) -> Option<Result<(), ProbeFailure>> {
-        let state = self.inner.processes.by_replica.borrow().get(&replica).map(|process| process.state.clone());
+        let state = self.state.processes.by_replica.borrow().get(&replica).map(|process| process.state.clone());
         let result = probe.await?;
 
         let exists = match state {
@@ -92,21 +92,21 @@ impl Docker {
     }
 
     /// The main process of a replica's container, if it is known without the engine.
-    pub fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
-        self.inner.processes.observed_pid(replica)
+    pub fn observed_pid(self, replica: ReplicaId) -> Option<u32> {
+        self.state.processes.observed_pid(replica)
     }
 
     /// Whether the last known process of a replica's container has exited.
-    pub fn has_exited(&self, replica: ReplicaId) -> bool {
-        self.inner.processes.has_exited(replica)
+    pub fn has_exited(self, replica: ReplicaId) -> bool {
+        self.state.processes.has_exited(replica)
     }
 
     /// Whether the engine reports the replica as running, at this address if one is given.
-    async fn is_running_at(&self, replica: ReplicaId, probed_address: Option<SocketAddr>) -> Result<bool, Cause> {
+    async fn is_running_at(self, replica: ReplicaId, probed_address: Option<SocketAddr>) -> Result<bool, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(false) };
-        let Some(inspected) = self.inspect(&id).await? else { return Ok(false) };
+        let Some(inspected) = self.docker.inspect(&id).await? else { return Ok(false) };
 
-        let processes = &self.inner.processes;
+        let processes = &self.state.processes;
         processes.track(replica, &inspected);
         let has_address = probed_address.is_none() || address(&inspected) == probed_address;
         Ok(is_running(&inspected) && has_address && !processes.has_exited(replica))
@@ -205,7 +205,7 @@ impl Processes {
     }
 
     /// The verified PID of a replica whose process exists.
-    pub(in crate::docker) fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
+    pub(super) fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
         self.by_replica.borrow().get(&replica).filter(|process| matches!(process.state, State::Observed(_)))?.pid
     }
 

@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_millis(10);
 const START_TIME_INDEX: usize = 19;
 
 /// How long an exited container ran, if it was started before the current boot.
-pub(in crate::docker) fn uptime_before_reboot(state: &ContainerState, socket: &Path) -> Option<Duration> {
+pub(super) fn uptime_before_reboot(state: &ContainerState, socket: &Path) -> Option<Duration> {
     // A reboot also restarts the engine. Without this test, a clock that was set forward would look like a reboot.
     let started_at = state.started_at.as_deref().and_then(timestamp);
     let started_at = started_at.filter(|_| interruption::precedes_engine_start(started_at, socket))?;

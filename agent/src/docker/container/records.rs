@@ -88,7 +88,7 @@ impl ContainerRecords {
         let Ok(json) = file::read_with_limit(&self.path, FILE_BYTES_MAX) else { return Vec::new() };
         let records: Vec<ContainerRecord> = serde_json::from_slice(&json).unwrap_or_default();
 
-        let processes = &docker.inner.processes;
+        let processes = &docker.containers().state.processes;
         records
             .into_iter()
             .filter(ContainerRecord::has_address)

@@ -16,7 +16,7 @@ use orca_model::spec::backup::is_postgres_command;
 use orca_model::standby::StandbyName;
 use orca_model::standby::role::{DesiredPostgres, DesiredRole};
 
-use crate::docker::Docker;
+use super::Containers;
 use crate::docker::storage::wal_spool::bind_mount;
 
 pub const ROLE_DIRECTORY_IN_CONTAINER: &str = "/run/orca-standby";
@@ -94,19 +94,19 @@ impl RoleDirectory {
     }
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Sets the parent of the role directories. Only the first call has an effect.
-    pub(crate) fn set_roles_directory(&self, directory: &Path) {
-        self.inner.roles_directory.get_or_init(|| std::path::absolute(directory).unwrap_or_else(|_| directory.into()));
+    pub(crate) fn set_roles_directory(self, directory: &Path) {
+        self.state.roles_directory.get_or_init(|| std::path::absolute(directory).unwrap_or_else(|_| directory.into()));
     }
 
-    pub fn role_directory(&self, replica: ReplicaId) -> Option<RoleDirectory> {
-        Some(RoleDirectory { path: self.inner.roles_directory.get()?.join(replica.to_string()) })
+    pub fn role_directory(self, replica: ReplicaId) -> Option<RoleDirectory> {
+        Some(RoleDirectory { path: self.state.roles_directory.get()?.join(replica.to_string()) })
     }
 
     /// Makes a container run its command through the start script.
     pub(super) async fn add_start_script(
-        &self,
+        self,
         replica: ReplicaId,
         image: &str,
         body: &mut ContainerCreateBody,
@@ -114,7 +114,7 @@ impl Docker {
         let command = body.cmd.take().unwrap_or_default();
         let command_line = match body.entrypoint.take() {
             Some(entrypoint) => entrypoint.into_iter().filter(|word| !word.is_empty()).chain(command).collect(),
-            None => self.command_line(image, &command).await?.unwrap_or_default(),
+            None => self.docker.images().command_line(image, &command).await?.unwrap_or_default(),
         };
         if !is_postgres_command(&command_line) {
             let reason = "`standby` needs a PostgreSQL server, but the container runs another program; use the official \

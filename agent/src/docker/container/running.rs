@@ -10,7 +10,7 @@ use orca_model::report::replica::Cause;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::docker::{Docker, NetworkMember, ip, is_on_host_network, pid};
+use crate::docker::{Containers, NetworkMember, ip, is_on_host_network, pid};
 
 /// How long a start waits for its acknowledgement. Attaching takes milliseconds, and a later scan repeats it.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,21 +33,21 @@ pub struct StartedContainer {
     pub done: oneshot::Sender<()>,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Receives each container that this client starts on a project network. Replaces any earlier receiver.
-    pub fn started_containers(&self) -> mpsc::Receiver<StartedContainer> {
+    pub fn started_containers(self) -> mpsc::Receiver<StartedContainer> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        *self.inner.start_listener.lock() = Some(sender);
+        *self.state.start_listener.lock() = Some(sender);
         receiver
     }
 
     pub(super) async fn announce_start(
-        &self,
+        self,
         replica: ReplicaId,
         project: &Label,
         inspected: &ContainerInspectResponse,
     ) {
-        let sender = self.inner.start_listener.lock().clone();
+        let sender = self.state.start_listener.lock().clone();
         let Some(sender) = sender.filter(|_| !is_on_host_network(inspected)) else { return };
         let Some(IpAddr::V4(address)) = ip(inspected) else { return };
         let Some(pid) = pid(inspected) else { return };
@@ -65,10 +65,10 @@ impl Docker {
         }
     }
 
-    pub async fn running_containers(&self) -> Result<Vec<RunningContainer>, Cause> {
+    pub async fn running_containers(self) -> Result<Vec<RunningContainer>, Cause> {
         let mut running = Vec::new();
-        for NetworkMember { replica, service, address, .. } in self.network_members().await? {
-            let pid = match self.inner.processes.observed_pid(replica) {
+        for NetworkMember { replica, service, address, .. } in self.docker.networks().network_members().await? {
+            let pid = match self.state.processes.observed_pid(replica) {
                 Some(pid) => Some(pid),
                 None => self.process(replica).await?.map(|(pid, _)| pid),
             };

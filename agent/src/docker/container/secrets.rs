@@ -23,7 +23,7 @@ use orca_model::spec::size::{OversizedPart, REPLICA_SECRET_BYTES_MAX, TooLong, f
 use orca_model::spec::template::{ResolveError, Template, url_encoded};
 use zeroize::Zeroizing;
 
-use crate::docker::Docker;
+use super::Containers;
 
 /// The secrets directory inside the container.
 pub const SECRETS_PATH: &str = "/run/secrets";
@@ -215,10 +215,10 @@ fn binary_secret_error(template: &Template) -> Cause {
     Cause::Refused { reason }
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Writes a replica's files and returns the mounts, each as a container path and its source.
     pub(super) fn write_files(
-        &self,
+        self,
         replica: ReplicaId,
         environment: &Environment,
     ) -> Result<Vec<(String, PathBuf)>, Cause> {
@@ -254,7 +254,7 @@ impl Docker {
     }
 
     /// Removes a replica's files.
-    pub(super) fn remove_secrets(&self, replica: ReplicaId) -> Result<(), Cause> {
+    pub(super) fn remove_secrets(self, replica: ReplicaId) -> Result<(), Cause> {
         // An earlier Orca process may have chosen another location. Orca never writes to a directory that it does not
         // own.
         for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
@@ -271,14 +271,14 @@ impl Docker {
     }
 
     /// The directory on tmpfs that only Orca's user can enter, and that no container can mount.
-    pub(crate) fn create_secrets_directory(&self) -> Result<PathBuf, Cause> {
+    pub(crate) fn create_secrets_directory(self) -> Result<PathBuf, Cause> {
         let directory = self.secrets_directory(&self.private_tmpfs_directory()?);
         create_directory(&directory, 0o700).map_err(write_error)?;
         Ok(directory)
     }
 
     /// The first memory-backed location that Orca can own exclusively.
-    fn private_tmpfs_directory(&self) -> Result<PathBuf, Cause> {
+    fn private_tmpfs_directory(self) -> Result<PathBuf, Cause> {
         let mut problems = Vec::new();
         for root in self.candidate_roots().filter(|root| is_memory_backed(root)) {
             match create_private_directory(&root) {
@@ -299,24 +299,24 @@ impl Docker {
 
     /// The candidate locations for secret files: the runtime directory, the user's runtime directory, and shared
     /// memory.
-    fn candidate_roots(&self) -> impl Iterator<Item = PathBuf> + use<> {
-        let configured = self.config().runtime_directory.clone();
+    fn candidate_roots(self) -> impl Iterator<Item = PathBuf> + use<> {
+        let configured = self.docker.config().runtime_directory.clone();
         let user_runtime = std::env::var_os("XDG_RUNTIME_DIR").map(|directory| PathBuf::from(directory).join("orca"));
         let shared = PathBuf::from(format!("/dev/shm/orca-{}", rustix::process::getuid().as_raw()));
         [Some(configured), user_runtime, Some(shared)].into_iter().flatten()
     }
 
     /// The paths that no container may mount: Orca's state and other replicas' secret files.
-    pub(in crate::docker) fn protected_paths(&self) -> Vec<PathBuf> {
-        let state = self.config().state_directories.iter().cloned();
+    pub(in crate::docker) fn protected_paths(self) -> Vec<PathBuf> {
+        let state = self.docker.config().state_directories.iter().cloned();
         // The current location, even if it is still empty, and the locations of earlier processes.
         let current = self.private_tmpfs_directory().ok();
         let earlier = self.candidate_roots().filter(|root| is_own_directory(root));
         state.chain(current.into_iter().chain(earlier).map(|root| self.secrets_directory(&root))).collect()
     }
 
-    fn secrets_directory(&self, root: &Path) -> PathBuf {
-        root.join(&self.config().cluster).join("secrets")
+    fn secrets_directory(self, root: &Path) -> PathBuf {
+        root.join(&self.docker.config().cluster).join("secrets")
     }
 }
 

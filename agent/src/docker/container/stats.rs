@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA};
+use crate::docker::{Containers, Docker, LABEL_CLUSTER, LABEL_REPLICA};
 
 /// The number of containers queried concurrently; each query makes the engine walk a control group.
 const CONCURRENT_REQUESTS: usize = 8;
@@ -43,11 +43,11 @@ struct Sample {
     at: i128,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Samples immediately and then at this interval, without overlap. Unreadable containers are omitted.
-    pub fn measure(&self, period: Duration) -> Measurements {
+    pub fn measure(self, period: Duration) -> Measurements {
         let (sender, receiver) = mpsc::channel(1);
-        let sampler = Sampler { docker: self.clone(), previous: SortedMap::new() };
+        let sampler = Sampler { docker: self.docker.clone(), previous: SortedMap::new() };
         Measurements { receiver, task: orca_task::spawn(sampler.run(period, sender)) }
     }
 }

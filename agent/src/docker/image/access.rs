@@ -20,24 +20,23 @@ use orca_wire::message::image::{ImageOwner, PUBLIC_CHECK_TIMEOUT};
 use tokio::time::timeout;
 
 use super::login::PullLogin;
-use super::{Marker, name_digest};
-use crate::docker::Docker;
+use super::{Images, Marker, name_digest};
 use crate::docker::reference::Reference;
 
 /// How long a registry may take to confirm credentials. A slow response would be taken for a denial.
 const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Docker {
+impl Images<'_> {
     /// Whether a registry serves this name without credentials.
-    pub async fn is_public(&self, name: &str) -> bool {
+    pub async fn is_public(self, name: &str) -> bool {
         self.is_served(name, None, PUBLIC_CHECK_TIMEOUT).await
     }
 
     /// Whether a build may use the image that this name refers to on the node, if there is one.
-    pub async fn may_build_from(&self, name: &str, user: &ImageUser, job: &Job) -> Result<bool, Cause> {
+    pub async fn may_build_from(self, name: &str, user: &ImageUser, job: &Job) -> Result<bool, Cause> {
         let name = canonical_name(name);
         let reference = Reference::parse(&name);
-        let Some(image) = self.api().inspect_image(&reference.to_normalized_string()).await? else {
+        let Some(image) = self.docker.api().inspect_image(&reference.to_normalized_string()).await? else {
             // The same refusal for an ID that does not exist keeps a caller from guessing IDs digit by digit.
             return Ok(!is_engine_reference(&name));
         };
@@ -59,8 +58,8 @@ impl Docker {
     }
 
     /// Whether the node has an image that may belong to another project than this one.
-    pub async fn has_foreign_images(&self, user: &ImageUser) -> Result<bool, Cause> {
-        let cluster = &self.config().cluster;
+    pub async fn has_foreign_images(self, user: &ImageUser) -> Result<bool, Cause> {
+        let cluster = &self.docker.config().cluster;
         let images = self.list_images().await?.into_iter();
         let mut images =
             images.map(|image| LocalImage { access: access_of(&image.repo_tags, cluster), ..LocalImage::default() });
@@ -68,7 +67,7 @@ impl Docker {
     }
 
     /// Whether the container may run this image. An image that its revision has recorded was checked before.
-    pub(in crate::docker) fn may_run(&self, container: &Container, image: &ImageInspect) -> bool {
+    pub(in crate::docker) fn may_run(self, container: &Container, image: &ImageInspect) -> bool {
         let is_recorded = container.digest.is_some() || container.content.is_some();
         is_recorded || container.image_user.as_deref().is_none_or(|user| self.may_use(image, user))
     }
@@ -76,14 +75,14 @@ impl Docker {
     /// Records that a project has pulled the image `requested`. `is_unconfirmed` means that the engine may have completed
     /// the pull from its cache, without the registry's authorization.
     pub(in crate::docker) async fn record_pull(
-        &self,
+        self,
         container: &Container,
         requested: &str,
         login: &PullLogin,
         is_unconfirmed: bool,
     ) -> Result<(), Cause> {
         let Some(user) = container.image_user.as_deref() else { return Ok(()) };
-        let Some(image) = self.api().inspect_image(requested).await? else { return Ok(()) };
+        let Some(image) = self.docker.api().inspect_image(requested).await? else { return Ok(()) };
         let is_recorded = match self.access(&image) {
             ImageAccess::Shared => true,
             ImageAccess::Restricted(owners) => {
@@ -104,29 +103,29 @@ impl Docker {
     }
 
     /// Records the owner of a built image, unless the build has only reproduced a shared one.
-    pub async fn record_build(&self, name: &str, project: &Label) -> Result<(), Cause> {
-        match self.api().inspect_image(name).await? {
+    pub async fn record_build(self, name: &str, project: &Label) -> Result<(), Cause> {
+        match self.docker.api().inspect_image(name).await? {
             Some(image) if !self.access(&image).is_shared() => self.add_owner(&image, project).await,
             Some(_) | None => Ok(()),
         }
     }
 
-    pub(super) async fn record_push(&self, image: &ImageInspect, owner: &ImageOwner) -> Result<(), Cause> {
+    pub(super) async fn record_push(self, image: &ImageInspect, owner: &ImageOwner) -> Result<(), Cause> {
         match owner {
             ImageOwner::AllProjects => self.share(image).await,
             ImageOwner::Project(project) => {
                 self.add_owner(image, project).await?;
                 let id = image.id.as_deref().unwrap_or_default();
-                self.untag(&[Marker::Shared.reference(&self.config().cluster, id)]).await
+                self.untag(&[Marker::Shared.reference(&self.docker.config().cluster, id)]).await
             }
         }
     }
 
-    pub(super) fn access(&self, image: &ImageInspect) -> ImageAccess {
-        access_of(image.repo_tags.as_deref().unwrap_or_default(), &self.config().cluster)
+    pub(super) fn access(self, image: &ImageInspect) -> ImageAccess {
+        access_of(image.repo_tags.as_deref().unwrap_or_default(), &self.docker.config().cluster)
     }
 
-    fn may_use(&self, image: &ImageInspect, user: &ImageUser) -> bool {
+    fn may_use(self, image: &ImageInspect, user: &ImageUser) -> bool {
         let references = image.repo_digests.iter().flatten();
         let digests = references.filter_map(|reference| Some(reference.split_once('@')?.1.to_owned())).collect();
         let id = image.id.clone().unwrap_or_default();
@@ -134,28 +133,28 @@ impl Docker {
         user.may_use(&LocalImage { id, digests, content: content_id(image), access, ..LocalImage::default() })
     }
 
-    async fn is_served(&self, name: &str, credentials: Option<DockerCredentials>, limit: Duration) -> bool {
+    async fn is_served(self, name: &str, credentials: Option<DockerCredentials>, limit: Duration) -> bool {
         if !is_registry_name(name) {
             return false;
         }
 
-        let Ok(client) = self.client() else { return false };
+        let Ok(client) = self.docker.client() else { return false };
         let name = Reference::parse(name).to_normalized_string();
         matches!(timeout(limit, client.inspect_registry_image(&name, credentials)).await, Ok(Ok(_)))
     }
 
-    async fn share(&self, image: &ImageInspect) -> Result<(), Cause> {
+    async fn share(self, image: &ImageInspect) -> Result<(), Cause> {
         self.mark(image, Marker::Shared, image.id.as_deref().unwrap_or_default()).await?;
 
         let tags = image.repo_tags.iter().flatten();
         let owner_tags: Vec<String> =
-            tags.filter(|tag| owner_in(tag, &self.config().cluster).is_some()).cloned().collect();
+            tags.filter(|tag| owner_in(tag, &self.docker.config().cluster).is_some()).cloned().collect();
         self.untag(&owner_tags).await
     }
 
-    async fn add_owner(&self, image: &ImageInspect, project: &Label) -> Result<(), Cause> {
+    async fn add_owner(self, image: &ImageInspect, project: &Label) -> Result<(), Cause> {
         let id = image.id.as_deref().unwrap_or_default();
-        self.tag(image, &owner_tag(&self.config().cluster, project, id)).await
+        self.tag(image, &owner_tag(&self.docker.config().cluster, project, id)).await
     }
 }
 

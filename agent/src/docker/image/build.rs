@@ -1,7 +1,6 @@
 //! The engine requests that accompany a [build](crate::build): finding its image, and listing and pruning the cache.
 
 use std::collections::HashMap;
-use std::path::Path;
 use std::time::Duration;
 
 use bollard::query_parameters::PruneBuildOptionsBuilder;
@@ -11,7 +10,7 @@ use orca_model::time::Timestamp;
 use orca_transfer::image::content_id;
 use serde_json::Value;
 
-use crate::docker::{Docker, timestamp};
+use crate::docker::{Images, timestamp};
 
 /// How long the engine may take to measure or to prune its cache.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -28,27 +27,23 @@ pub struct CacheRecord {
     pub last_used_at: Timestamp,
 }
 
-impl Docker {
-    pub fn socket(&self) -> &Path {
-        &self.config().socket
-    }
-
+impl Images<'_> {
     /// Whether the engine has a complete image of this name.
-    pub async fn has_complete_image(&self, name: &str) -> Result<bool, Cause> {
-        Ok(self.api().inspect_image(name).await?.as_ref().and_then(content_id).is_some())
+    pub async fn has_complete_image(self, name: &str) -> Result<bool, Cause> {
+        Ok(self.docker.api().inspect_image(name).await?.as_ref().and_then(content_id).is_some())
     }
 
     /// bollard's model of this response lacks the field that engines before version 29 use.
-    pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, Cause> {
-        let usage = self.api().get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
-        let usage = usage.map_err(|error| self.cause(error))?;
+    pub async fn build_cache(self) -> Result<Vec<CacheRecord>, Cause> {
+        let usage = self.docker.api().get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
+        let usage = usage.map_err(|error| self.docker.cause(error))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())
     }
 
     /// Removes these records, except those that other records depend on. Returns the space that was freed.
-    pub async fn prune_build_cache(&self, records: &[&CacheRecord]) -> Result<u64, Cause> {
-        let client = self.client_with_timeout(CACHE_TIMEOUT)?;
+    pub async fn prune_build_cache(self, records: &[&CacheRecord]) -> Result<u64, Cause> {
+        let client = self.docker.client_with_timeout(CACHE_TIMEOUT)?;
 
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
@@ -60,7 +55,7 @@ impl Docker {
             let pattern = batch.iter().map(|record| record.id.as_str()).collect::<Vec<_>>().join("|");
             let filters = HashMap::from([("id", vec![pattern])]);
             let options = PruneBuildOptionsBuilder::default().all(true).filters(&filters).build();
-            let pruned = client.prune_build(Some(options)).await.map_err(|error| self.cause(error))?;
+            let pruned = client.prune_build(Some(options)).await.map_err(|error| self.docker.cause(error))?;
             freed_bytes += u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
         }
 

@@ -12,10 +12,10 @@ use orca_model::report::replica::Cause;
 use orca_wire::message::image::{Cleanup, NodeCleanup, RemovedImage};
 
 use super::access::owner_in;
-use super::{Marker, changed_at, name_digest};
+use super::{Images, Marker, changed_at, name_digest};
 use crate::clock::now;
 use crate::docker::reference::Reference;
-use crate::docker::{Docker, cause_message, error};
+use crate::docker::{cause_message, error};
 
 /// A tar archive without files.
 static EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
@@ -29,8 +29,8 @@ enum Removal {
     Markers { markers: Vec<String>, has_name: bool },
 }
 
-impl Docker {
-    pub async fn clean_up(&self, cleanup: &Cleanup) -> NodeCleanup {
+impl Images<'_> {
+    pub async fn clean_up(self, cleanup: &Cleanup) -> NodeCleanup {
         let mut report = NodeCleanup::default();
         if let Err(cause) = self.remove_unused(cleanup, &mut report).await {
             report.errors.push(cause_message(&cause));
@@ -38,16 +38,16 @@ impl Docker {
         report
     }
 
-    async fn remove_unused(&self, cleanup: &Cleanup, report: &mut NodeCleanup) -> Result<(), Cause> {
-        let client = self.client()?;
+    async fn remove_unused(self, cleanup: &Cleanup, report: &mut NodeCleanup) -> Result<(), Cause> {
+        let client = self.docker.client()?;
         let options = ListContainersOptionsBuilder::default().all(true).build();
-        let containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let containers = client.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
         let mut keep: SortedSet<String> = containers.into_iter().filter_map(|container| container.image_id).collect();
         keep.extend(cleanup.keep.iter().flat_map(|kept| [kept.clone(), name_digest(kept)]));
 
         for image in self.list_images().await? {
-            let Some(removal) = plan_removal(&image, &self.config().cluster, &keep) else { continue };
-            let Some(inspected) = self.api().inspect_image(&image.id).await? else { continue };
+            let Some(removal) = plan_removal(&image, &self.docker.config().cluster, &keep) else { continue };
+            let Some(inspected) = self.docker.api().inspect_image(&image.id).await? else { continue };
             if changed_at(&inspected).is_some_and(|changed| now().since(changed) < cleanup.age_min) {
                 continue;
             }
@@ -71,8 +71,8 @@ impl Docker {
     }
 
     /// Removes an image's last tags without deleting it, by moving each to an empty image first.
-    async fn untag_and_keep(&self, tags: &[String]) -> Result<(), Cause> {
-        let client = self.client()?;
+    async fn untag_and_keep(self, tags: &[String]) -> Result<(), Cause> {
+        let client = self.docker.client()?;
         for tag in tags {
             let Reference { name, tag: version, .. } = Reference::parse(tag);
             let options =
@@ -80,18 +80,18 @@ impl Docker {
             let archive = bollard::body_full(Bytes::from_static(&EMPTY_ARCHIVE));
             let mut lines = Box::pin(client.create_image(Some(options.build()), Some(archive), None));
             while let Some(line) = lines.next().await {
-                line.map_err(|error| self.cause(error))?;
+                line.map_err(|error| self.docker.cause(error))?;
             }
         }
         self.untag(tags).await
     }
 
-    pub(super) async fn untag(&self, references: &[String]) -> Result<(), Cause> {
-        let client = self.client()?;
+    pub(super) async fn untag(self, references: &[String]) -> Result<(), Cause> {
+        let client = self.docker.client()?;
         for reference in references {
             match client.remove_image(reference, None::<RemoveImageOptions>, None).await {
                 // A repository's digests are removed with its last tag.
-                Err(error) if error::status(&error) != Some(404) => return Err(self.cause(error)),
+                Err(error) if error::status(&error) != Some(404) => return Err(self.docker.cause(error)),
                 Ok(_) | Err(_) => {}
             }
         }

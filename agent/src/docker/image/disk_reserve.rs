@@ -11,7 +11,7 @@ use orca_task::spawn_blocking;
 use orca_transfer::image::TransferError;
 use tokio::time::sleep;
 
-use crate::docker::Docker;
+use super::Images;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The work continues to write while the engine stops it. The space that it used in this many intervals is therefore
@@ -99,10 +99,10 @@ impl From<LowDiskSpace> for TransferError {
     }
 }
 
-impl Docker {
+impl Images<'_> {
     /// Runs `work`, and drops it if it is about to use the reserve on a disk of the engine or on that of `directory`.
     pub async fn keep_disk_reserve<T>(
-        &self,
+        self,
         reserve: Reserve,
         directory: Option<&Path>,
         work: impl Future<Output = T>,
@@ -114,14 +114,14 @@ impl Docker {
     }
 
     /// Fails if the reserve is in use on a disk of the engine.
-    pub async fn check_disk_reserve(&self, reserve: Reserve) -> Result<(), LowDiskSpace> {
+    pub async fn check_disk_reserve(self, reserve: Reserve) -> Result<(), LowDiskSpace> {
         let directories = self.image_directories().await;
         let checking = spawn_blocking(move || directories.iter().try_for_each(|directory| reserve.check(directory, 0)));
         checking.await.unwrap_or(Ok(()))
     }
 
     /// Fails if the engine needs a temporary copy to export an image of this size, and has no space for it.
-    pub(super) async fn check_space_for_export(&self, bytes: u64) -> Result<(), Cause> {
+    pub(super) async fn check_space_for_export(self, bytes: u64) -> Result<(), Cause> {
         // The containerd store has a second directory, and needs no copy.
         let Ok([directory]) = <[PathBuf; 1]>::try_from(self.image_directories().await) else { return Ok(()) };
         let result = spawn_blocking(move || Reserve::Minimal.check(&directory, bytes)).await.unwrap_or(Ok(()));
@@ -130,7 +130,7 @@ impl Docker {
         })
     }
 
-    async fn wait_for_low_space(&self, reserve: Reserve, directory: Option<&Path>) -> LowDiskSpace {
+    async fn wait_for_low_space(self, reserve: Reserve, directory: Option<&Path>) -> LowDiskSpace {
         let mut directories = self.image_directories().await;
         directories.extend(directory.map(Path::to_owned));
         let mut histories: Vec<FreeSpaceHistory> = directories.iter().map(|_| FreeSpaceHistory::default()).collect();
@@ -149,8 +149,8 @@ impl Docker {
     }
 
     /// The directories in which the engine stores images and build cache. Empty if it does not respond.
-    async fn image_directories(&self) -> Vec<PathBuf> {
-        let Ok(client) = self.client() else { return Vec::new() };
+    async fn image_directories(self) -> Vec<PathBuf> {
+        let Ok(client) = self.docker.client() else { return Vec::new() };
         let Ok(info) = client.info().await else { return Vec::new() };
 
         let mut driver_status = info.driver_status.iter().flatten().flatten();

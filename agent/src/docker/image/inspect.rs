@@ -10,21 +10,21 @@ use bollard::query_parameters::{CreateContainerOptions, RemoveContainerOptionsBu
 use orca_model::report::replica::Cause;
 use tracing::warn;
 
-use crate::docker::{Docker, error};
+use crate::docker::{Images, error};
 use crate::in_span;
 
 /// Marks a container that exists only to be inspected. Its value is the cluster's ID.
 const LABEL_INSPECTION: &str = "orca.inspection";
 
-impl Docker {
+impl Images<'_> {
     /// The image's entry point, followed by `command`, or by the image's command if that is empty. [`None`] if the image
     /// is missing.
     pub(in crate::docker) async fn command_line(
-        &self,
+        self,
         name: &str,
         command: &[String],
     ) -> Result<Option<Vec<String>>, Cause> {
-        let Some(image) = self.api().inspect_image(name).await? else { return Ok(None) };
+        let Some(image) = self.docker.api().inspect_image(name).await? else { return Ok(None) };
         let command = (!command.is_empty()).then(|| command.to_vec());
         if image.root_fs.is_some() {
             let config = image.config.unwrap_or_default();
@@ -32,34 +32,34 @@ impl Docker {
         }
 
         // The task removes the container even if the caller is cancelled.
-        let docker = self.clone();
+        let docker = self.docker.clone();
         let name = name.to_owned();
-        let task = in_span::spawn(async move { docker.container_command_line(name, command).await });
+        let task = in_span::spawn(async move { docker.images().container_command_line(name, command).await });
         task.await.map_err(|error| Cause::Refused { reason: format!("cannot read the image's command: {error}") })?
     }
 
     /// Reads the command line from a temporary container, which is never started.
     async fn container_command_line(
-        &self,
+        self,
         image: String,
         command: Option<Vec<String>>,
     ) -> Result<Option<Vec<String>>, Cause> {
         let body = ContainerCreateBody {
             image: Some(image),
             cmd: command,
-            labels: Some(HashMap::from([(LABEL_INSPECTION.to_owned(), self.config().cluster.clone())])),
+            labels: Some(HashMap::from([(LABEL_INSPECTION.to_owned(), self.docker.config().cluster.clone())])),
             host_config: Some(HostConfig { network_mode: Some("none".to_owned()), ..Default::default() }),
             ..Default::default()
         };
 
-        let client = self.client()?;
+        let client = self.docker.client()?;
         let id = match Box::pin(client.create_container(None::<CreateContainerOptions>, body)).await {
             Ok(created) => created.id,
             Err(error) if error::status(&error) == Some(404) => return Ok(None),
-            Err(error) => return Err(self.cause(error)),
+            Err(error) => return Err(self.docker.cause(error)),
         };
 
-        let config = self.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.config));
+        let config = self.docker.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.config));
         let options = RemoveContainerOptionsBuilder::default().v(true).build();
         if let Err(error) = client.remove_container(&id, Some(options)).await {
             warn!(container = id, error = error::message(&error), "cannot remove a temporary container");
@@ -83,8 +83,7 @@ mod tests {
     use tokio::net::UnixListener;
     use tokio::sync::mpsc;
 
-    use super::*;
-    use crate::docker::Config;
+    use crate::docker::{Config, Docker};
 
     const INCOMPLETE: &str = r#"{"Id": "sha256:1", "RepoTags": ["web:1"], "RepoDigests": ["web@sha256:1"],
         "Config": null, "Architecture": "", "Os": "", "Size": 1024, "GraphDriver": {"Data": null, "Name": "overlayfs"},
@@ -152,12 +151,15 @@ mod tests {
     async fn only_an_incomplete_image_needs_a_temporary_container_for_its_command_line() {
         let directory = tempfile::tempdir().unwrap();
         let (docker, mut changes) = engine(directory.path());
-        assert_eq!(docker.command_line("web:2", &[]).await.unwrap().unwrap(), ["tini", "app"]);
-        assert_eq!(docker.command_line("web:2", &["other".to_owned()]).await.unwrap().unwrap(), ["tini", "other"]);
-        assert_eq!(docker.command_line("web:3", &[]).await.unwrap(), None);
+        assert_eq!(docker.images().command_line("web:2", &[]).await.unwrap().unwrap(), ["tini", "app"]);
+        assert_eq!(
+            docker.images().command_line("web:2", &["other".to_owned()]).await.unwrap().unwrap(),
+            ["tini", "other"]
+        );
+        assert_eq!(docker.images().command_line("web:3", &[]).await.unwrap(), None);
         assert!(changes.try_recv().is_err());
 
-        assert_eq!(docker.command_line("web:1", &[]).await.unwrap().unwrap(), ["/init", "app"]);
+        assert_eq!(docker.images().command_line("web:1", &[]).await.unwrap().unwrap(), ["/init", "app"]);
         assert_eq!([changes.try_recv().unwrap(), changes.try_recv().unwrap()], [Method::POST, Method::DELETE]);
     }
 }

@@ -23,17 +23,17 @@ use super::registry_error::restore_code;
 use crate::docker::container::create::container_spec;
 use crate::docker::container::secrets::UnsealSecret;
 use crate::docker::reference::Reference;
-use crate::docker::{Docker, cause_message, error};
+use crate::docker::{Images, cause_message, error};
 use orca_transfer::image::content_id;
 
 /// The longest a pull may go without progress, regardless of its total duration. Unpacking a large layer on a slow disk
 /// reports none for a while; a registry that accepts the connection but never responds reports none at all.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl Docker {
+impl Images<'_> {
     /// Ensures that the desired state's image is on this node. `progress` receives updates during a pull.
     pub async fn fetch(
-        &self,
+        self,
         desired: &DesiredReplica,
         unseal: UnsealSecret<'_>,
         mut progress: impl FnMut(PullProgress) + Send,
@@ -42,7 +42,7 @@ impl Docker {
     }
 
     async fn try_fetch(
-        &self,
+        self,
         desired: &DesiredReplica,
         unseal: UnsealSecret<'_>,
         progress: &mut (dyn FnMut(PullProgress) + Send),
@@ -81,13 +81,13 @@ impl Docker {
                 return Err(self.explain_missing_image(cause, container, &reference).await);
             }
 
-            let previous = self.api().inspect_image(&requested).await?;
+            let previous = self.docker.api().inspect_image(&requested).await?;
             let login = PullLogin::resolve(desired, container, unseal).await?;
             let pull = Box::pin(self.pull(container, &reference, &login, progress));
             match self.keep_disk_reserve(Reserve::Minimal, None, pull).await? {
                 Ok(result) => {
                     pulled = Some(result);
-                    found = self.api().inspect_image(&requested).await?;
+                    found = self.docker.api().inspect_image(&requested).await?;
                     if let Some(image) =
                         found.as_ref().filter(|image| previous.is_none_or(|previous| previous.id != image.id))
                     {
@@ -140,14 +140,14 @@ impl Docker {
     }
 
     /// The content ID of the container's image, if it has no registry and must be copied from another node.
-    pub async fn missing_content(&self, container: &Container) -> Result<Option<String>, Cause> {
+    pub async fn missing_content(self, container: &Container) -> Result<Option<String>, Cause> {
         let Some(content) = &container.content else { return Ok(None) };
         let found = self.find_content(content, Some(&container.image)).await?;
         Ok(found.is_none().then(|| content.clone()))
     }
 
     /// The ID of a container's image, if it is on this node.
-    pub(in crate::docker) async fn local_id(&self, container: &Container) -> Result<Option<String>, Cause> {
+    pub(in crate::docker) async fn local_id(self, container: &Container) -> Result<Option<String>, Cause> {
         let reference = Reference::parse(&container.image);
         let requested = requested_name(container, &reference);
         let found = self.find_local_image(container, &requested).await?;
@@ -155,13 +155,13 @@ impl Docker {
     }
 
     /// Explains why the image that a revision ran is unavailable. A locally built image has no other source.
-    async fn explain_missing_image(&self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
+    async fn explain_missing_image(self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
         let Some(digest) = &container.digest else { return cause };
         let image_gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
         match &cause {
             Cause::ImageMissing { .. } => image_gone(),
             Cause::PullFailed { .. } if is_mutable_tag(&container.image) => {
-                let by_name = self.api().inspect_image(&reference.to_normalized_string()).await.ok().flatten();
+                let by_name = self.docker.api().inspect_image(&reference.to_normalized_string()).await.ok().flatten();
                 let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
                 if is_built_here { image_gone() } else { cause }
             }
@@ -171,14 +171,14 @@ impl Docker {
 
     /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of an
     /// image without a registry.
-    async fn find_local_image(&self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
+    async fn find_local_image(self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
         if let Some(content) = &container.content {
             return self.find_content(content, Some(&container.image)).await;
         }
 
-        let client = self.client()?;
+        let client = self.docker.client()?;
         for name in std::iter::once(requested).chain(container.digest.as_deref()) {
-            match self.api().request_image(&client, name).await {
+            match self.docker.api().request_image(&client, name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}
                 Err(error) if error::status(&error) == Some(400) => {
@@ -186,14 +186,14 @@ impl Docker {
                         format!("`{}` is not a valid image reference: {}", container.image, error::message(&error));
                     return Err(Cause::Refused { reason });
                 }
-                Err(error) => return Err(self.cause(error)),
+                Err(error) => return Err(self.docker.cause(error)),
             }
         }
         Ok(None)
     }
 
     async fn pull(
-        &self,
+        self,
         container: &Container,
         reference: &Reference<'_>,
         login: &PullLogin,
@@ -207,7 +207,7 @@ impl Docker {
 
         let started = Instant::now();
         let mut layers = Layers::default();
-        let client = self.client()?;
+        let client = self.docker.client()?;
         let mut stream = std::pin::pin!(client.create_image(Some(options), None, credentials));
         loop {
             let update = match timeout(PROGRESS_TIMEOUT, stream.next()).await {
@@ -225,7 +225,7 @@ impl Docker {
                 }
                 Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, login)),
             };
-            *self.inner.last_pull_progress.lock() = tokio::time::Instant::now();
+            *self.state.last_pull_progress.lock() = tokio::time::Instant::now();
 
             let Some(layer) = update.id else { continue };
             let Some(status) = update.status else { continue };
@@ -239,14 +239,14 @@ impl Docker {
         Ok(PullSummary { bytes: layers.total_progress().bytes, millis })
     }
 
-    fn any_pull_progressed_within(&self, duration: Duration) -> bool {
-        self.inner.last_pull_progress.lock().elapsed() < duration
+    fn any_pull_progressed_within(self, duration: Duration) -> bool {
+        self.state.last_pull_progress.lock().elapsed() < duration
     }
 
-    fn pull_cause(&self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
+    fn pull_cause(self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
         let image = container.image.clone();
         let status = error::status(&error);
-        match (self.cause(error), container) {
+        match (self.docker.cause(error), container) {
             (Cause::Refused { reason }, _) => {
                 login.explain(pull_cause(image, restore_code(reason, status), login.is_configured()))
             }
@@ -254,8 +254,8 @@ impl Docker {
         }
     }
 
-    async fn check_architecture(&self, container: &Container, image: &ImageInspect) -> Result<(), Cause> {
-        let version = self.client()?.version().await.map_err(|error| self.cause(error))?;
+    async fn check_architecture(self, container: &Container, image: &ImageInspect) -> Result<(), Cause> {
+        let version = self.docker.client()?.version().await.map_err(|error| self.docker.cause(error))?;
         match (&image.architecture, &version.arch) {
             (Some(has), Some(needs)) if !has.is_empty() && has != needs => {
                 Err(Cause::WrongArchitecture { image: container.image.clone(), has: has.clone(), needs: needs.clone() })

@@ -18,8 +18,8 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::disk_reserve::Reserve;
-use super::{Marker, name_digest};
-use crate::docker::{Docker, cause_message};
+use super::{Images, Marker, name_digest};
+use crate::docker::cause_message;
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
@@ -44,17 +44,17 @@ pub(super) struct Download {
     progress: watch::Sender<Option<PullProgress>>,
 }
 
-impl Docker {
-    pub fn image_sender(&self) -> &ImageSender {
-        &self.inner.images.sender
+impl<'a> Images<'a> {
+    pub fn image_sender(self) -> &'a ImageSender {
+        &self.state.sender
     }
 
-    pub async fn export_content(&self, content: &str) -> Result<Export, TransferError> {
+    pub async fn export_content(self, content: &str) -> Result<Export, TransferError> {
         Export::from_image(self.find_content(content, None).await?)
     }
 
     /// Sends an image for a backup. The classic store first writes all of it to its own disk, and cannot be interrupted.
-    pub async fn stream_content(&self, content: &str, stream: &mut Stream) -> Result<(), TransferError> {
+    pub async fn stream_content(self, content: &str, stream: &mut Stream) -> Result<(), TransferError> {
         let export = self.export_content(content).await?;
         self.check_space_for_export(export.size).await?;
         self.image_sender().stream(&export, stream).await
@@ -62,7 +62,7 @@ impl Docker {
 
     /// Receives an image, and returns the number of bytes received.
     pub async fn receive_image(
-        &self,
+        self,
         name: Option<&str>,
         owner: Option<&ImageOwner>,
         stream: &mut Stream,
@@ -74,7 +74,7 @@ impl Docker {
             other => return Err(other.into()),
         };
 
-        let download = self.inner.images.downloads.get(&offer.content_id);
+        let download = self.state.downloads.get(&offer.content_id);
         let mut updates = download.progress.subscribe();
         let mut acquiring = std::pin::pin!(download.lock.lock());
         let _guard = loop {
@@ -105,7 +105,7 @@ impl Docker {
             self.record_push(&image, owner).await?;
         }
         if let Some(name) = name {
-            let is_named = self.api().inspect_image(name).await?.is_some_and(|named| named.id == image.id);
+            let is_named = self.docker.api().inspect_image(name).await?.is_some_and(|named| named.id == image.id);
             // It is tagged even if it already has the name, because a deploy chooses the image that was tagged last.
             self.tag(&image, name).await?;
             if !is_named {
@@ -118,7 +118,7 @@ impl Docker {
     }
 
     async fn download(
-        &self,
+        self,
         offer: &ImageOffer,
         stream: &mut Stream,
         progress: &mut (dyn FnMut(PullProgress) + Send),
@@ -151,7 +151,7 @@ impl Docker {
 
     /// Passes one archive to the engine. After the inner error, the stream is ready for another archive.
     async fn load(
-        &self,
+        self,
         offer: &ImageOffer,
         stream: &mut Stream,
         received: &mut u64,
@@ -188,14 +188,14 @@ impl Docker {
         };
 
         // The response starts only when the whole archive has arrived, however slow the connection is.
-        let client = self.client_with_timeout(TRANSFER_IDLE_TIMEOUT * 48)?;
+        let client = self.docker.client_with_timeout(TRANSFER_IDLE_TIMEOUT * 48)?;
         let import = async {
             let mut lines = Box::pin(client.import_image_stream(ImportImageOptions::default(), body, None));
             let mut output = String::new();
             while let Some(line) = lines.next().await {
                 match line {
                     Ok(line) => output.push_str(line.stream.as_deref().unwrap_or_default()),
-                    Err(error) => return Ok(Err(LoadError::Engine(cause_message(&self.cause(error))))),
+                    Err(error) => return Ok(Err(LoadError::Engine(cause_message(&self.docker.cause(error))))),
                 }
             }
             Ok::<_, TransferError>(loaded_id(&output))
@@ -205,7 +205,7 @@ impl Docker {
         *received += bytes;
 
         let image = match id {
-            Ok(id) => self.api().inspect_image(&id).await?,
+            Ok(id) => self.docker.api().inspect_image(&id).await?,
             Err(error) => return Ok(Err(error)),
         };
         let verified = image.filter(|image| content_id(image).as_ref() == Some(&offer.content_id));

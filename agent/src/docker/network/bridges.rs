@@ -12,7 +12,7 @@ use orca_task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::docker::{Docker, LABEL_CLUSTER};
+use crate::docker::{LABEL_CLUSTER, Networks};
 use crate::host::state::{HostState, bridge_devices};
 
 /// An unresponsive engine must not delay the creation of a container for long.
@@ -23,28 +23,28 @@ const OPTION_MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade"
 const ID_LENGTH: usize = 12;
 
 #[derive(Debug, Default)]
-pub(in crate::docker) struct BridgeState {
+pub(super) struct BridgeState {
     /// Without a table, this client leaves the firewall to Docker.
     table: OnceLock<Table>,
     /// Held from the listing to the update, so that an older list never replaces a newer one.
     update: tokio::sync::Mutex<()>,
 }
 
-impl Docker {
+impl Networks<'_> {
     /// The tables and the route that this node maintains on its host.
-    pub(crate) fn host_state(&self) -> Arc<HostState> {
-        Arc::clone(&self.inner.host_state)
+    pub(crate) fn host_state(self) -> Arc<HostState> {
+        Arc::clone(&self.state.host_state)
     }
 
     /// Sets the table for the rules of project networks.
-    pub(crate) fn set_bridge_table(&self, table: Table) {
-        self.inner.bridges.table.get_or_init(|| table);
+    pub(crate) fn set_bridge_table(self, table: Table) {
+        self.state.bridges.table.get_or_init(|| table);
     }
 
     /// Updates the rules for the current networks. Returns false if Docker did not list them.
-    pub(crate) async fn refresh_bridge_rules(&self) -> bool {
-        let Some(table) = self.inner.bridges.table.get().cloned() else { return true };
-        let _update = self.inner.bridges.update.lock().await;
+    pub(crate) async fn refresh_bridge_rules(self) -> bool {
+        let Some(table) = self.state.bridges.table.get().cloned() else { return true };
+        let _update = self.state.bridges.update.lock().await;
         let Some(bridges) = self.list_bridges().await else { return false };
 
         let host_state = self.host_state();
@@ -52,8 +52,8 @@ impl Docker {
     }
 
     /// Lets Docker create a network although a firewall has deleted its chains. A failed attempt would leave a bridge.
-    pub(super) async fn restore_engine_chains(&self) {
-        if self.inner.bridges.table.get().is_some()
+    pub(super) async fn restore_engine_chains(self) {
+        if self.state.bridges.table.get().is_some()
             && let Ok(Err(error)) = spawn_blocking(bridges::restore_docker_chains).await
         {
             debug!(%error, "cannot create Docker's firewall chains");
@@ -61,16 +61,16 @@ impl Docker {
     }
 
     /// Omits the bridges in another network namespace.
-    async fn list_bridges(&self) -> Option<Vec<Bridge>> {
+    async fn list_bridges(self) -> Option<Vec<Bridge>> {
         if bridge_devices().is_empty() {
             return Some(Vec::new());
         }
 
-        let client = self.client().ok()?;
+        let client = self.docker.client().ok()?;
         let networks = timeout(LIST_TIMEOUT, client.list_networks(None::<ListNetworksOptions>)).await.ok()?.ok()?;
         let devices = bridge_devices();
 
-        let listed = networks.into_iter().filter_map(|network| to_bridge(network, &self.config().cluster));
+        let listed = networks.into_iter().filter_map(|network| to_bridge(network, &self.docker.config().cluster));
         let mut bridges: Vec<Bridge> = listed.filter(|bridge| devices.contains(&bridge.device)).collect();
         bridges.stable_sort();
         Some(bridges)

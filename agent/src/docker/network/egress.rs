@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::static_address;
-use crate::docker::{DnsMode, Docker, Identity, project_endpoint};
+use super::{Networks, static_address};
+use crate::docker::{DnsMode, Identity, project_endpoint};
 use crate::host::routes;
 
 /// The label of a restricted container, with the value [`BLOCKED`].
@@ -37,7 +37,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECKS_PER_SCAN: u32 = 30;
 
 #[derive(Debug, Default)]
-pub(in crate::docker) struct EgressState {
+pub(super) struct EgressState {
     /// `None` until this process has listed the containers. The lock is held during an update.
     installed: tokio::sync::Mutex<Option<EgressRules>>,
     /// The restricted containers that are being started.
@@ -87,33 +87,34 @@ impl Sources {
     }
 }
 
-impl Docker {
+impl<'a> Networks<'a> {
     /// Returns a task that keeps the rules current. The [host state](crate::host::state) restores deleted ones.
-    pub(crate) fn maintain_egress_rules(&self) -> impl Future<Output = ()> + use<> {
-        self.inner.egress.sources.send_modify(|sources| sources.is_loading = true);
-        let docker = self.clone();
+    pub(crate) fn maintain_egress_rules(self) -> impl Future<Output = ()> + use<> {
+        self.state.egress.sources.send_modify(|sources| sources.is_loading = true);
+        let docker = self.docker.clone();
 
         async move {
+            let networks = docker.networks();
             loop {
                 for _ in 0..CHECKS_PER_SCAN {
-                    docker.refresh_egress_rules().await;
-                    docker.inner.egress.sources.send_modify(|sources| sources.is_loading = false);
+                    networks.refresh_egress_rules().await;
+                    networks.state.egress.sources.send_modify(|sources| sources.is_loading = false);
                     sleep(CHECK_INTERVAL).await;
                 }
-                docker.inner.egress.installed.lock().await.take_if(|rules| rules.blocked.is_empty());
+                networks.state.egress.installed.lock().await.take_if(|rules| rules.blocked.is_empty());
             }
         }
     }
 
     /// Sets the virtual addresses that restricted containers may use. Call it before the resolver is announced.
-    pub(crate) fn set_service_range(&self, range: Ipv4Net) {
-        *self.inner.egress.service_range.lock() = Some(range);
+    pub(crate) fn set_service_range(self, range: Ipv4Net) {
+        *self.state.egress.service_range.lock() = Some(range);
     }
 
     /// Whether a client is a container with `internet = false`. `None` if that cannot be determined in time.
-    pub(crate) async fn is_internet_blocked(&self, client: IpAddr) -> Option<bool> {
+    pub(crate) async fn is_internet_blocked(self, client: IpAddr) -> Option<bool> {
         let IpAddr::V4(address) = client.to_canonical() else { return Some(false) };
-        let mut sources = self.inner.egress.sources.subscribe();
+        let mut sources = self.state.egress.sources.subscribe();
 
         let determined = sources.wait_for(|sources| sources.is_blocked(address).is_some());
         let determined = timeout(IDENTIFICATION_TIMEOUT, determined).await.ok()?.ok()?;
@@ -122,16 +123,16 @@ impl Docker {
 
     /// Updates the rules for a container that is about to start. An unrestricted one may reuse a blocked address.
     pub(in crate::docker) async fn prepare_egress(
-        &self,
+        self,
         replica: ReplicaId,
         is_restricted: bool,
-    ) -> Result<Option<RestrictedStart<'_>>, Cause> {
+    ) -> Result<Option<RestrictedStart<'a>>, Cause> {
         if !is_restricted {
             self.refresh_egress_rules().await;
             return Ok(None);
         }
 
-        let state = &self.inner.egress;
+        let state = &self.state.egress;
         state.starting.lock().insert(replica);
         let start = RestrictedStart { state, replica };
 
@@ -148,13 +149,13 @@ impl Docker {
     }
 
     /// Updates the rules, unless this node is known to have no restricted container.
-    pub(in crate::docker) async fn refresh_egress_rules(&self) {
-        let mut installed = self.inner.egress.installed.lock().await;
+    pub(in crate::docker) async fn refresh_egress_rules(self) {
+        let mut installed = self.state.egress.installed.lock().await;
         if installed.as_ref().is_some_and(|rules| rules.blocked.is_empty()) {
             return;
         }
 
-        let dns_mode = *self.inner.dns_mode.borrow();
+        let dns_mode = *self.state.dns_mode.borrow();
         let rules = match timeout(LIST_TIMEOUT, self.desired_egress_rules(dns_mode)).await {
             Ok(Ok(rules)) => rules,
             Ok(Err(_)) | Err(_) => {
@@ -166,7 +167,7 @@ impl Docker {
 
         // Until the service range is known, the rules of the previous process are more accurate.
         if dns_mode == DnsMode::Pending && !rules.blocked.is_empty() {
-            self.inner.egress.sources.send_modify(|sources| sources.blocked = rules.blocked);
+            self.state.egress.sources.send_modify(|sources| sources.blocked = rules.blocked);
             return;
         }
 
@@ -180,10 +181,10 @@ impl Docker {
         }
     }
 
-    async fn desired_egress_rules(&self, dns_mode: DnsMode) -> Result<EgressRules, Cause> {
+    async fn desired_egress_rules(self, dns_mode: DnsMode) -> Result<EgressRules, Cause> {
         // Read before the list, which has the address of every container whose start has finished.
-        let starting = self.inner.egress.starting.lock().clone();
-        let listed = self.list(&[(LABEL_INTERNET, BLOCKED.to_owned())]).await?;
+        let starting = self.state.egress.starting.lock().clone();
+        let listed = self.docker.list(&[(LABEL_INTERNET, BLOCKED.to_owned())]).await?;
         let containers: Vec<RestrictedContainer> = listed.into_iter().filter_map(restricted_container).collect();
         if containers.is_empty() {
             return Ok(EgressRules::default());
@@ -195,19 +196,19 @@ impl Docker {
         }
 
         // Without the resolver, the range may overlap a network of the host.
-        let service_range = dns_mode.resolver().and(*self.inner.egress.service_range.lock());
+        let service_range = dns_mode.resolver().and(*self.state.egress.service_range.lock());
         Ok(EgressRules { service_range, ..rules_for(&containers, &starting, &subnets) })
     }
 
-    async fn install_egress_rules(&self, rules: &EgressRules) -> Result<(), Cause> {
+    async fn install_egress_rules(self, rules: &EgressRules) -> Result<(), Cause> {
         let host_state = self.host_state();
-        let ruleset = rules.ruleset(&self.config().cluster);
+        let ruleset = rules.ruleset(&self.docker.config().cluster);
         let result = spawn_blocking(move || host_state.install(ruleset)).await;
         result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             enforcement_failure(&format!("nftables, which needs CAP_NET_ADMIN and the module nft_ct, reports: {error}"))
         })?;
 
-        self.inner.egress.sources.send_modify(|sources| sources.blocked.clone_from(&rules.blocked));
+        self.state.egress.sources.send_modify(|sources| sources.blocked.clone_from(&rules.blocked));
         Ok(())
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use self::namespace::ContainerNetwork;
-use crate::docker::{Docker, Identity};
+use crate::docker::{Identity, Networks};
 use crate::host::ipv6_routes;
 
 /// Its value is `true` for a container that gets IPv6.
@@ -34,8 +34,8 @@ pub(in crate::docker) const LABEL_IPV6: &str = "orca.ipv6";
 const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
-pub(in crate::docker) struct Ipv6State {
-    /// Until [`Docker::maintain_ipv6`] is called, this client leaves the host as it is.
+pub(super) struct Ipv6State {
+    /// Until [`Networks::maintain_ipv6`] is called, this client leaves the host as it is.
     is_maintained: AtomicBool,
     /// The rules that this process has installed. The lock is held while the host is changed.
     installed: Mutex<Option<Ruleset>>,
@@ -50,19 +50,20 @@ struct ContainerProcess {
     pid: u32,
 }
 
-impl Docker {
+impl Networks<'_> {
     /// Returns a task that keeps the host and the running containers configured.
-    pub(crate) fn maintain_ipv6(&self) -> impl Future<Output = ()> + use<> {
-        self.inner.ipv6.is_maintained.store(true, Ordering::Relaxed);
-        let docker = self.clone();
+    pub(crate) fn maintain_ipv6(self) -> impl Future<Output = ()> + use<> {
+        self.state.ipv6.is_maintained.store(true, Ordering::Relaxed);
+        let docker = self.docker.clone();
 
         async move {
+            let networks = docker.networks();
             loop {
-                docker.change_host(Docker::update_existing_rules).await;
+                networks.change_host(|networks| networks.update_existing_rules()).await;
 
-                let processes = if host_has_ipv6() { docker.ipv6_processes().await } else { Vec::new() };
-                if !processes.is_empty() && docker.change_host(Docker::enable_forwarding).await {
-                    docker.connect_processes(processes).await;
+                let processes = if host_has_ipv6() { networks.ipv6_processes().await } else { Vec::new() };
+                if !processes.is_empty() && networks.change_host(|networks| networks.enable_forwarding()).await {
+                    networks.connect_processes(processes).await;
                 }
 
                 sleep(SCAN_INTERVAL).await;
@@ -73,14 +74,14 @@ impl Docker {
     /// Runs `start`, which starts this container, and connects the container in the meantime. A failure is only logged,
     /// because the container works with IPv4.
     pub(in crate::docker) async fn start_with_ipv6<T>(
-        &self,
+        self,
         replica: ReplicaId,
         id: &str,
         start: impl Future<Output = T>,
     ) -> T {
         let is_needed =
-            self.inner.ipv6.is_maintained.load(Ordering::Relaxed) && host_has_ipv6() && self.has_ipv6_label(id).await;
-        if !is_needed || !self.change_host(Docker::enable_forwarding).await {
+            self.state.ipv6.is_maintained.load(Ordering::Relaxed) && host_has_ipv6() && self.has_ipv6_label(id).await;
+        if !is_needed || !self.change_host(|networks| networks.enable_forwarding()).await {
             return start.await;
         }
 
@@ -100,23 +101,23 @@ impl Docker {
         started
     }
 
-    async fn has_ipv6_label(&self, id: &str) -> bool {
-        let labels = self.inspect(id).await.ok().flatten().and_then(|inspected| inspected.config?.labels);
+    async fn has_ipv6_label(self, id: &str) -> bool {
+        let labels = self.docker.inspect(id).await.ok().flatten().and_then(|inspected| inspected.config?.labels);
         labels.is_some_and(|labels| labels.get(LABEL_IPV6).is_some_and(|value| value == "true"))
     }
 
-    async fn engine_directory(&self) -> Option<PathBuf> {
-        let directory = self.inner.ipv6.engine_directory.get_or_try_init(|| async {
-            let info = self.client()?.info().await.map_err(|error| self.cause(error))?;
+    async fn engine_directory(self) -> Option<PathBuf> {
+        let directory = self.state.ipv6.engine_directory.get_or_try_init(|| async {
+            let info = self.docker.client()?.info().await.map_err(|error| self.docker.cause(error))?;
             Ok::<_, Cause>(info.docker_root_dir.map(PathBuf::from))
         });
         directory.await.ok()?.clone()
     }
 
     /// The running containers that get IPv6. Empty if Docker is unavailable.
-    async fn ipv6_processes(&self) -> Vec<ContainerProcess> {
+    async fn ipv6_processes(self) -> Vec<ContainerProcess> {
         let mut processes = Vec::new();
-        for container in self.list(&[(LABEL_IPV6, true.to_string())]).await.unwrap_or_default() {
+        for container in self.docker.list(&[(LABEL_IPV6, true.to_string())]).await.unwrap_or_default() {
             if let ContainerSummary {
                 id: Some(id),
                 labels: Some(labels),
@@ -131,35 +132,37 @@ impl Docker {
         processes
     }
 
-    async fn container_process(&self, replica: ReplicaId, container: String) -> Option<ContainerProcess> {
-        let pid = match self.inner.processes.observed_pid(replica) {
+    async fn container_process(self, replica: ReplicaId, container: String) -> Option<ContainerProcess> {
+        let pid = match self.docker.containers().observed_pid(replica) {
             Some(pid) => pid,
-            None => crate::docker::pid(&self.inspect(&container).await.ok()??)?,
+            None => crate::docker::pid(&self.docker.inspect(&container).await.ok()??)?,
         };
         Some(ContainerProcess { container, pid })
     }
 
     /// Runs a blocking change, and returns whether it succeeded.
-    async fn change_host(&self, change: fn(&Docker) -> io::Result<()>) -> bool {
-        let docker = self.clone();
-        let changing =
-            spawn_blocking(move || change(&docker).inspect_err(|error| docker.inner.ipv6.log_failure(error)));
+    async fn change_host(self, change: fn(Networks<'_>) -> io::Result<()>) -> bool {
+        let docker = self.docker.clone();
+        let changing = spawn_blocking(move || {
+            let networks = docker.networks();
+            change(networks).inspect_err(|error| networks.state.ipv6.log_failure(error))
+        });
         matches!(changing.await, Ok(Ok(())))
     }
 
     /// The rules stay necessary without containers, and after the host has lost IPv6.
-    fn update_existing_rules(&self) -> io::Result<()> {
-        let mut installed = self.inner.ipv6.installed.lock();
+    fn update_existing_rules(self) -> io::Result<()> {
+        let mut installed = self.state.ipv6.installed.lock();
         if ipv6::is_host_configured() { self.install_ipv6_rules(&mut installed) } else { Ok(()) }
     }
 
-    fn enable_forwarding(&self) -> io::Result<()> {
-        let mut installed = self.inner.ipv6.installed.lock();
+    fn enable_forwarding(self) -> io::Result<()> {
+        let mut installed = self.state.ipv6.installed.lock();
         self.install_ipv6_rules(&mut installed)?;
         ipv6::enable_forwarding()
     }
 
-    fn install_ipv6_rules(&self, installed: &mut Option<Ruleset>) -> io::Result<()> {
+    fn install_ipv6_rules(self, installed: &mut Option<Ruleset>) -> io::Result<()> {
         let ruleset = ipv6::ruleset();
         if installed.as_ref() != Some(&ruleset) {
             self.host_state().install(ruleset.clone())?;
@@ -168,7 +171,7 @@ impl Docker {
         Ok(())
     }
 
-    async fn connect_processes(&self, processes: Vec<ContainerProcess>) {
+    async fn connect_processes(self, processes: Vec<ContainerProcess>) {
         let connecting = spawn_blocking(move || {
             let networks =
                 processes.iter().filter_map(|process| ContainerNetwork::open(&process.container, process.pid));
@@ -176,7 +179,7 @@ impl Docker {
         });
 
         if let Some(error) = connecting.await.unwrap_or_default().first() {
-            self.inner.ipv6.log_failure(error);
+            self.state.ipv6.log_failure(error);
         }
     }
 }

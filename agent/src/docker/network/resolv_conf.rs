@@ -14,8 +14,8 @@ use orca_model::id::ReplicaId;
 use tokio::sync::{OnceCell, watch};
 use tracing::warn;
 
-use super::RESOLVER_OPTION;
-use crate::docker::{Docker, LABEL_NAMESERVER};
+use super::{Networks, RESOLVER_OPTION};
+use crate::docker::LABEL_NAMESERVER;
 use crate::host::resolv_conf::RESOLV_CONF_PATH;
 
 pub(in crate::docker) const FILE_SUFFIX: &str = ".resolv.conf";
@@ -24,32 +24,32 @@ const EMBEDDED_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const INCOMPATIBLE_SECURITY_OPTIONS: [&str; 2] = ["name=selinux", "name=userns"];
 
 #[derive(Debug, Default)]
-pub(in crate::docker) struct Settings {
+pub(super) struct Settings {
     directory: watch::Sender<Option<PathBuf>>,
     nameserver: watch::Sender<Option<Ipv4Addr>>,
     is_supported: OnceCell<bool>,
 }
 
-impl Docker {
+impl Networks<'_> {
     /// Sets the directory of the files.
-    pub(crate) fn set_resolv_conf_directory(&self, directory: &Path) {
-        self.inner.resolv_conf.directory.send_replace(std::path::absolute(directory).ok());
+    pub(crate) fn set_resolv_conf_directory(self, directory: &Path) {
+        self.state.resolv_conf.directory.send_replace(std::path::absolute(directory).ok());
     }
 
     /// Sets the first server for containers created from now on.
-    pub(crate) fn set_nameserver(&self, nameserver: Ipv4Addr) {
-        self.inner.resolv_conf.nameserver.send_replace(Some(nameserver));
+    pub(crate) fn set_nameserver(self, nameserver: Ipv4Addr) {
+        self.state.resolv_conf.nameserver.send_replace(Some(nameserver));
     }
 
     /// Writes a container's file and returns its configuration with the mount. Returns `None` if the container does not
     /// use Orca's resolver, mounts its own file, or cannot have this one.
     pub(in crate::docker) async fn with_resolv_conf(
-        &self,
+        self,
         replica: ReplicaId,
         body: &ContainerCreateBody,
     ) -> Option<ContainerCreateBody> {
         let path = self.resolv_conf_path(replica)?;
-        let nameserver = (*self.inner.resolv_conf.nameserver.borrow())?;
+        let nameserver = (*self.state.resolv_conf.nameserver.borrow())?;
         let host = body.host_config.as_ref()?;
         let search = host.dns_search.as_ref()?;
         if host.mounts.iter().flatten().any(is_resolv_conf) || !self.supports_resolv_conf().await {
@@ -75,7 +75,7 @@ impl Docker {
         Some(body)
     }
 
-    pub(in crate::docker) fn remove_resolv_conf(&self, replica: ReplicaId) {
+    pub(in crate::docker) fn remove_resolv_conf(self, replica: ReplicaId) {
         if let Some(path) = self.resolv_conf_path(replica)
             && let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
@@ -84,13 +84,13 @@ impl Docker {
         }
     }
 
-    fn resolv_conf_path(&self, replica: ReplicaId) -> Option<PathBuf> {
-        Some(self.inner.resolv_conf.directory.borrow().as_ref()?.join(file_name(replica)))
+    fn resolv_conf_path(self, replica: ReplicaId) -> Option<PathBuf> {
+        Some(self.state.resolv_conf.directory.borrow().as_ref()?.join(file_name(replica)))
     }
 
-    async fn supports_resolv_conf(&self) -> bool {
-        let result = self.inner.resolv_conf.is_supported.get_or_try_init(async || {
-            let info = self.client()?.info().await.map_err(|error| self.cause(error));
+    async fn supports_resolv_conf(self) -> bool {
+        let result = self.state.resolv_conf.is_supported.get_or_try_init(async || {
+            let info = self.docker.client()?.info().await.map_err(|error| self.docker.cause(error));
             info.map(|info| {
                 let mut options = info.security_options.iter().flatten();
                 !options.any(|option| INCOMPATIBLE_SECURITY_OPTIONS.contains(&option.as_str()))

@@ -21,7 +21,7 @@ use super::volume::{LABEL_COPY, docker_volume_name};
 use crate::clock::now;
 use crate::docker;
 use crate::docker::container::create::{PIDS_MAX, saturating_i64};
-use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
+use crate::docker::{LABEL_CLUSTER, Storage, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
 const LABEL_CHECK: &str = "orca.backup-check";
@@ -40,29 +40,30 @@ pub enum CheckError {
     NoResult,
 }
 
-impl Docker {
+impl Storage<'_> {
     /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
     /// before it has the data.
-    pub async fn create_scratch_volume(&self, volume: &VolumeName) -> Result<Location, Cause> {
+    pub async fn create_scratch_volume(self, volume: &VolumeName) -> Result<Location, Cause> {
         let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), next_scratch_number());
         let labels = HashMap::from([
-            (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+            (LABEL_CLUSTER.to_owned(), self.docker.config().cluster.clone()),
             (LABEL_COPY.to_owned(), volume.to_string()),
         ]);
         let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
-        self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+        self.docker.client()?.create_volume(request).await.map_err(|error| self.docker.cause(error))?;
         Ok(Location::Docker(name))
     }
 
-    pub async fn remove_scratch_volume(&self, name: &str) -> Result<(), Cause> {
-        self.client()?.remove_volume(name, None::<RemoveVolumeOptions>).await.map_err(|error| self.cause(error))
+    pub async fn remove_scratch_volume(self, name: &str) -> Result<(), Cause> {
+        let removed = self.docker.client()?.remove_volume(name, None::<RemoveVolumeOptions>).await;
+        removed.map_err(|error| self.docker.cause(error))
     }
 
     /// Runs the command with the restored copies in place of the volumes, and with `scratch` at its path. Returns the end
-    /// of its output. After a failure, the caller [removes](Docker::remove_check_containers) the container, which may
+    /// of its output. After a failure, the caller [removes](Storage::remove_check_containers) the container, which may
     /// still be running.
     pub async fn run_restore_check(
-        &self,
+        self,
         check: &Check,
         copies: &SortedMap<VolumeName, Location>,
         scratch: Option<(&str, &Location)>,
@@ -70,7 +71,7 @@ impl Docker {
         let volumes = check.mounts.iter().filter_map(|(path, volume)| Some((path.as_str(), copies.get(volume)?)));
         let mounts = volumes.chain(scratch).map(|(path, copy)| copy_mount(check, path, copy)).collect();
         let id = self.start_check(check, mounts).await.map_err(CheckError::NotRun)?;
-        let client = self.client_with_timeout(check.timeout * 2).map_err(CheckError::NotRun)?;
+        let client = self.docker.client_with_timeout(check.timeout * 2).map_err(CheckError::NotRun)?;
 
         let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         // The exit code is read from the container, because the client reports a failed command as an error.
@@ -79,11 +80,11 @@ impl Docker {
             return Err(CheckError::TimedOut(check.timeout));
         }
 
-        let inspected =
-            self.inspect(&id).await.map_err(CheckError::NotRun)?.ok_or(CheckError::NotRun(Cause::RemovedExternally))?;
+        let inspected = self.docker.inspect(&id).await.map_err(CheckError::NotRun)?;
+        let inspected = inspected.ok_or(CheckError::NotRun(Cause::RemovedExternally))?;
         let state = inspected.state.as_ref().filter(|state| state.running == Some(false));
         let code = state.and_then(|state| state.exit_code).ok_or(CheckError::NoResult)?;
-        let output = docker::output_tail(&self.last_lines(&inspected, None).await.join("\n"));
+        let output = docker::output_tail(&self.docker.containers().last_lines(&inspected, None).await.join("\n"));
         if code != 0 {
             return Err(CheckError::Exited { code, output });
         }
@@ -93,8 +94,8 @@ impl Docker {
         Ok(output)
     }
 
-    async fn start_check(&self, check: &Check, mounts: Vec<Mount>) -> Result<String, Cause> {
-        let Some(image) = self.local_id(&check.container).await? else {
+    async fn start_check(self, check: &Check, mounts: Vec<Mount>) -> Result<String, Cause> {
+        let Some(image) = self.docker.images().local_id(&check.container).await? else {
             return Err(Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) });
         };
 
@@ -106,7 +107,7 @@ impl Docker {
             user: options.user.clone(),
             working_dir: options.working_dir.clone(),
             env: Some(check.env.clone()),
-            labels: Some(HashMap::from([(LABEL_CHECK.to_owned(), self.config().cluster.clone())])),
+            labels: Some(HashMap::from([(LABEL_CHECK.to_owned(), self.docker.config().cluster.clone())])),
             host_config: Some(HostConfig {
                 init: Some(true),
                 network_mode: Some("none".to_owned()),
@@ -123,19 +124,19 @@ impl Docker {
             ..Default::default()
         };
 
-        let client = self.client()?;
+        let client = self.docker.client()?;
         let created = client.create_container(None::<CreateContainerOptions>, body).await;
-        let id = created.map_err(|error| self.cause(error))?.id;
-        client.start_container(&id, None::<StartContainerOptions>).await.map_err(|error| self.cause(error))?;
+        let id = created.map_err(|error| self.docker.cause(error))?.id;
+        client.start_container(&id, None::<StartContainerOptions>).await.map_err(|error| self.docker.cause(error))?;
         Ok(id)
     }
 
     /// Removes this cluster's check containers, running or not, except those that mount a volume that is in use.
-    pub async fn remove_check_containers(&self, is_in_use: fn(&str) -> bool) -> Result<(), Cause> {
-        let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.config().cluster)])]);
+    pub async fn remove_check_containers(self, is_in_use: fn(&str) -> bool) -> Result<(), Cause> {
+        let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.docker.config().cluster)])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let client = self.client()?;
-        let mut containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let client = self.docker.client()?;
+        let mut containers = client.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
         containers.retain(|container| {
             !container.mounts.iter().flatten().any(|mount| mount.name.as_deref().is_some_and(is_in_use))
         });
@@ -146,10 +147,10 @@ impl Docker {
         Ok(())
     }
 
-    async fn remove_check_container(&self, id: &str) -> Result<(), Cause> {
+    async fn remove_check_container(self, id: &str) -> Result<(), Cause> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        match self.client()?.remove_container(id, Some(options)).await {
-            Err(error) if error::status(&error) != Some(404) => Err(self.cause(error)),
+        match self.docker.client()?.remove_container(id, Some(options)).await {
+            Err(error) if error::status(&error) != Some(404) => Err(self.docker.cause(error)),
             Ok(()) | Err(_) => Ok(()),
         }
     }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use crate::docker::Docker;
+use super::Storage;
 
 const DIRECTORY: &str = "orca-host-labels";
 
@@ -29,10 +29,10 @@ struct HostLabel {
     label: CopyLabel,
 }
 
-impl Docker {
+impl Storage<'_> {
     /// The directory of the labels, unless Docker does not report its data directory.
-    pub(super) async fn host_label_directory(&self) -> Option<PathBuf> {
-        let cached = &self.inner.host_label_directory;
+    pub(super) async fn host_label_directory(self) -> Option<PathBuf> {
+        let cached = &self.state.host_label_directory;
         if cached.get().is_none() {
             let directory = self.volumes_root().await.ok()?.with_file_name(DIRECTORY);
             return Some(cached.get_or_init(|| directory).clone());

@@ -20,7 +20,7 @@ use tracing::warn;
 
 use super::host_labels::update_host_label;
 use super::volume::LABEL_COPY;
-use crate::docker::{Docker, cause_message};
+use crate::docker::{Storage, cause_message};
 use crate::write_error;
 
 const LABEL_FILE: &str = "orca-copy.json";
@@ -47,22 +47,22 @@ pub(super) struct LabelFile {
     path: PathBuf,
 }
 
-impl Docker {
-    pub fn set_copy_labels(&self, desired: &DesiredVolumes) {
-        *self.inner.copy_labels.0.lock() = desired.labels.iter().cloned().collect();
+impl Storage<'_> {
+    pub fn set_copy_labels(self, desired: &DesiredVolumes) {
+        *self.state.copy_labels.0.lock() = desired.labels.iter().cloned().collect();
     }
 
     /// Labels the copies that a container is about to use. Fails for one that the node knows to be superseded.
-    pub(crate) async fn label_mounted_copies(&self, container: &Container) -> Result<(), Cause> {
+    pub(crate) async fn label_mounted_copies(self, container: &Container) -> Result<(), Cause> {
         for mount in container.mounts.values() {
             self.label_copy(&mount.location).await?;
         }
         Ok(())
     }
 
-    /// Like [`label_mounted_copies`](Docker::label_mounted_copies), for one copy.
-    pub(crate) async fn label_copy(&self, location: &Location) -> Result<(), Cause> {
-        let Some(desired) = self.inner.copy_labels.0.lock().get(location).cloned() else { return Ok(()) };
+    /// Like [`label_mounted_copies`](Storage::label_mounted_copies), for one copy.
+    pub(crate) async fn label_copy(self, location: &Location) -> Result<(), Cause> {
+        let Some(desired) = self.state.copy_labels.0.lock().get(location).cloned() else { return Ok(()) };
 
         let stored = self.update_label(location, desired.clone()).await?;
         if stored.is_some_and(|stored| stored.forbids_start(&desired)) {
@@ -73,8 +73,8 @@ impl Docker {
     }
 
     /// Labels a copy. If it keeps a label that `desired` does not include, the result is that label.
-    async fn update_label(&self, location: &Location, desired: CopyLabel) -> Result<Option<CopyLabel>, Cause> {
-        let cluster = self.config().cluster.clone();
+    async fn update_label(self, location: &Location, desired: CopyLabel) -> Result<Option<CopyLabel>, Cause> {
+        let cluster = self.docker.config().cluster.clone();
         let updating = match location {
             Location::Docker(name) => {
                 let Some(volume) = self.inspect_volume(name).await? else { return Ok(None) };
@@ -90,11 +90,11 @@ impl Docker {
     }
 
     /// Fails if the copy has changes that the desired state does not know of.
-    pub(super) async fn check_copy_deletable(&self, name: &str, desired: &DesiredVolumes) -> Result<(), Cause> {
+    pub(super) async fn check_copy_deletable(self, name: &str, desired: &DesiredVolumes) -> Result<(), Cause> {
         let Some(label) = desired.label(&Location::Docker(name.to_owned())) else { return Ok(()) };
         let Some(volume) = self.inspect_volume(name).await? else { return Ok(()) };
 
-        match LabelFile::of(&volume, &self.config().cluster).read() {
+        match LabelFile::of(&volume, &self.docker.config().cluster).read() {
             Some(stored) if !label.includes(&stored) => {
                 Err(Cause::Refused { reason: "it has changes that the cluster state lacks".to_owned() })
             }

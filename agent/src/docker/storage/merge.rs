@@ -22,7 +22,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use rustix::io::Errno;
 use tracing::warn;
 
-use crate::docker::Docker;
+use super::Storage;
 
 const LINK_FILE: &str = "orca-file";
 const CONFLICTS_FILE: &str = "orca-conflicts.json";
@@ -42,9 +42,9 @@ struct MountedContainer {
     sources: SortedMap<String, PathBuf>,
 }
 
-impl Docker {
+impl Storage<'_> {
     /// The mounts for `volume_files`, given those of the container's volumes.
-    pub(crate) async fn volume_file_mounts(&self, spec: &Container, volumes: &[Mount]) -> Result<Vec<Mount>, Cause> {
+    pub(crate) async fn volume_file_mounts(self, spec: &Container, volumes: &[Mount]) -> Result<Vec<Mount>, Cause> {
         let mut mounts = Vec::new();
         for (path, volume_path) in &spec.options.volume_files {
             // A one-off command runs without the volumes that the replica writes to.

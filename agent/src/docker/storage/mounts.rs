@@ -15,17 +15,17 @@ use orca_model::spec::host::{check_mountable, is_monitoring_mount};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::docker::Docker;
+use super::Storage;
 
 /// The API of Docker 26. An older engine ignores a subpath, and mounts the whole volume.
 const SUBPATH_API: (u32, u32) = (1, 45);
 /// The fix for a host path that can never be mounted.
 const MOUNT_ADVICE: &str = "mount another directory, such as /srv/NAME";
 
-impl Docker {
+impl Storage<'_> {
     /// Checks that all of a container's host paths may be mounted. Called before each start, because a path may resolve
     /// differently by then.
-    pub(in crate::docker) fn check_mounts(&self, container: &Container) -> Result<(), Cause> {
+    pub(in crate::docker) fn check_mounts(self, container: &Container) -> Result<(), Cause> {
         container.volumes.iter().try_for_each(|volume| match &volume.source {
             VolumeSource::Host(path) => self.check_host_path(path, volume.read_only),
             VolumeSource::Named(_) | VolumeSource::Nfs(_) => Ok(()),
@@ -33,20 +33,21 @@ impl Docker {
     }
 
     /// Creates the missing host directories that the service lists in `create_paths`.
-    pub(in crate::docker) fn create_host_paths(&self, container: &Container) -> Result<(), Cause> {
+    pub(in crate::docker) fn create_host_paths(self, container: &Container) -> Result<(), Cause> {
         let mut listed =
             container.volumes.iter().filter(|volume| container.options.create_paths.contains(&volume.path));
         listed.try_for_each(|volume| match &volume.source {
             VolumeSource::Host(path) => {
-                create_host_directory(path, volume.read_only, &self.config().socket, &self.protected_paths())
+                let protected = self.docker.containers().protected_paths();
+                create_host_directory(path, volume.read_only, self.docker.socket(), &protected)
             }
             VolumeSource::Named(_) | VolumeSource::Nfs(_) => Ok(()),
         })
     }
 
     /// Checks that the engine can mount a part of a volume, and creates that directory if it is missing.
-    pub(in crate::docker) async fn prepare_subpath(&self, volume: &str, subpath: &str) -> Result<(), Cause> {
-        let version = self.client()?.version().await.map_err(|error| self.cause(error))?;
+    pub(in crate::docker) async fn prepare_subpath(self, volume: &str, subpath: &str) -> Result<(), Cause> {
+        let version = self.docker.client()?.version().await.map_err(|error| self.docker.cause(error))?;
         if !has_subpaths(version.api_version.as_deref().unwrap_or_default()) {
             let reason = format!(
                 "`subpath` needs Docker 26 or newer, and this node has {}; upgrade it, or mount the whole volume",
@@ -61,8 +62,8 @@ impl Docker {
         })
     }
 
-    pub(super) fn check_host_path(&self, path: &str, read_only: bool) -> Result<(), Cause> {
-        check(path, read_only, &self.config().socket, &self.protected_paths())
+    pub(super) fn check_host_path(self, path: &str, read_only: bool) -> Result<(), Cause> {
+        check(path, read_only, self.docker.socket(), &self.docker.containers().protected_paths())
     }
 }
 

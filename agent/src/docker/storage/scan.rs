@@ -25,7 +25,7 @@ use super::labels::scan_copy;
 use super::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::container::create::container_spec;
 use crate::docker::network::resolv_conf;
-use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
+use crate::docker::{LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, Storage, cause_message};
 use crate::write_error;
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
@@ -65,10 +65,10 @@ impl AnonymousVolumes {
     }
 }
 
-impl Docker {
+impl Storage<'_> {
     /// Deletes the copies that the desired state marks for deletion, then reports the node's volumes.
     pub async fn scan_volumes(
-        &self,
+        self,
         desired: DesiredVolumes,
         anonymous_volumes: &AnonymousVolumes,
     ) -> Result<VolumeReport, Cause> {
@@ -83,7 +83,7 @@ impl Docker {
 
         // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
         let notes = anonymous_volumes.read();
-        let containers = self.list(&[]).await?;
+        let containers = self.docker.list(&[]).await?;
         let owned = self.owned_volumes().await?;
 
         let volumes: HashMap<String, Volume> = owned.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
@@ -94,7 +94,7 @@ impl Docker {
             Some((replica, (service, container.mounts.unwrap_or_default())))
         });
 
-        let cluster = self.config().cluster.clone();
+        let cluster = self.docker.config().cluster.clone();
         let host_label_directory = self.host_label_directory().await;
         let scan =
             Scan { cluster, host_label_directory, desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
@@ -104,7 +104,7 @@ impl Docker {
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 
-    async fn delete_copy(&self, name: &str, desired: &DesiredVolumes) -> Result<(), Cause> {
+    async fn delete_copy(self, name: &str, desired: &DesiredVolumes) -> Result<(), Cause> {
         self.check_copy_deletable(name, desired).await?;
         self.erase_volume(name).await
     }
@@ -112,7 +112,7 @@ impl Docker {
     /// Removes a replica's container and those of its anonymous volumes that hold no data. With `erase`, removes all of
     /// them.
     pub async fn remove_and_retain_data(
-        &self,
+        self,
         (replica, service): (ReplicaId, &ServiceName),
         desired: Option<&DesiredReplica>,
         erase: bool,
@@ -128,8 +128,8 @@ impl Docker {
         }
 
         let removed = match desired {
-            Some(desired) => self.remove(replica, desired, erase).await,
-            None => self.remove_orphan(replica, service).await,
+            Some(desired) => self.docker.containers().remove(replica, desired, erase).await,
+            None => self.docker.containers().remove_orphan(replica, service).await,
         };
 
         for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
@@ -143,13 +143,13 @@ impl Docker {
     /// Notes the anonymous volumes of a replica's stopped container that hold data. Returns the others, which may be
     /// deleted after the container.
     async fn retain_anonymous_volumes(
-        &self,
+        self,
         (replica, service): (ReplicaId, &ServiceName),
         desired: Option<&Container>,
         anonymous_volumes: &AnonymousVolumes,
     ) -> Result<Vec<String>, Cause> {
-        let Some(id) = self.find(replica).await? else { return Ok(Vec::new()) };
-        let mounts = self.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
+        let Some(id) = self.docker.containers().find(replica).await? else { return Ok(Vec::new()) };
+        let mounts = self.docker.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
 
         let mut disposable = Vec::new();
         for MountPoint { name, source, destination, .. } in mounts {

@@ -12,14 +12,14 @@ use orca_transfer::docker::docker_name;
 
 use super::volume::{LABEL_COPY, docker_volume_name};
 use crate::docker::container::create::container_spec;
-use crate::docker::{Docker, Error, LABEL_CLUSTER};
+use crate::docker::{Error, LABEL_CLUSTER, Storage};
 
 /// Each copy of a volume that a node retains takes one name.
 const NAMES_MAX: u32 = 1_000;
 
-impl Docker {
+impl Storage<'_> {
     /// A name for a copy of the volume that is neither `taken` nor in use on this node.
-    pub async fn unused_location(&self, volume: &VolumeName, taken: &SortedSet<Location>) -> Result<Location, Error> {
+    pub async fn unused_location(self, volume: &VolumeName, taken: &SortedSet<Location>) -> Result<Location, Error> {
         let plain_name = docker_volume_name(&volume.project, &volume.volume);
         for number in 1..=NAMES_MAX {
             let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
@@ -32,7 +32,7 @@ impl Docker {
     }
 
     /// Creates an empty volume, and returns its directory. An existing one is never reused.
-    pub async fn create_location(&self, volume: &VolumeName, location: &Location) -> Result<PathBuf, Error> {
+    pub async fn create_location(self, volume: &VolumeName, location: &Location) -> Result<PathBuf, Error> {
         if self.inspect_volume(docker_name(location)?).await?.is_some() {
             return Err(Error::Refused(format!("the {location} already exists")));
         }
@@ -40,23 +40,23 @@ impl Docker {
         let request = VolumeCreateRequest {
             name: Some(docker_name(location)?.to_owned()),
             labels: Some(HashMap::from([
-                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_CLUSTER.to_owned(), self.docker.config().cluster.clone()),
                 (LABEL_COPY.to_owned(), volume.to_string()),
             ])),
             ..Default::default()
         };
-        let created = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+        let created = self.docker.client()?.create_volume(request).await.map_err(|error| self.docker.cause(error))?;
         Ok(PathBuf::from(created.mountpoint))
     }
 
     /// Fails if a host path that the replica mounts is missing or forbidden on this node.
-    pub fn check_host_paths(&self, replica: &DesiredReplica) -> Result<(), Error> {
+    pub fn check_host_paths(self, replica: &DesiredReplica) -> Result<(), Error> {
         Ok(self.check_mounts(container_spec(replica)?)?)
     }
 
     /// The directory in which the engine creates volumes.
-    pub async fn volumes_root(&self) -> Result<PathBuf, Error> {
-        let info = self.client()?.info().await.map_err(|error| self.cause(error))?;
+    pub async fn volumes_root(self) -> Result<PathBuf, Error> {
+        let info = self.docker.client()?.info().await.map_err(|error| self.docker.cause(error))?;
         let root =
             info.docker_root_dir.ok_or_else(|| Error::Refused("Docker did not report its data directory".to_owned()));
         Ok(PathBuf::from(root?).join("volumes"))

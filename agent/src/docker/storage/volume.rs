@@ -5,13 +5,14 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use bollard::models::{Volume, VolumeCreateRequest};
-use bollard::query_parameters::ListVolumesOptionsBuilder;
+use bollard::query_parameters::{ListContainersOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions};
 use orca_model::backup::VolumeName;
-use orca_model::id::Label;
+use orca_model::desired::DesiredReplica;
+use orca_model::id::{Label, ReplicaId};
 use orca_model::report::replica::Cause;
-use orca_model::volume::Location;
+use orca_model::volume::{Location, scan};
 
-use crate::docker::{Docker, Error, LABEL_CLUSTER, error};
+use crate::docker::{Error, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, Storage, error};
 
 /// Marks a Docker volume that a move or a restore has created as a copy of an Orca volume. Its value is that volume's
 /// name. Such a copy is never adopted as existing data.
@@ -29,9 +30,9 @@ pub(super) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-impl Docker {
+impl Storage<'_> {
     /// The directory of a copy on this machine. Fails if the copy does not exist.
-    pub async fn directory_of(&self, location: &Location) -> Result<PathBuf, Error> {
+    pub async fn directory_of(self, location: &Location) -> Result<PathBuf, Error> {
         match location {
             Location::Docker(name) => match self.inspect_volume(name).await? {
                 Some(volume) if self.owns(&volume) => Ok(PathBuf::from(volume.mountpoint)),
@@ -49,7 +50,7 @@ impl Docker {
     }
 
     /// Creates an empty Docker volume for a new copy: under the plain name if that is free, else with a suffix.
-    pub async fn create_volume(&self, volume: &VolumeName) -> Result<Location, Error> {
+    pub async fn create_volume(self, volume: &VolumeName) -> Result<Location, Error> {
         let plain_name = docker_volume_name(&volume.project, &volume.volume);
         for number in 1..=COPY_NAMES_MAX {
             let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
@@ -58,11 +59,12 @@ impl Docker {
             }
 
             let labels = HashMap::from([
-                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_CLUSTER.to_owned(), self.docker.config().cluster.clone()),
                 (LABEL_COPY.to_owned(), volume.to_string()),
             ]);
             let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
-            let created = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+            let created =
+                self.docker.client()?.create_volume(request).await.map_err(|error| self.docker.cause(error))?;
             // The engine returns an existing volume unchanged.
             if created.labels.contains_key(LABEL_COPY) {
                 return Ok(Location::Docker(name));
@@ -71,49 +73,127 @@ impl Docker {
         Err(Error::Refused(format!("this node has too many copies of {volume}; delete some with `orca volume rm`")))
     }
 
-    pub(in crate::docker) async fn inspect_volume(&self, name: &str) -> Result<Option<Volume>, Cause> {
-        match self.client()?.inspect_volume(name).await {
+    pub(super) async fn inspect_volume(self, name: &str) -> Result<Option<Volume>, Cause> {
+        match self.docker.client()?.inspect_volume(name).await {
             Ok(volume) => Ok(Some(volume)),
             Err(error) if error::status(&error) == Some(404) => Ok(None),
-            Err(error) => Err(self.cause(error)),
+            Err(error) => Err(self.docker.cause(error)),
         }
     }
 
     /// Whether the volume belongs to this cluster. Anonymous volumes have no labels, and their names are random.
-    pub(in crate::docker) fn owns(&self, volume: &Volume) -> bool {
+    pub(super) fn owns(self, volume: &Volume) -> bool {
         match volume.labels.get(LABEL_CLUSTER) {
-            Some(cluster) => *cluster == self.config().cluster,
+            Some(cluster) => *cluster == self.docker.config().cluster,
             None => is_anonymous(&volume.name),
         }
     }
 
     /// Where the files of all of this cluster's volumes are on this machine.
-    pub async fn volume_directories(&self) -> Result<Vec<PathBuf>, Error> {
-        let labelled = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+    pub async fn volume_directories(self) -> Result<Vec<PathBuf>, Error> {
+        let labelled = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)).await?;
         Ok(labelled.into_iter().map(|volume| PathBuf::from(volume.mountpoint)).collect())
     }
 
-    /// The volumes that the cluster [owns](Docker::owns). No others are requested, because Docker 20 examines the directory
-    /// of each volume that it lists, which blocks while the server of a mounted NFS volume is down.
-    pub(super) async fn owned_volumes(&self) -> Result<Vec<Volume>, Cause> {
-        let mut volumes = self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.config().cluster)).await?;
+    /// The volumes that the cluster [owns](Storage::owns). No others are requested, because Docker 20 examines the
+    /// directory of each volume that it lists, which blocks while the server of a mounted NFS volume is down.
+    pub(super) async fn owned_volumes(self) -> Result<Vec<Volume>, Cause> {
+        let mut volumes =
+            self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)).await?;
         volumes.extend(self.list_volumes("name", "^[0-9a-f]{64}$".to_owned()).await?);
         volumes.retain(|volume| self.owns(volume));
         Ok(volumes)
     }
 
-    async fn list_volumes(&self, filter: &str, value: String) -> Result<Vec<Volume>, Cause> {
+    async fn list_volumes(self, filter: &str, value: String) -> Result<Vec<Volume>, Cause> {
         let filters = HashMap::from([(filter, vec![value])]);
         let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
-        let listed = self.client()?.list_volumes(Some(options)).await.map_err(|error| self.cause(error))?;
+        let listed =
+            self.docker.client()?.list_volumes(Some(options)).await.map_err(|error| self.docker.cause(error))?;
         Ok(listed.volumes.unwrap_or_default())
     }
 
     /// Fails if a container has the volume, running or not.
-    pub async fn check_volume_free(&self, volume: &VolumeName) -> Result<(), Error> {
+    pub async fn check_volume_free(self, volume: &VolumeName) -> Result<(), Error> {
         match self.volume_user(&docker_volume_name(&volume.project, &volume.volume)).await? {
             Some(replica) => Err(Error::Refused(format!("the container of {replica} still mounts {volume}"))),
             None => Ok(()),
         }
+    }
+
+    /// The name of the Docker volume that a volume record refers to. Its existence is checked here, because the engine
+    /// would replace a missing volume with an empty one.
+    pub(in crate::docker) async fn recorded_volume(
+        self,
+        desired: &DesiredReplica,
+        recorded: &scan::Mount,
+    ) -> Result<String, Cause> {
+        let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
+        match &recorded.location {
+            Location::Docker(name) if recorded.create => self.ensure_volume(desired, name.clone()).await,
+            Location::Docker(name) => {
+                let owned = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
+                owned.map(|volume| volume.name).ok_or_else(missing)
+            }
+            Location::Host(_) => Err(missing()),
+        }
+    }
+
+    /// Ensures that a named volume exists and belongs to Orca.
+    pub(in crate::docker) async fn ensure_volume(
+        self,
+        desired: &DesiredReplica,
+        name: String,
+    ) -> Result<String, Cause> {
+        let request = VolumeCreateRequest {
+            name: Some(name.clone()),
+            labels: Some(HashMap::from([
+                (LABEL_CLUSTER.to_owned(), self.docker.config().cluster.clone()),
+                (LABEL_SERVICE.to_owned(), desired.service.to_string()),
+            ])),
+            ..Default::default()
+        };
+
+        // An existing volume is returned unchanged.
+        let volume = self.docker.client()?.create_volume(request).await.map_err(|error| self.docker.cause(error))?;
+        match volume.labels.get(LABEL_CLUSTER) {
+            Some(owner) if *owner == self.docker.config().cluster => Ok(name),
+            _ => Err(Cause::Refused {
+                reason: format!(
+                    "the Docker volume {name} does not belong to this cluster; rename or remove it: docker volume rm \
+                     {name}"
+                ),
+            }),
+        }
+    }
+
+    pub(in crate::docker) async fn erase_volume(self, name: &str) -> Result<(), Cause> {
+        let client = self.docker.client()?;
+        match client.inspect_volume(name).await {
+            Ok(volume) if self.owns(&volume) => {}
+            // Never erase a volume that Orca does not own.
+            Ok(_) => return Ok(()),
+            Err(error) if error::status(&error) == Some(404) => return Ok(()),
+            Err(error) => return Err(self.docker.cause(error)),
+        }
+
+        match client.remove_volume(name, None::<RemoveVolumeOptions>).await {
+            Ok(()) => Ok(()),
+            Err(error) if error::status(&error) == Some(404) => Ok(()),
+            Err(error) if error::status(&error) == Some(409) => match self.volume_user(name).await? {
+                Some(by) => Err(Cause::VolumeBusy { volume: name.to_owned(), by }),
+                None => Err(self.docker.cause(error)),
+            },
+            Err(error) => Err(self.docker.cause(error)),
+        }
+    }
+
+    /// The replica whose container has this volume.
+    async fn volume_user(self, name: &str) -> Result<Option<ReplicaId>, Cause> {
+        let filters = HashMap::from([("volume", vec![name])]);
+        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+        let users =
+            self.docker.client()?.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
+        Ok(users.into_iter().find_map(|user| user.labels?.get(LABEL_REPLICA)?.parse().ok()))
     }
 }

@@ -19,7 +19,7 @@ use orca_model::id::VolumeId;
 use orca_model::report::replica::Cause;
 use orca_model::spec::backup::is_postgres_command;
 
-use crate::docker::{Docker, LABEL_CLUSTER};
+use crate::docker::{LABEL_CLUSTER, Storage};
 use crate::in_span;
 
 const DIRECTORY_IN_CONTAINER: &str = "/run/orca-wal";
@@ -85,28 +85,29 @@ impl SpoolDirectory {
     }
 }
 
-impl Docker {
+impl Storage<'_> {
     /// Sets the parent of the spool directories. Only the first call has an effect.
-    pub(crate) fn set_wal_directory(&self, directory: &Path) {
-        self.inner.wal_directory.get_or_init(|| std::path::absolute(directory).unwrap_or_else(|_| directory.into()));
+    pub(crate) fn set_wal_directory(self, directory: &Path) {
+        self.state.wal_directory.get_or_init(|| std::path::absolute(directory).unwrap_or_else(|_| directory.into()));
     }
 
-    pub fn spool_directory(&self, volume: VolumeId) -> Option<SpoolDirectory> {
-        Some(SpoolDirectory { volume, path: self.inner.wal_directory.get()?.join(volume.0.to_string()) })
+    pub fn spool_directory(self, volume: VolumeId) -> Option<SpoolDirectory> {
+        Some(SpoolDirectory { volume, path: self.state.wal_directory.get()?.join(volume.0.to_string()) })
     }
 
     /// The directories that exist.
-    pub fn spool_directories(&self) -> Vec<SpoolDirectory> {
-        let entries = self.inner.wal_directory.get().and_then(|parent| fs::read_dir(parent).ok());
+    pub fn spool_directories(self) -> Vec<SpoolDirectory> {
+        let entries = self.state.wal_directory.get().and_then(|parent| fs::read_dir(parent).ok());
         let volumes = entries.into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         volumes.filter_map(|volume| self.spool_directory(VolumeId(volume))).collect()
     }
 
     /// Whether any container has the spool, running or not.
-    pub async fn is_spool_mounted(&self, directory: &SpoolDirectory) -> Result<bool, Cause> {
-        let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
+    pub async fn is_spool_mounted(self, directory: &SpoolDirectory) -> Result<bool, Cause> {
+        let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let containers = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let containers =
+            self.docker.client()?.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
         let suffix = format!("/{}/spool", directory.volume.0);
         let mut mounts = containers.iter().flat_map(|container| container.mounts.iter().flatten());
@@ -114,7 +115,7 @@ impl Docker {
     }
 
     /// Creates the directory of a container that archives its WAL, and returns its mounts.
-    pub(in crate::docker) async fn wal_mounts(&self, container: &Container) -> Result<Vec<Mount>, Cause> {
+    pub(in crate::docker) async fn wal_mounts(self, container: &Container) -> Result<Vec<Mount>, Cause> {
         let Some(archiving) = container.wal.as_deref().copied() else { return Ok(Vec::new()) };
         let directory =
             self.spool_directory(archiving.source.volume).ok_or_else(|| spool_error("it has no location"))?;
@@ -130,7 +131,7 @@ impl Docker {
 
     /// The arguments that follow the service's `command`. They replace the image's command, so they may have to repeat it.
     pub(in crate::docker) async fn wal_arguments(
-        &self,
+        self,
         container: &Container,
         image: &str,
     ) -> Result<Vec<String>, Cause> {
@@ -145,8 +146,8 @@ impl Docker {
     }
 
     /// The image's command, without its entry point.
-    async fn postgres_command(&self, image: &str) -> Result<Vec<String>, Cause> {
-        let command_line = self.command_line(image, &[]).await?.unwrap_or_default();
+    async fn postgres_command(self, image: &str) -> Result<Vec<String>, Cause> {
+        let command_line = self.docker.images().command_line(image, &[]).await?.unwrap_or_default();
         if !is_postgres_command(&command_line) {
             let reason = format!(
                 "`archive_wal` needs a PostgreSQL server, but the image runs `{}`; set `command = [\"postgres\"]`, or \
@@ -156,7 +157,8 @@ impl Docker {
             return Err(Cause::Refused { reason });
         }
 
-        let with_one_argument = self.command_line(image, &["postgres".to_owned()]).await?.unwrap_or_default();
+        let with_one_argument =
+            self.docker.images().command_line(image, &["postgres".to_owned()]).await?.unwrap_or_default();
         Ok(command_line.into_iter().skip(with_one_argument.len().saturating_sub(1)).collect())
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn admit(address: IpAddr, caller: &Caller, state: &DiscoverySta
     }
 
     let admission = async {
-        state.docker.address_owners().wait_for_start(address, project).await;
+        state.docker.networks().address_owners().wait_for_start(address, project).await;
         state.direct.admit(address, project.clone(), *network).await;
     };
     // The container's next query or connection tries again.

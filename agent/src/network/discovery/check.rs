@@ -44,8 +44,8 @@ pub(super) async fn run(docker: Docker, tables: watch::Receiver<Arc<Tables>>, ch
 
 /// Returns `None` if the resolver is not running or Docker does not respond. Both are reported elsewhere.
 async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) -> Option<Checks> {
-    let DnsMode::Resolver(resolver) = docker.dns_mode().await else { return None };
-    let members = timeout(DOCKER_TIMEOUT, docker.network_members()).await.ok()?.ok()?;
+    let DnsMode::Resolver(resolver) = docker.networks().dns_mode().await else { return None };
+    let members = timeout(DOCKER_TIMEOUT, docker.networks().network_members()).await.ok()?.ok()?;
     let tables = Arc::clone(&tables.borrow());
 
     let mut by_project = SortedMap::new();
@@ -77,7 +77,7 @@ async fn check_project(docker: &Docker, member: NetworkMember, resolver: Ipv4Add
 }
 
 async fn open_socket_in(docker: &Docker, member: &NetworkMember) -> io::Result<UdpSocket> {
-    let Ok(Ok(Some((pid, _)))) = timeout(DOCKER_TIMEOUT, docker.process(member.replica)).await else {
+    let Ok(Ok(Some((pid, _)))) = timeout(DOCKER_TIMEOUT, docker.containers().process(member.replica)).await else {
         return Err(io::Error::other("Docker did not report the container's process"));
     };
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;

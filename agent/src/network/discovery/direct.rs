@@ -281,10 +281,10 @@ impl DirectTask {
     /// Resumes from the state that an earlier process left.
     async fn resume(&mut self) {
         self.networks = local_replicas::routed_networks(&self.tables);
-        let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.project_subnets()).await else { return };
+        let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.networks().project_subnets()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
         // Any replica that is missing from the tables may be draining.
-        let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await else { return };
+        let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.networks().network_members()).await else { return };
         self.drains.serving_replicas =
             members.into_iter().map(|member| (member.replica, (member.service, member.port.unwrap_or(0)))).collect();
     }
@@ -447,9 +447,10 @@ impl DirectTask {
     /// The container at this address. `None` without a lookup if it could not be admitted anyway.
     async fn find_container(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
         self.connect_hooks.as_ref()?;
-        let members = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await.ok()?.ok()?;
+        let members = timeout(DOCKER_TIMEOUT, self.docker.networks().network_members()).await.ok()?.ok()?;
         let replica = members.into_iter().find(|member| member.address == address)?.replica;
-        let (pid, is_on_host_network) = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await.ok()?.ok()??;
+        let (pid, is_on_host_network) =
+            timeout(DOCKER_TIMEOUT, self.docker.containers().process(replica)).await.ok()?.ok()??;
         (!is_on_host_network).then_some(RunningContainer { replica, project, address, pid })
     }
 

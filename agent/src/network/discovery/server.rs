@@ -157,7 +157,7 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
         }
         Reply::Local | Reply::External => {
             // A forwarded query would let the container send data to any name server.
-            if state.docker.is_internet_blocked(origin.client).await? {
+            if state.docker.networks().is_internet_blocked(origin.client).await? {
                 observe_unresolved(query, &tables, &caller, state);
                 return error_response(query, ResponseCode::NXDomain);
             }
@@ -200,7 +200,8 @@ async fn own_address(client: IpAddr, service: NamedService<'_>, state: &Discover
         .replicas()
         .any(|backend| backend.location.address().is_some_and(|address| address.ip() == client));
 
-    state.docker.address_owners().is_replica_of(client, service.name, is_replica_in_tables).await.then_some(client)
+    let owners = state.docker.networks().address_owners();
+    owners.is_replica_of(client, service.name, is_replica_in_tables).await.then_some(client)
 }
 
 /// Counts a failed lookup for the node's report. Returns whether the query has the form of a service's name.

@@ -125,7 +125,7 @@ fn with_node_and_container(
             dataplane.apply(Arc::clone(&tables)).await;
             discovery.apply(tables).await;
             assert_eq!(
-                docker.dns_mode().await,
+                docker.networks().dns_mode().await,
                 DnsMode::Resolver([10, 212, 0, 1].into()),
                 "{:?}",
                 discovery.resolution_error()

@@ -71,7 +71,7 @@ pub async fn maintain(range: Ipv4Net, state: Arc<DiscoveryState>) {
 /// Removes the rules, which would take precedence over the `sk_lookup` program while their sockets are open.
 pub async fn remove(state: &DiscoveryState) {
     let table = state.switch.tproxy_table();
-    let host_state = state.docker.host_state();
+    let host_state = state.docker.networks().host_state();
 
     if let Ok(Err(error)) = spawn_blocking(move || host_state.remove(&table)).await {
         warn!(%error, "cannot remove the nftables rules for service addresses");
@@ -99,7 +99,7 @@ async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {
     let table = state.switch.tproxy_table();
     let first = network::address(range, network::FIRST_SERVICE_OFFSET).ok_or(io::ErrorKind::InvalidInput)?;
     let ruleset = tproxy::ruleset(table, &(first..=range.broadcast()), listener_address(range));
-    let host_state = state.docker.host_state();
+    let host_state = state.docker.networks().host_state();
 
     spawn_blocking(move || host_state.install(ruleset)).await?
 }

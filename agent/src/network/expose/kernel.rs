@@ -207,7 +207,7 @@ impl KernelForwarder {
             return self.failure.is_some() && routes::default_route_devices() != self.devices;
         };
 
-        let host_state = self.docker.host_state();
+        let host_state = self.docker.networks().host_state();
         let maintained = spawn_blocking(move || {
             let has_lost_program = programs.check_attachments();
             if has_lost_program {
@@ -436,7 +436,7 @@ impl KernelForwarder {
 
     /// The first process of a replica, if it is running; an error if Docker does not respond in time.
     async fn find_pid(&self, replica: ReplicaId) -> Result<Option<u32>, ()> {
-        let response = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await;
+        let response = timeout(DOCKER_TIMEOUT, self.docker.containers().process(replica)).await;
         let process = response.map_err(|_| ())?.map_err(|_| ())?;
         Ok(process.map(|(pid, _)| pid))
     }

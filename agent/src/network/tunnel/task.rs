@@ -122,7 +122,7 @@ impl TunnelTask {
             publish(&task.channels.routing, Routing { is_open: true, reachable });
         }
 
-        task.docker.postpone_migration(task.channels.routing.borrow().reachable.is_empty());
+        task.docker.networks().postpone_migration(task.channels.routing.borrow().reachable.is_empty());
         task.refresh_host_state();
         task
     }
@@ -190,7 +190,7 @@ impl TunnelTask {
         }
 
         if is_removed && self.tunnel.is_ok() {
-            self.docker.host_state().record_repair(RepairSubject::Tunnel);
+            self.docker.networks().host_state().record_repair(RepairSubject::Tunnel);
         } else if monotonic_now() >= self.repair_at {
             self.repair().await;
         }
@@ -199,7 +199,9 @@ impl TunnelTask {
         let Ok(open) = &mut self.tunnel else { return };
         if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
             let docker = self.docker.clone();
-            open.scans.spawn_boxed(async move { timeout(SCAN_TIMEOUT, docker.running_containers()).await.ok()?.ok() });
+            open.scans.spawn_boxed(async move {
+                timeout(SCAN_TIMEOUT, docker.containers().running_containers()).await.ok()?.ok()
+            });
         }
 
         let responses = open.prober.responses();
@@ -219,7 +221,7 @@ impl TunnelTask {
         }
 
         match run_blocking(&open.attachments, |attachments| attachments.tunnel.repair()).await {
-            Ok(true) => self.docker.host_state().record_repair(RepairSubject::Tunnel),
+            Ok(true) => self.docker.networks().host_state().record_repair(RepairSubject::Tunnel),
             Ok(false) => {}
             // The probes show whether the tunnel still works.
             Err(error) => debug!(%error, "cannot repair the tunnel"),
@@ -497,7 +499,7 @@ impl TunnelTask {
             &self.channels.routing,
             Routing { is_open, reachable: eligible.keys().copied().filter(is_reachable).collect() },
         );
-        self.docker.postpone_migration(self.channels.routing.borrow().reachable.is_empty());
+        self.docker.networks().postpone_migration(self.channels.routing.borrow().reachable.is_empty());
 
         let known_peers = eligible
             .iter()

@@ -84,7 +84,7 @@ impl InputQueue {
     /// Writes the input to the container once it runs, until dropped.
     pub async fn write(&self, docker: &Docker, replica: ReplicaId, input: Option<AttachedInput>) -> Infallible {
         let Some(AttachedInput { mut writer, is_terminal }) = input else { return std::future::pending().await };
-        while matches!(docker.run_state(replica).await, Ok(RunState::NotStarted) | Err(_)) {
+        while matches!(docker.containers().run_state(replica).await, Ok(RunState::NotStarted) | Err(_)) {
             sleep(START_POLL_INTERVAL).await;
         }
 
@@ -98,7 +98,7 @@ impl InputQueue {
                 AttachInput::End => writer.shutdown().await,
                 AttachInput::Resize(size) => {
                     // A command that has just exited no longer has a terminal.
-                    let _ = docker.resize(replica, Size { columns: size.columns, rows: size.rows }).await;
+                    let _ = docker.containers().resize(replica, Size { columns: size.columns, rows: size.rows }).await;
                     Ok(())
                 }
             };

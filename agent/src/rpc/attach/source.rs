@@ -71,7 +71,7 @@ impl Reader<'_> {
 
     async fn read(&self) -> Result<(), ReadError> {
         loop {
-            let attachment = match Box::pin(self.docker.attach(self.replica)).await {
+            let attachment = match Box::pin(self.docker.containers().attach(self.replica)).await {
                 Ok(Some(attachment)) => attachment,
                 Ok(None) => return Err(ReadError::AlreadyStarted),
                 // Its image is being pulled. If that fails, the client sees the attempt's result and disconnects.
@@ -129,7 +129,7 @@ impl Reader<'_> {
 
     /// Waits for the process to exit, and then allows the rest of its output to be read into memory.
     async fn extend_read_ahead_at_exit(&self) {
-        let mut inspection = Box::pin(self.docker.process(self.replica));
+        let mut inspection = Box::pin(self.docker.containers().process(self.replica));
         let process = match timeout(INSPECTION_TIMEOUT, &mut inspection).await {
             Ok(process) => process,
             // It may have exited already.
@@ -148,7 +148,7 @@ impl Reader<'_> {
 
     async fn state_after_output(&self) -> Result<RunState, Error> {
         for _ in 0..EXIT_CHECKS_MAX {
-            let state = self.docker.run_state(self.replica).await?;
+            let state = self.docker.containers().run_state(self.replica).await?;
             if state != RunState::Running {
                 return Ok(state);
             }

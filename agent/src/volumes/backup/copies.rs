@@ -117,8 +117,8 @@ impl Backups<'_> {
         use_plain_name: bool,
     ) -> Result<(Location, Snapshot), BackupError> {
         let location = match use_plain_name {
-            true => self.docker.create_volume(volume).await?,
-            false => self.docker.create_scratch_volume(volume).await.map_err(BackupError::Engine)?,
+            true => self.docker.storage().create_volume(volume).await?,
+            false => self.docker.storage().create_scratch_volume(volume).await.map_err(BackupError::Engine)?,
         };
         let directory = self.directory_of(&location).await?;
         self.workspace().claim_new(docker_volume_at(&directory));
@@ -228,7 +228,7 @@ impl Backups<'_> {
         }
 
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
-        self.docker.check_no_writers(&current).await?;
+        self.docker.containers().check_no_writers(&current).await?;
 
         for (staged_location, current) in copies {
             if let Some(current) = current {
@@ -236,7 +236,7 @@ impl Backups<'_> {
             }
         }
         // That can take long enough for a new leader to start the services.
-        self.docker.check_no_writers(&current).await?;
+        self.docker.containers().check_no_writers(&current).await?;
 
         let mut planned = Vec::new();
         for (staged_location, current) in copies {
@@ -257,7 +257,7 @@ impl Backups<'_> {
             }
         }
 
-        Ok(renames::apply(self.docker.restore_journal(), planned)?)
+        Ok(renames::apply(self.docker.storage().restore_journal(), planned)?)
     }
 
     /// Makes a staged copy permanent, and returns its directory.
@@ -320,7 +320,7 @@ impl Backups<'_> {
 
         let mut check_error = match command {
             Some(command) if copies.len() == drills.len() => {
-                let check = self.docker.run_restore_check(&command, &copies, None);
+                let check = self.docker.storage().run_restore_check(&command, &copies, None);
                 self.with_heartbeats(Box::pin(check)).await.err().map(|error| error_chain(&error))
             }
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
@@ -344,9 +344,11 @@ impl Backups<'_> {
 /// Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     let abandoned: Vec<&PathBuf> = directories.iter().filter(|directory| is_abandoned(directory)).collect();
-    let mut results = vec![docker.remove_check_containers(is_claimed).await.map_err(BackupError::Engine)];
+    let mut results = vec![docker.storage().remove_check_containers(is_claimed).await.map_err(BackupError::Engine)];
     for directory in abandoned {
-        results.push(docker.remove_scratch_volume(&docker_volume_at(directory)).await.map_err(BackupError::Engine));
+        results.push(
+            docker.storage().remove_scratch_volume(&docker_volume_at(directory)).await.map_err(BackupError::Engine),
+        );
     }
 
     for directory in take_unclaimed_host_directories() {

@@ -102,7 +102,7 @@ impl<'a> BackupMode<'a> {
 
     async fn start(&mut self) -> WorkerInput {
         // If Docker is unavailable, the pause fails too and reports it.
-        let replicas = self.docker.writing_replicas(self.locations).await.unwrap_or_default();
+        let replicas = self.docker.containers().writing_replicas(self.locations).await.unwrap_or_default();
         let members = self.members.clone();
         let found = in_span::spawn_blocking(move || discovery::find_servers(&members, &replicas)).await;
 
@@ -206,7 +206,7 @@ pub async fn find_missing_directory(
     let exclude = request.exclude.clone();
 
     // If Docker is unavailable, the servers are checked like stopped ones.
-    let replicas = docker.writing_replicas(locations).await.unwrap_or_default();
+    let replicas = docker.containers().writing_replicas(locations).await.unwrap_or_default();
     in_span::spawn_blocking(move || completeness::find_missing_directory(&members, &exclude, &replicas)).await.ok()?
 }
 
@@ -217,9 +217,9 @@ pub fn find_data_directory(root: &Path) -> Option<PathBuf> {
 
 /// Makes the server in a volume complete its WAL segment. Returns the server's WAL directory and the segment.
 pub async fn switch_segment(docker: &Docker, location: &Location) -> Result<(PathBuf, SegmentName), String> {
-    let root = docker.directory_of(location).await.map_err(|error| error_chain(&error))?;
-    let replicas =
-        docker.writing_replicas(std::slice::from_ref(location)).await.map_err(|error| error_chain(&error))?;
+    let root = docker.storage().directory_of(location).await.map_err(|error| error_chain(&error))?;
+    let replicas = docker.containers().writing_replicas(std::slice::from_ref(location)).await;
+    let replicas = replicas.map_err(|error| error_chain(&error))?;
 
     let found = in_span::spawn_blocking(move || discovery::find_server_in(&root, &replicas)).await;
     let server = found.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;

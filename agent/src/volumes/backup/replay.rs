@@ -53,7 +53,7 @@ impl Backups<'_> {
             )));
         }
 
-        let scratch = self.docker.create_scratch_volume(volume).await.map_err(BackupError::Engine)?;
+        let scratch = self.docker.storage().create_scratch_volume(volume).await.map_err(BackupError::Engine)?;
         let directory = self.directory_of(&scratch).await?;
         self.workspace().claim_new(docker_volume_at(&directory));
         fs::write(sibling_path(&directory, STAGED_MARKER), "").map_err(path_error(&directory))?;
@@ -71,7 +71,7 @@ impl Backups<'_> {
         let mut check = container.clone();
         check.container.options.user = Some(format!("{}:{}", data.uid, data.gid));
         check.command = replay_command(&data_path, *until, &container.command);
-        let run = self.docker.run_restore_check(&check, copies, Some((SCRATCH_PATH, &scratch)));
+        let run = self.docker.storage().run_restore_check(&check, copies, Some((SCRATCH_PATH, &scratch)));
         let last_commit = self.with_heartbeats(Box::pin(run)).await.map_err(replay_failure)?;
         if !last_commit.is_empty() {
             let note = format!("{volume}: the last replayed transaction ended at {last_commit}");
@@ -79,7 +79,7 @@ impl Backups<'_> {
         }
 
         // After a failure, the cleanup at the end of the operation deletes it.
-        let _ = self.docker.remove_scratch_volume(&docker_volume_at(&directory)).await;
+        let _ = self.docker.storage().remove_scratch_volume(&docker_volume_at(&directory)).await;
         Ok(until.is_none() && fetched.has_gap)
     }
 }

@@ -84,9 +84,9 @@ impl WalArchiver {
     }
 
     async fn report(&self, docker: &Docker, host: &str, volume: ArchivedVolume) -> Option<WalReport> {
-        let directory = docker.spool_directory(volume.archiving.source.volume)?;
+        let directory = docker.storage().spool_directory(volume.archiving.source.volume)?;
         let root = match &volume.running_in {
-            Some(location) => Some(docker.directory_of(location).await.ok()?),
+            Some(location) => Some(docker.storage().directory_of(location).await.ok()?),
             None => None,
         };
 
@@ -145,7 +145,7 @@ impl WalArchiver {
             None => Ok(()),
         };
 
-        let Some(directory) = docker.spool_directory(id) else { return switch_result };
+        let Some(directory) = docker.storage().spool_directory(id) else { return switch_result };
         let last_file = list_spool(&directory.spool()).unwrap_or_default().pop();
         self.uploads.expedite(id);
 

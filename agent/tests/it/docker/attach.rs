@@ -17,7 +17,7 @@ async fn attaching_to_a_container_that_docker_is_still_creating_returns_no_repli
 
     let not_found = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
     let (docker, _relay) = bed.with_relay(|request| request.contains("/attach?").then(|| not_found.to_owned()));
-    assert!(docker.has_container(replica).await.unwrap());
-    let attached = docker.attach(replica).await;
+    assert!(docker.containers().has_container(replica).await.unwrap());
+    let attached = docker.containers().attach(replica).await;
     assert!(matches!(attached, Err(Error::NoReplica(_))), "{attached:?}");
 }

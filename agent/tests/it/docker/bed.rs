@@ -120,7 +120,7 @@ impl TestBed {
 
     /// Returns the image's ID, its digest, and whether it was pulled.
     pub async fn fetch(&self, desired: &DesiredReplica) -> Result<(String, Option<String>, bool), Cause> {
-        match self.docker.fetch(desired, &unseal, |_| {}).await {
+        match self.docker.images().fetch(desired, &unseal, |_| {}).await {
             ActionResult::Fetched { image, digest, pulled } => Ok((image, digest, pulled.is_some())),
             ActionResult::Failed(cause) => Err(cause),
             other => panic!("{other:?}"),
@@ -129,11 +129,11 @@ impl TestBed {
 
     pub async fn create(&self, replica: ReplicaId, desired: &DesiredReplica) -> ActionResult {
         let (image, _, _) = self.fetch(desired).await.unwrap();
-        self.docker.create(replica, desired, &image, &[], &unseal).await
+        self.docker.containers().create(replica, desired, &image, &[], &unseal).await
     }
 
     pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica) -> ActionResult {
-        self.docker.start(replica, desired, &unseal).await
+        self.docker.containers().start(replica, desired, &unseal).await
     }
 
     /// Starts a replica and returns its address.

@@ -23,7 +23,7 @@ async fn errors_without_an_engine_name_the_remedy() {
     let docker = Docker::new(config);
 
     assert!(unreachable_reason(docker.engine().await).contains("apt-get install docker.io"));
-    let failed = docker.fetch(&bed.desired(), &unseal, |_| {}).await;
+    let failed = docker.images().fetch(&bed.desired(), &unseal, |_| {}).await;
     assert!(matches!(failed, ActionResult::Failed(Cause::NoEngine { .. })), "{failed:?}");
 
     // A socket that no longer has a listener.
@@ -39,7 +39,7 @@ async fn all_containers_are_listed_after_every_reconnection() {
     let mut config = bed.config.clone();
     config.socket = directory.path().join("docker.sock");
     let docker = Docker::new(config.clone());
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
     assert!(matches!(wait_for_event(&mut events, engine_status).await, Engine::Unreachable { .. }));
 
     let relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
@@ -72,7 +72,7 @@ async fn a_container_that_cannot_be_inspected_does_not_hide_the_others() {
 
     let (path, response) = failed_inspection(&bed, broken);
     let (docker, _relay) = bed.with_relay(move |request| request.contains(&path).then(|| response.clone()));
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
 
     let listing = wait_for_runtime_event(&mut events, |_| true).await;
     let RuntimeEvent::ReplicaList(mut replicas) = listing else { panic!("{listing:?}") };
@@ -111,7 +111,7 @@ async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
         fails.then(|| response.clone())
     });
 
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
     let RuntimeEvent::ReplicaList(replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
         panic!("the list comes first")
     };
@@ -145,24 +145,24 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
 
     let empty_stream = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     let (docker, _relay) = bed.with_relay(move |request| request.contains("/events?").then(|| empty_stream.to_owned()));
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
-    assert_eq!(docker.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
+    assert_eq!(docker.containers().confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
 
     let probe_served_by_another_container = async {
         run("docker", &["kill", &bed.container(replica)]).unwrap();
         run("docker", &["wait", &bed.container(replica)]).unwrap();
         Some(Ok(()))
     };
-    let result = docker.confirm_probe(replica, Some(address), probe_served_by_another_container).await;
+    let result = docker.containers().confirm_probe(replica, Some(address), probe_served_by_another_container).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(text))) if text.contains("has exited")), "{result:?}");
     assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
     let refused = Some(Err(ProbeFailure::Refused));
-    assert_eq!(docker.confirm_probe(replica, Some(address), async { refused.clone() }).await, refused);
+    assert_eq!(docker.containers().confirm_probe(replica, Some(address), async { refused.clone() }).await, refused);
 
     // A client without a pidfd for the process inspects the container instead.
     let other = Docker::new(bed.config.clone());
-    assert_eq!(other.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, result);
+    assert_eq!(other.containers().confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, result);
 }
 
 #[tokio::test]
@@ -201,7 +201,7 @@ async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
         })
     });
 
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     assert!(matches!(&exited, RuntimeEvent::Exited { exited, .. } if is_oom_kill(exited)), "{exited:?}");
 }
@@ -254,7 +254,7 @@ async fn an_exit_is_reported_even_if_the_log_response_never_finishes() {
         })
     });
 
-    let mut events = docker.events();
+    let mut events = docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     logs_requested_receiver.wait_for(|is_requested| *is_requested).await.unwrap();

@@ -24,7 +24,7 @@ fn exec_request(words: &[&str]) -> ExecRequest {
 }
 
 async fn read_logs(bed: &TestBed, request: LogRequest) -> Vec<LogLine> {
-    bed.docker.logs(R1, request).await.unwrap().map(Result::unwrap).collect().await
+    bed.docker.containers().logs(R1, request).await.unwrap().map(Result::unwrap).collect().await
 }
 
 fn texts(lines: &[LogLine]) -> Vec<&str> {
@@ -48,8 +48,9 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     assert_eq!(texts(&first), ["version 1 listening on http://0.0.0.0:8080", "told to be unready"]);
     assert!(first.iter().all(|line| line.source == Source::Stdout && line.at > Timestamp(0)));
 
-    let mut follow =
-        Box::pin(bed.docker.logs(R1, LogRequest { follow: true, tail: Some(1), since: None }).await.unwrap());
+    let mut follow = Box::pin(
+        bed.docker.containers().logs(R1, LogRequest { follow: true, tail: Some(1), since: None }).await.unwrap(),
+    );
     let text_of = |line: Option<Result<LogLine, Error>>| line.unwrap().unwrap().text;
     assert_eq!(text_of(follow.next().await), "told to be unready");
     get(address, "/ready").await.unwrap();
@@ -80,7 +81,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     get(address, "/say?500").await.unwrap();
     drop(first_process);
 
-    bed.docker.stop(R1, Duration::from_secs(10)).await;
+    bed.docker.containers().stop(R1, Duration::from_secs(10)).await;
     second_collector.catch_up_replica(&desired.service, R1, WAIT_TIMEOUT).await.unwrap();
     let stored: Vec<String> =
         second_logs.read(&name, Query::default()).unwrap().into_iter().map(|line| line.text).collect();
@@ -89,7 +90,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let rest =
         tokio::time::timeout(WAIT_TIMEOUT, follow.map(|line| line.unwrap().text).collect::<Vec<_>>()).await.unwrap();
     assert_eq!(rest.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
-    assert!(matches!(bed.docker.logs(ReplicaId(9), request).await.err(), Some(Error::NoReplica(_))));
+    assert!(matches!(bed.docker.containers().logs(ReplicaId(9), request).await.err(), Some(Error::NoReplica(_))));
 }
 
 #[tokio::test]
@@ -102,7 +103,7 @@ async fn a_command_has_its_streams_and_its_exit_code() {
         (&["/orca-test-app", "complain", "c"], Source::Stderr, "c\n", 0),
         (&["/orca-test-app", "exit", "42"], Source::Stdout, "exit 42\n", 42),
     ] {
-        let mut exec = bed.docker.exec(R1, exec_request(words)).await.unwrap();
+        let mut exec = bed.docker.containers().exec(R1, exec_request(words)).await.unwrap();
         let mut written = Vec::new();
         while let Some(output) = exec.output.next().await {
             let output = output.unwrap();
@@ -114,11 +115,15 @@ async fn a_command_has_its_streams_and_its_exit_code() {
     }
 
     let env = ExecRequest { env: argv(&["GIVEN=yes"]), ..exec_request(&["/orca-test-app", "env", "GIVEN"]) };
-    let mut exec = bed.docker.exec(R1, env).await.unwrap();
+    let mut exec = bed.docker.containers().exec(R1, env).await.unwrap();
     assert_eq!(&exec.output.next().await.unwrap().unwrap().bytes[..], b"yes\n");
 
-    let mut exec =
-        bed.docker.exec(R1, ExecRequest { stdin: true, ..exec_request(&["/orca-test-app", "cat"]) }).await.unwrap();
+    let mut exec = bed
+        .docker
+        .containers()
+        .exec(R1, ExecRequest { stdin: true, ..exec_request(&["/orca-test-app", "cat"]) })
+        .await
+        .unwrap();
     for text in ["one\n", "\u{1}\u{0} two"] {
         exec.input.write_all(text.as_bytes()).await.unwrap();
         assert_eq!(exec.output.next().await.unwrap().unwrap().bytes, text.as_bytes());
@@ -127,9 +132,9 @@ async fn a_command_has_its_streams_and_its_exit_code() {
     assert!(exec.output.next().await.is_none(), "the command exits at the end of its input");
     assert_eq!(exec.control.exit_code().await, Ok(0));
 
-    assert!(matches!(bed.docker.exec(ReplicaId(9), exec_request(&["x"])).await, Err(Error::NoReplica(_))));
-    bed.docker.stop(R1, Duration::from_secs(10)).await;
-    assert!(matches!(bed.docker.exec(R1, exec_request(&["x"])).await, Err(Error::NotRunning(_))));
+    assert!(matches!(bed.docker.containers().exec(ReplicaId(9), exec_request(&["x"])).await, Err(Error::NoReplica(_))));
+    bed.docker.containers().stop(R1, Duration::from_secs(10)).await;
+    assert!(matches!(bed.docker.containers().exec(R1, exec_request(&["x"])).await, Err(Error::NotRunning(_))));
 }
 
 #[tokio::test]
@@ -143,7 +148,7 @@ async fn a_terminal_can_be_resized() {
         stdin: true,
         ..Default::default()
     };
-    let mut exec = bed.docker.exec(R1, request).await.unwrap();
+    let mut exec = bed.docker.containers().exec(R1, request).await.unwrap();
 
     let mut text = String::new();
     // The command may read the terminal size before it is first set, which then also appears as a change.
@@ -171,7 +176,7 @@ async fn usage_is_memory_without_file_pages_and_cpu_between_readings() {
     eventually(async || get(address, "/healthz").await).await;
 
     // As in the agent, one sampler provides consecutive readings.
-    let mut usage = bed.docker.measure(Duration::from_millis(50));
+    let mut usage = bed.docker.containers().measure(Duration::from_millis(50));
     let before = usage.next().await[&R1];
     assert_eq!(before.cpu, Cpu(0), "CPU usage needs two readings");
 
@@ -189,7 +194,7 @@ async fn usage_is_memory_without_file_pages_and_cpu_between_readings() {
     };
     tokio::time::timeout(WAIT_TIMEOUT, usage_increased).await.expect("the increased usage is reported");
 
-    bed.docker.stop(R1, Duration::from_secs(10)).await;
+    bed.docker.containers().stop(R1, Duration::from_secs(10)).await;
     let usage_cleared = async { while !usage.next().await.is_empty() {} };
     tokio::time::timeout(WAIT_TIMEOUT, usage_cleared).await.expect("a stopped container has no usage");
 }

@@ -49,7 +49,7 @@ async fn only_the_names_of_existing_images_are_resolved() {
     let unknown = (0..10).map(|number| format!("orca-test/none:{number}"));
 
     for names in [known.clone().into(), unknown.chain(known.clone()).collect::<SortedSet<String>>()] {
-        let images = bed.docker.images(&names).await.unwrap();
+        let images = bed.docker.images().find_by_name(&names).await.unwrap();
         let expected = known.clone().map(|name| {
             let id = image_id(name.trim_start_matches("docker.io/"));
             (name, id)
@@ -129,7 +129,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     let address = registry.address.clone();
     drop(registry);
     // A newer image may exist, but the registry is unreachable, so the local image is used and reported as a fallback.
-    let kept = bed.docker.fetch(&desired, &unseal, |_| {}).await;
+    let kept = bed.docker.images().fetch(&desired, &unseal, |_| {}).await;
     let ActionResult::UsedCachedImage { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
     assert!(image == by_name.trim() && reason.contains("refused"), "{image}: {reason}");
     let _ = run("docker", &["rmi", &tag]);
@@ -151,7 +151,7 @@ async fn a_stalled_pull_fails_and_reports_the_cause() {
 
     let desired = replica_with_image(&bed, "127.0.0.1:1/silent:1", None);
     let pull_started = Notify::new();
-    let fetching = docker.fetch(&desired, &unseal, |pulled| {
+    let fetching = docker.images().fetch(&desired, &unseal, |pulled| {
         assert_eq!(pulled, PullProgress::transfer(5, Some(10)));
         pull_started.notify_one();
     });
@@ -187,7 +187,7 @@ async fn a_private_registry_requires_the_correct_password() {
     let image = format!("{}/private:1", registry.address);
     let mut desired = replica_with_image(&bed, &image, None);
     let denied = ActionResult::Failed(Cause::ImageDenied { image: image.clone(), login: None });
-    assert_eq!(bed.docker.fetch(&desired, &unseal, |_| {}).await, denied);
+    assert_eq!(bed.docker.images().fetch(&desired, &unseal, |_| {}).await, denied);
 
     let mut with_password = |password: &str| {
         let Workload::Container(container) = &mut desired.workload else {
@@ -200,8 +200,8 @@ async fn a_private_registry_requires_the_correct_password() {
         desired.clone()
     };
 
-    assert_eq!(bed.docker.fetch(&with_password("wrong"), &unseal, |_| {}).await, denied);
-    let fetched = bed.docker.fetch(&with_password("${secrets.REGISTRY_PASSWORD}"), &unseal, |_| {}).await;
+    assert_eq!(bed.docker.images().fetch(&with_password("wrong"), &unseal, |_| {}).await, denied);
+    let fetched = bed.docker.images().fetch(&with_password("${secrets.REGISTRY_PASSWORD}"), &unseal, |_| {}).await;
     assert!(matches!(fetched, ActionResult::Fetched { pulled: Some(_), .. }), "{fetched:?}");
     let _ = run("docker", &["rmi", &image]);
 }
@@ -229,7 +229,7 @@ async fn a_pull_that_is_queued_behind_another_does_not_count_as_stalled() {
     let started_at = Instant::now();
     let queued = Notify::new();
     let queued_pull = async {
-        docker.fetch(&queued_replica, &unseal, |_| queued.notify_one()).await;
+        docker.images().fetch(&queued_replica, &unseal, |_| queued.notify_one()).await;
         started_at.elapsed().as_secs()
     };
 
@@ -239,7 +239,7 @@ async fn a_pull_that_is_queued_behind_another_does_not_count_as_stalled() {
         tokio::time::advance(Duration::from_secs(60)).await;
         tokio::time::resume();
         // After the pull's first step only timers remain, so the clock can advance instantly.
-        docker.fetch(&active_replica, &unseal, |_| tokio::time::pause()).await;
+        docker.images().fetch(&active_replica, &unseal, |_| tokio::time::pause()).await;
         started_at.elapsed().as_secs()
     };
 

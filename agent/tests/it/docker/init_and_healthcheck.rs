@@ -91,7 +91,7 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
     let bed = TestBed::new("check");
     let health = "HEALTHCHECK --interval=1s --retries=1 CMD [\"/orca-test-app\", \"exit\", \"4\"]";
     let image = Image::derive(&bed, "unhealthy", APP, &[health]);
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     let desired = replica_with_image(&bed, &image.0, None);
@@ -101,7 +101,7 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
 
     // The probe fails both while the engine reports `starting` and when it reports `unhealthy`.
     let failed = Err(ProbeFailure::Exit { code: 4, output: "exit 4".to_owned() });
-    eventually(async || match bed.docker.health_check_result(R1).await {
+    eventually(async || match bed.docker.containers().health_check_result(R1).await {
         Some(result) if result == failed => Ok(()),
         other => Err(other),
     })
@@ -109,10 +109,12 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::HealthcheckChanged { replica: R1 }).await;
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "unhealthy");
-    assert_eq!(bed.docker.health_check_result(R1).await, Some(failed));
+    assert_eq!(bed.docker.containers().health_check_result(R1).await, Some(failed));
 
     // An agent that starts later also detects the health check.
-    let RuntimeEvent::ReplicaList(replicas) = wait_for_runtime_event(&mut bed.docker.events(), |_| true).await else {
+    let RuntimeEvent::ReplicaList(replicas) =
+        wait_for_runtime_event(&mut bed.docker.containers().events(), |_| true).await
+    else {
         panic!("the list comes first")
     };
     let [DiscoveredReplica { condition: Condition::Running { has_healthcheck: true, .. }, .. }] = replicas.as_slice()
@@ -131,14 +133,14 @@ async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     let no_shell = Image::derive(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);
 
     bed.create_and_start(R1, &replica_with_image(&bed, &passing.0, None)).await;
-    assert_eq!(bed.docker.health_check_result(R1).await, Some(Ok(())));
+    assert_eq!(bed.docker.containers().health_check_result(R1).await, Some(Ok(())));
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "starting");
-    assert_eq!(bed.docker.start_period(R1).await, Some(Duration::from_secs(300)));
+    assert_eq!(bed.docker.containers().start_period(R1).await, Some(Duration::from_secs(300)));
 
     let other = ReplicaId(2);
     bed.create_and_start(other, &replica_with_image(&bed, &no_shell.0, None)).await;
-    let result = bed.docker.health_check_result(other).await;
+    let result = bed.docker.containers().health_check_result(other).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(reason))) if reason.contains("/bin/sh")), "{result:?}");
 }
 
@@ -152,8 +154,8 @@ async fn healthcheck_none_disables_the_check_and_a_missing_container_or_engine_h
     let started = bed.start(R1, &desired).await;
     assert!(matches!(started, ActionResult::Started { has_healthcheck: false, .. }), "{started:?}");
 
-    assert_eq!(bed.docker.health_check_result(ReplicaId(9)).await, None);
+    assert_eq!(bed.docker.containers().health_check_result(ReplicaId(9)).await, None);
     let (failing_client, _relay) =
         bed.with_relay(|_| Some("HTTP/1.1 500 No\r\ncontent-length: 2\r\n\r\n{}".to_owned()));
-    assert_eq!(failing_client.health_check_result(R1).await, None);
+    assert_eq!(failing_client.containers().health_check_result(R1).await, None);
 }

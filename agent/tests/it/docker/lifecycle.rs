@@ -52,7 +52,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
     requires_docker!();
     let bed = TestBed::new("life");
     let desired = bed.desired();
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     wait_for_event(&mut events, |event| (matches!(event, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(()))
         .await;
     assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::ReplicaList(vec![]));
@@ -69,7 +69,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
 
     let started_at = Instant::now();
     for _ in 0..2 {
-        assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
+        assert_eq!(bed.docker.containers().stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
     }
     assert!(started_at.elapsed() < STOP_GRACE_PERIOD, "the container exits on SIGTERM");
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
@@ -79,11 +79,11 @@ async fn create_start_stop_and_remove_are_idempotent() {
     assert_eq!(last_lines.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
 
     for _ in 0..2 {
-        assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
+        assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
     }
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
     assert!(!bed.network_exists());
-    assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.containers().stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
 }
 
 #[tokio::test]
@@ -93,10 +93,10 @@ async fn a_container_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let desired = bed.desired_with(|_, env| env.extend([("IGNORE_SIGTERM", "1")]));
     let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
 
     let started_at = Instant::now();
-    assert_eq!(bed.docker.stop(R1, Duration::from_secs(1)).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.containers().stop(R1, Duration::from_secs(1)).await, ActionResult::Stopped);
     assert!(started_at.elapsed() >= Duration::from_secs(1));
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { exited, .. } = exited else { panic!("{exited:?}") };
@@ -110,7 +110,7 @@ async fn an_externally_killed_container_is_reported_with_its_last_log_lines() {
     let desired = bed.desired();
     let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     run("docker", &["kill", &bed.container(R1)]).unwrap();
@@ -131,7 +131,7 @@ async fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
     let bed = TestBed::new("oom");
     let desired = bed.desired_with(|desired, _| desired.resources.memory = Some(Memory(32 << 20)));
     let address = bed.create_and_start(R1, &desired).await;
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     // An exit before the listing would be reported as part of the list.
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     eventually(async || get(address, "/healthz").await).await;
@@ -150,7 +150,7 @@ async fn an_immediate_exit_reports_its_code_and_only_the_logs_of_that_start() {
     let bed = TestBed::new("exits");
     let desired = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "3")]));
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     for _ in 0..3 {
@@ -177,7 +177,7 @@ async fn a_new_client_discovers_all_existing_replicas() {
     run("docker", &["wait", &bed.container(r2)]).unwrap();
 
     let new_client = Docker::new(bed.config.clone());
-    let mut events = new_client.events();
+    let mut events = new_client.containers().events();
     let RuntimeEvent::ReplicaList(mut replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
         panic!("the list comes first")
     };
@@ -215,7 +215,7 @@ async fn a_container_has_the_desired_limits_and_the_default_confinement() {
     });
     let hosts = [("db".to_owned(), "10.1.2.3".parse().unwrap())];
     let (image, _, _) = bed.fetch(&desired).await.unwrap();
-    assert_eq!(bed.docker.create(R1, &desired, &image, &hosts, &unseal).await, ActionResult::Created);
+    assert_eq!(bed.docker.containers().create(R1, &desired, &image, &hosts, &unseal).await, ActionResult::Created);
 
     let inspected = bed.inspect(R1).replace(char::is_whitespace, "");
     for expected in [
@@ -247,7 +247,7 @@ async fn services_of_a_project_find_each_other_by_name() {
     // Docker's resolver serves aliases, and the test app's lookup uses it.
     let argv = ["/orca-test-app", "fetch", "web:8080", "/version"].map(str::to_owned);
     let lookup = eventually(async || {
-        let result = bed.docker.run(ReplicaId(2), &argv, STOP_GRACE_PERIOD).await.unwrap();
+        let result = bed.docker.containers().run(ReplicaId(2), &argv, STOP_GRACE_PERIOD).await.unwrap();
         if result.code == 0 { Ok(result) } else { Err(result) }
     });
     assert_eq!(lookup.await.output, "1");
@@ -259,7 +259,7 @@ async fn a_pruned_network_is_recreated() {
     let bed = TestBed::new("pruned");
     let desired = bed.desired();
     bed.create_and_start(R1, &desired).await;
-    bed.docker.stop(R1, STOP_GRACE_PERIOD).await;
+    bed.docker.containers().stop(R1, STOP_GRACE_PERIOD).await;
     run("docker", &["network", "rm", &format!("orca-{}", bed.project)]).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { address: Some(_), .. }));
 }
@@ -280,7 +280,11 @@ async fn a_replica_on_the_host_network_is_reached_at_a_host_address() {
     let address = bed.create_and_start(R1, &desired).await;
     assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], port)));
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
-    assert_eq!(bed.docker.listening_addresses(R1).await, None, "the host's sockets do not belong to the replica");
+    assert_eq!(
+        bed.docker.containers().listening_addresses(R1).await,
+        None,
+        "the host's sockets do not belong to the replica"
+    );
     assert!(!bed.network_exists());
 }
 
@@ -310,11 +314,11 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     assert_eq!(kind.trim(), "tmpfs");
 
     // A reboot deletes the files, and a start recreates them.
-    bed.docker.stop(R1, STOP_GRACE_PERIOD).await;
+    bed.docker.containers().stop(R1, STOP_GRACE_PERIOD).await;
     std::fs::remove_dir_all(&source).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { .. }));
     assert!(std::fs::read_to_string(format!("{source}/DATABASE")).unwrap().contains("ORCA-CANARY"));
-    assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 
     for (name, expected) in [
@@ -371,7 +375,7 @@ async fn secret_files_use_a_fallback_directory_if_the_preferred_one_is_unusable(
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     bed.config.runtime_directory = directory.path().join("orca");
     bed.docker = Docker::new(bed.config.clone());
-    assert_eq!(bed.docker.remove(R1, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 }
 
@@ -391,14 +395,17 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         let probes = async {
             for _ in 0..2 {
                 // A command that is created during the pause is refused.
-                let _ = bed.docker.run(R1, &probe, WAIT_TIMEOUT).await;
+                let _ = bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await;
             }
         };
         let pause = async {
-            bed.docker.run(R1, &probe, WAIT_TIMEOUT).await.unwrap();
+            bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await.unwrap();
             // A busy engine may be too slow to pause, which is not a failure.
-            let Ok(paused) =
-                bed.docker.pause_writers(&[orca_model::volume::Location::of_named_volume(&volume)], WAIT_TIMEOUT).await
+            let Ok(paused) = bed
+                .docker
+                .containers()
+                .pause_writers(&[orca_model::volume::Location::of_named_volume(&volume)], WAIT_TIMEOUT)
+                .await
             else {
                 return 0;
             };
@@ -410,7 +417,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     }
 
     assert!(pauses > 0);
-    assert_eq!(bed.docker.run(R1, &probe, WAIT_TIMEOUT).await.unwrap().code, 0);
+    assert_eq!(bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await.unwrap().code, 0);
 }
 
 #[tokio::test]
@@ -425,18 +432,18 @@ async fn named_volumes_outlive_the_container_and_are_deleted_only_on_request() {
     let r2 = ReplicaId(2);
     assert_eq!(bed.create(r2, &desired).await, ActionResult::Created);
     let busy = Cause::VolumeBusy { volume: volume.clone(), by: r2 };
-    assert_eq!(bed.docker.remove(R1, &desired, true).await, ActionResult::Failed(busy));
-    assert_eq!(bed.docker.remove(r2, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, true).await, ActionResult::Failed(busy));
+    assert_eq!(bed.docker.containers().remove(r2, &desired, false).await, ActionResult::Removed);
     assert!(exists());
 
     for _ in 0..2 {
-        assert_eq!(bed.docker.remove(R1, &desired, true).await, ActionResult::Removed);
+        assert_eq!(bed.docker.containers().remove(R1, &desired, true).await, ActionResult::Removed);
     }
     assert!(!exists());
 
     // A container that is in no desired state is removed, but its data is kept.
     bed.create_and_start(R1, &desired).await;
-    assert_eq!(bed.docker.remove_orphan(R1, &desired.service).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove_orphan(R1, &desired.service).await, ActionResult::Removed);
     assert!(exists() && !bed.network_exists());
 }
 
@@ -535,14 +542,14 @@ async fn a_listener_on_loopback_is_reported_for_a_failing_probe() {
     let address = bed.create_and_start(R1, &desired).await;
 
     let expected: SocketAddr = "127.0.0.1:8080".parse().unwrap();
-    eventually(async || match bed.docker.listening_addresses(R1).await.unwrap() {
+    eventually(async || match bed.docker.containers().listening_addresses(R1).await.unwrap() {
         sockets if sockets == [expected] => Ok(()),
         other => Err(other),
     })
     .await;
     let result = probe(&http_probe("/healthz"), Some(address), STOP_GRACE_PERIOD).await;
     assert_eq!(result, Err(ProbeFailure::Refused));
-    assert_eq!(bed.docker.listening_addresses(ReplicaId(99)).await, None);
+    assert_eq!(bed.docker.containers().listening_addresses(ReplicaId(99)).await, None);
 }
 
 #[tokio::test]
@@ -575,7 +582,7 @@ async fn address_changes_on_the_project_network_are_tracked() {
     let desired = bed.desired();
     let first = bed.create_and_start(R1, &desired).await;
     let second = bed.create_and_start(R2, &desired).await;
-    let mut events = bed.docker.events();
+    let mut events = bed.docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     let network = desired.network();
 
@@ -599,7 +606,7 @@ async fn address_changes_on_the_project_network_are_tracked() {
     wait_for_runtime_event(&mut events, has_address(R1, None)).await;
 
     // A restarted container is reconnected to its network.
-    assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.containers().stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
     let ActionResult::Started { address: Some(address), .. } = bed.start(R1, &desired).await else {
         panic!("it has no address")
     };

@@ -78,7 +78,7 @@ async fn a_stalled_consumer_gets_every_line_that_is_still_in_a_file() {
 
     let mut followers = Vec::new();
     for docker in [&bed.docker, &api_only] {
-        let mut entries = Box::pin(docker.log_entries(R1, FOLLOW).await.unwrap());
+        let mut entries = Box::pin(docker.containers().log_entries(R1, FOLLOW).await.unwrap());
         assert_eq!(read_line_numbers(&mut entries, 1).await, [1]);
         followers.push(entries);
     }
@@ -101,13 +101,13 @@ async fn lines_that_were_rotated_away_are_reported() {
     let bed = TestBed::new("gap");
     let address = start(&bed, 2).await;
     let (api_only, _relay) = client_without_log_files(&bed);
-    let mut follower = Box::pin(api_only.log_entries(R1, FOLLOW).await.unwrap());
+    let mut follower = Box::pin(api_only.containers().log_entries(R1, FOLLOW).await.unwrap());
     assert_eq!(read_line_numbers(&mut follower, 1).await, [1]);
     write_while_blocked(&bed, address, 3_000, 3_001);
 
     let mut results = vec![read_line_numbers(&mut follower, 3_001).await];
     for docker in [&bed.docker, &api_only] {
-        let entries = docker.log_entries(R1, LogRequest::default()).await.unwrap();
+        let entries = docker.containers().log_entries(R1, LogRequest::default()).await.unwrap();
         results.push(read_line_numbers(&mut Box::pin(entries), 3_001).await);
     }
     assert!(results[0][0] == 0 && results[0][1..].iter().copied().eq(results[0][1]..=3_001), "{:?}", results[0]);

@@ -51,8 +51,8 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         peers: Default::default(),
     };
 
-    bed.docker.set_dns_mode(RESOLVER);
-    bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() });
+    bed.docker.networks().set_dns_mode(RESOLVER);
+    bed.docker.networks().set_overlay(&Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() });
     overlay::subnet(BLOCK, index)
 }
 
@@ -72,14 +72,14 @@ async fn addresses_are_assigned_round_robin_and_survive_restarts() {
         tokio::join!(bed.create_and_start(ReplicaId(1), &desired), bed.create_and_start(ReplicaId(2), &desired));
     assert_eq!((first.min(second), first.max(second)), (address(2), address(3)));
     let options = run("docker", &["network", "inspect", "--format", "{{.Options}}", &desired.network()]).unwrap();
-    assert!(options.contains(&format!("mtu:{}", bed.docker.container_mtu())), "{options}");
+    assert!(options.contains(&format!("mtu:{}", bed.docker.networks().container_mtu())), "{options}");
 
-    assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
     assert_eq!(bed.create_and_start(ReplicaId(3), &desired).await, address(4));
-    assert_eq!(bed.docker.remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
 
     // A new agent process respects the address of a stopped container, even if its network was pruned.
-    assert_eq!(bed.docker.stop(ReplicaId(3), WAIT_TIMEOUT).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.containers().stop(ReplicaId(3), WAIT_TIMEOUT).await, ActionResult::Stopped);
     run("docker", &["network", "rm", &desired.network()]).unwrap();
     bed.docker = Docker::new(bed.config.clone());
     enable_overlay(&bed, 201);
@@ -93,11 +93,11 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     let bed = TestBed::new("migration");
     let desired = bed.desired();
     let portless = bed.desired_with(|desired, _| desired.port = None);
-    bed.docker.set_dns_mode(RESOLVER);
+    bed.docker.networks().set_dns_mode(RESOLVER);
     let old = bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 202);
 
-    let mut started = bed.docker.started_containers();
+    let mut started = bed.docker.containers().started_containers();
     let acknowledge = async {
         let StartedContainer { container, done: _ } = started.recv().await.unwrap();
         container
@@ -105,15 +105,15 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     let (new, announced) = tokio::join!(bed.create_and_start(ReplicaId(2), &portless), acknowledge);
     assert!(!is_in_subnet(subnet, old) && is_in_subnet(subnet, new), "{old}, {new}");
     assert_eq!(new, SocketAddr::from((announced.address, 0)));
-    let running = bed.docker.running_containers().await.unwrap();
+    let running = bed.docker.containers().running_containers().await.unwrap();
     assert!(running.len() == 2 && running.contains(&announced), "{running:?}");
-    assert_eq!(bed.docker.project_subnets().await.unwrap().len(), 2);
+    assert_eq!(bed.docker.networks().project_subnets().await.unwrap().len(), 2);
     assert_eq!(eventually(async || get(old, "/version").await).await, "1\n");
 
-    assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
-    assert_eq!(bed.docker.project_subnets().await.unwrap(), [(bed.project.clone(), subnet)]);
-    assert_eq!(bed.docker.remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
-    assert!(bed.docker.project_subnets().await.unwrap().is_empty());
+    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.networks().project_subnets().await.unwrap(), [(bed.project.clone(), subnet)]);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
+    assert!(bed.docker.networks().project_subnets().await.unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -121,13 +121,13 @@ async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
     requires_docker!();
     let bed = TestBed::new("postponed");
     let desired = bed.desired();
-    bed.docker.set_dns_mode(RESOLVER);
+    bed.docker.networks().set_dns_mode(RESOLVER);
     bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 204);
 
-    bed.docker.postpone_migration(true);
+    bed.docker.networks().postpone_migration(true);
     assert!(!is_in_subnet(subnet, bed.create_and_start(ReplicaId(2), &desired).await));
-    assert_eq!(bed.docker.project_subnets().await.unwrap().len(), 1);
+    assert_eq!(bed.docker.networks().project_subnets().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
@@ -146,7 +146,9 @@ async fn docker_resolves_aliases_if_there_is_no_resolver() {
     let bed = TestBed::new("aliases");
     let desired = bed.desired();
     let alias = ServiceName::new(bed.project.clone(), Label::new("www").unwrap());
-    bed.docker.set_overlay(&Tables { aliases: [(alias, desired.service.clone())].into(), ..Tables::default() });
+    bed.docker
+        .networks()
+        .set_overlay(&Tables { aliases: [(alias, desired.service.clone())].into(), ..Tables::default() });
     bed.create_and_start(ReplicaId(1), &desired).await;
     let inspected = bed.inspect(ReplicaId(1));
     assert!(inspected.contains("\"www\""), "{inspected}");

@@ -33,16 +33,19 @@ async fn start_busybox(name: &str) -> TestBed {
 async fn a_command_passes_or_fails_by_its_exit_code_and_has_no_result_without_an_engine() {
     requires_docker!();
     let bed = start_busybox("exec-probe").await;
-    assert_eq!(bed.docker.run_probe(R1, &shell("true"), WAIT_TIMEOUT).await, Some(Ok(())));
+    assert_eq!(bed.docker.containers().run_probe(R1, &shell("true"), WAIT_TIMEOUT).await, Some(Ok(())));
 
     let failure = ProbeFailure::Exit { code: 7, output: "broken".to_owned() };
-    assert_eq!(bed.docker.run_probe(R1, &shell("echo broken; exit 7"), WAIT_TIMEOUT).await, Some(Err(failure)));
+    assert_eq!(
+        bed.docker.containers().run_probe(R1, &shell("echo broken; exit 7"), WAIT_TIMEOUT).await,
+        Some(Err(failure))
+    );
 
-    let missing = bed.docker.run_probe(R1, &["/nope".to_owned()], WAIT_TIMEOUT).await;
+    let missing = bed.docker.containers().run_probe(R1, &["/nope".to_owned()], WAIT_TIMEOUT).await;
     assert!(matches!(&missing, Some(Err(failure)) if format!("{failure:?}").contains("/nope")), "{missing:?}");
 
     let stopped = Docker::new(Config { socket: "/nonexistent/docker.sock".into(), ..bed.config.clone() });
-    assert_eq!(stopped.run_probe(R1, &shell("true"), WAIT_TIMEOUT).await, None);
+    assert_eq!(stopped.containers().run_probe(R1, &shell("true"), WAIT_TIMEOUT).await, None);
 }
 
 #[tokio::test]
@@ -53,7 +56,7 @@ async fn a_command_that_times_out_leaves_no_process() {
 
     // The shorter timeout expires before the engine has started the command.
     for timeout in [Duration::from_secs(1), Duration::from_millis(1)] {
-        assert_eq!(bed.docker.run_probe(R1, &script, timeout).await, Some(Err(ProbeFailure::TimedOut)));
+        assert_eq!(bed.docker.containers().run_probe(R1, &script, timeout).await, Some(Err(ProbeFailure::TimedOut)));
     }
 
     eventually(async || match run("docker", &["top", &bed.container(R1)]).unwrap() {

@@ -10,7 +10,7 @@ use orca_task::SpawnBoxed as _;
 use tokio::time::timeout;
 
 use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
-use crate::docker::{Docker, Error};
+use crate::docker::{Containers, Error};
 use crate::in_span;
 
 /// An engine that needs longer to start or inspect a command counts as unavailable.
@@ -40,10 +40,10 @@ impl From<Error> for RunError {
     }
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Runs a probe's command. Returns `None` if the engine is unavailable.
     pub async fn run_probe(
-        &self,
+        self,
         replica: ReplicaId,
         argv: &[String],
         limit: Duration,
@@ -59,7 +59,7 @@ impl Docker {
 
     /// Runs a command to completion. If it times out or the future is dropped, it is killed with its children, if this
     /// process has permission.
-    pub async fn run(&self, replica: ReplicaId, argv: &[String], limit: Duration) -> Result<ExecResult, RunError> {
+    pub async fn run(self, replica: ReplicaId, argv: &[String], limit: Duration) -> Result<ExecResult, RunError> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let started = timeout(limit.max(ENGINE_TIMEOUT), self.exec(replica, request)).await;
         let mut exec = started.map_err(|_| no_response())??;

@@ -11,7 +11,7 @@ use super::record::{Assembler, LogEntry};
 use super::watch::Watch;
 use super::{LogRequest, files, limits, open_files};
 use crate::clock::now;
-use crate::docker::{Docker, Error, timestamp};
+use crate::docker::{Containers, Error, timestamp};
 use crate::in_span;
 
 /// How the log of a container can be read.
@@ -20,7 +20,7 @@ pub enum LogAccess {
     /// The container has no log before its first start.
     NotStarted,
     Files(Box<LogTailer>),
-    /// Only through [`Docker::log_entries`].
+    /// Only through [`Containers::log_entries`].
     Api,
 }
 
@@ -31,11 +31,11 @@ pub struct LogTailer {
     _watch: Option<Watch>,
 }
 
-impl Docker {
+impl Containers<'_> {
     /// Opens a log at a record that is not newer than `since`.
-    pub async fn open_log(&self, replica: ReplicaId, since: Option<Timestamp>) -> Result<LogAccess, Error> {
+    pub async fn open_log(self, replica: ReplicaId, since: Option<Timestamp>) -> Result<LogAccess, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
-        let inspected = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
+        let inspected = self.docker.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
         if inspected.log_path.as_deref().is_none_or(str::is_empty) {
             return Ok(LogAccess::NotStarted);
         }

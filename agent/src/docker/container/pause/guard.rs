@@ -7,15 +7,15 @@ use std::process::{ExitCode, Stdio};
 
 use tokio::process::{Child, Command};
 
-use crate::docker::{Config, Docker};
+use crate::docker::{Config, Containers, Docker};
 
 /// The first argument of the guard. The engine's socket, the cluster's ID and the runtime directory follow.
 pub const GUARD_ARGUMENT: &str = "--resume-containers";
 
-impl Docker {
+impl Containers<'_> {
     /// Starts a guard, which is killed when the result is dropped.
-    pub fn start_guard(&self, program: &Path) -> io::Result<Child> {
-        let Config { socket, cluster, runtime_directory, .. } = self.config();
+    pub fn start_guard(self, program: &Path) -> io::Result<Child> {
+        let Config { socket, cluster, runtime_directory, .. } = self.docker.config();
         let mut command = Command::new(program);
         command.arg(GUARD_ARGUMENT).arg(socket).arg(cluster).arg(runtime_directory).env_clear();
         // A signal to the server's process group must not reach it.
@@ -47,8 +47,9 @@ pub fn guard() -> ExitCode {
         });
 
         // The next server deletes the list of paused containers when it takes over.
-        let pause_list_path = docker.pause_list_path();
-        docker.resume_when_paused(docker.recorded_pauses(), || pause_list_path.exists()).await;
+        let containers = docker.containers();
+        let pause_list_path = containers.pause_list_path();
+        containers.resume_when_paused(containers.recorded_pauses(), || pause_list_path.exists()).await;
     });
     ExitCode::SUCCESS
 }

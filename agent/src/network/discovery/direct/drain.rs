@@ -78,7 +78,7 @@ impl Drains {
                 // It keeps the connections that it had before eBPF was disabled.
                 self.serving_replicas.entry(replica).or_insert((service, port));
             } else if is_docker_responsive && tables.services.contains_key(&service) {
-                match timeout(DOCKER_TIMEOUT, docker.process(replica)).await {
+                match timeout(DOCKER_TIMEOUT, docker.containers().process(replica)).await {
                     Ok(Ok(Some((pid, _)))) => {
                         self.draining.insert(replica, DrainingReplica { pid, port, in_flight: Vec::new() });
                     }

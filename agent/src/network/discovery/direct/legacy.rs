@@ -113,7 +113,8 @@ impl LegacyAddresses {
 
 async fn list_legacy_containers(docker: &Docker) -> Containers {
     loop {
-        if let (Ok(members), Ok(networks)) = tokio::join!(docker.network_members(), docker.project_subnets()) {
+        let listed = tokio::join!(docker.networks().network_members(), docker.networks().project_subnets());
+        if let (Ok(members), Ok(networks)) = listed {
             let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
             let containers = legacy.filter_map(|NetworkMember { replica, service, address, .. }| {
                 let (_, network) = networks.iter().find(|(_, network)| network.contains(&address))?;

@@ -35,7 +35,7 @@ impl ReadyServer {
     }
 
     pub async fn connect(&self, docker: &Docker) -> Result<Connection, ConnectionError> {
-        match docker.exec_as(self.0.replica, Some(self.0.user.clone()), connect_request(&self.0)).await {
+        match docker.containers().exec_as(self.0.replica, Some(self.0.user.clone()), connect_request(&self.0)).await {
             Ok(psql) => Ok(Connection(psql)),
             Err(docker::Error::NoEngine(_)) => Err(ConnectionError::EngineUnavailable),
             Err(error) => Err(ConnectionError::Failed(error.to_string())),

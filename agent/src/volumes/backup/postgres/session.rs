@@ -49,7 +49,8 @@ struct ServerDescription {
 
 impl Session {
     pub async fn start_backup(docker: &Docker, server: &Server) -> Result<Session, BackupModeError> {
-        let mut psql = docker.exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
+        let mut psql =
+            docker.containers().exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
 
         let description: ServerDescription = request(&mut psql, DESCRIBE_SERVER).await?;
         if description.is_standby {
@@ -76,7 +77,8 @@ impl Session {
 /// Commits a transaction, and completes the segment that has it. A recovery stops at the first commit after its target
 /// time, and fails if there is none.
 pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<SegmentName, BackupModeError> {
-    let mut psql = docker.exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
+    let mut psql =
+        docker.containers().exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
     request(&mut psql, SWITCH_SEGMENT).await
 }
 

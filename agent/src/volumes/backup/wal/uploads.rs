@@ -186,7 +186,7 @@ impl SpoolState {
 
 fn list_spools(docker: &Docker) -> Vec<(SpoolDirectory, Vec<SpooledFile>)> {
     let mut spools = Vec::new();
-    for directory in docker.spool_directories() {
+    for directory in docker.storage().spool_directories() {
         // The report to the leader has the error of an unreadable spool.
         let files = list_spool(&directory.spool()).unwrap_or_default();
         spools.push((directory, files));
@@ -219,7 +219,7 @@ pub async fn remove_unused_spools(docker: Docker) {
 /// Deletes the directory of a volume that is no longer archived here, after its last upload.
 async fn remove_if_unused(docker: &Docker, directory: &SpoolDirectory, files: &[SpooledFile]) {
     let has_recent_files = files.last().is_some_and(|file| now().since(file.closed_at) < ABANDONED_AGE);
-    if has_recent_files || docker.is_spool_mounted(directory).await.unwrap_or(true) {
+    if has_recent_files || docker.storage().is_spool_mounted(directory).await.unwrap_or(true) {
         return;
     }
     if directory.age().is_some_and(|age| age < UNUSED_AGE_MIN) {
