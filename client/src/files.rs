@@ -1,4 +1,13 @@
-//! Reads the configuration files named on the command line, and reports each problem at its position in the file.
+//! Turns the paths on the command line into the projects that `orca deploy` sends to the cluster.
+//!
+//! There are three kinds of input, which are tried in this order:
+//!
+//! 1. Compose files, which are converted to the text of a service.toml.
+//! 2. A directory that has only source code, for which the text of a service.toml is generated.
+//! 3. Orca's own service.toml files.
+//!
+//! Each project therefore has a service.toml text. That text is kept after parsing, so that a problem can be shown at
+//! its line and column even if only the cluster detects it, such as a route that another project owns.
 
 pub mod compose;
 mod foreign;
@@ -6,12 +15,12 @@ mod selection;
 mod source;
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
 use orca_cluster::apply::put::validation_errors_of;
-use orca_compose::{ImportResult, Request};
+use orca_compose::ImportResult;
 use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};
@@ -19,24 +28,27 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::inputs::SecretUpdate;
 use orca_model::project::{DeployInputs, DeployedProject};
-use orca_model::spec::{Project, Settings};
+use orca_model::spec::{Project, Service, Settings};
 use orca_source::component::describe_invalid;
 use orca_wire::message::build::BuildResult;
 
 pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 
-/// A user's files may be at any path.
+/// The files are the user's own, so they may refer to files outside their directory.
 const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, describe_invalid_module: describe_invalid };
+/// Ends the message about a problem that is found before the project is sent to the cluster.
+const NOTHING_SENT: &str = "nothing was sent";
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
 pub struct ProjectFiles {
     pub projects: Vec<Project>,
+    /// The contents of the cluster.toml, if there is one.
     pub settings: Option<Settings>,
     /// The bytes of the Wasm modules, by hex SHA-256.
     pub modules: SortedMap<String, Vec<u8>>,
-    /// The files of the projects, in the same order.
+    /// The service.toml text of each project, in the order of `projects`.
     sources: Vec<SourceFile>,
     /// Present if the project comes from Compose files.
     pub converted: Option<Converted>,
@@ -45,6 +57,7 @@ pub struct ProjectFiles {
     /// The names of all files that were read.
     pub files_read: Vec<String>,
     selection: FileSelection,
+    /// Whether problems are shown in colour.
     colour: bool,
 }
 
@@ -55,11 +68,30 @@ pub struct Converted {
     pub deployed: DeployedProject,
 }
 
+/// The files of a Compose project.
+struct ComposePaths {
+    /// There is at least one. The first determines the project's directory.
+    files: Vec<PathBuf>,
+    /// The cluster.toml of the selected directory.
+    settings: Option<PathBuf>,
+}
+
+/// A directory that has source code and no service.toml.
+struct SourceDirectory {
+    /// The service.toml that is assumed for it.
+    service_file: SourceFile,
+    /// Its cluster.toml.
+    settings: Option<PathBuf>,
+}
+
 impl Converted {
     /// The value that Compose would use for a secret.
     pub fn value(&self, name: &str) -> Option<&str> {
-        let value = self.imported.secrets.get(name)?.as_deref();
-        value.or_else(|| self.imported.optional_secrets.contains(name).then_some(""))
+        match self.imported.secrets.get(name)? {
+            Some(value) => Some(value.as_str()),
+            None if self.imported.optional_secrets.contains(name) => Some(""),
+            None => None,
+        }
     }
 }
 
@@ -71,87 +103,112 @@ impl std::fmt::Debug for Converted {
 }
 
 impl ProjectFiles {
-    /// A converted project with placeholders for these secrets, so that it can be planned before they are stored.
+    /// A copy of a converted project that does not refer to these secrets.
+    ///
+    /// The cluster refuses to plan a project whose secrets are missing, but the secrets of a Compose project are not
+    /// stored yet when its deploy is planned. The copy is planned instead. It is never deployed.
     pub fn without_secrets(&self, names: &SortedSet<String>) -> Result<ProjectFiles, Failure> {
-        let services = self.projects.iter().flat_map(|project| project.services.values());
-        // A placeholder is not a valid password hash, so those users are removed after parsing.
-        let hashes: SortedSet<&str> = services.flat_map(|service| service.edge.secrets()).collect();
+        // A placeholder is not a valid password hash for `basic_auth`. The secrets of the proxy settings therefore stay
+        // in the text, and the users who need them are removed below.
+        let edge_secrets: SortedSet<&str> = self.services().flat_map(|service| service.edge.secrets()).collect();
 
         let mut sources = self.sources.clone();
         for source in &mut sources {
-            for name in names.iter().filter(|name| !hashes.contains(name.as_str())) {
-                let reference = format!("${{secrets.{name}}}");
-                let placeholder = format!("(new secret {name})");
-                // A build's secrets must be references, so they are removed after parsing too.
-                let replace = |line: &str| match line.starts_with("secrets = {") {
-                    true => line.to_owned(),
-                    false => line.replace(&reference, &placeholder),
-                };
-                source.text = source.text.split_inclusive('\n').map(replace).collect();
+            for name in names.iter().filter(|name| !edge_secrets.contains(name.as_str())) {
+                source.text = replace_with_placeholder(&source.text, name);
             }
         }
 
-        let mut files = parse_converted(sources, self.settings.clone(), self.colour)?;
-        let originals = self.projects.iter().flat_map(|project| project.services.values());
+        let mut files = parse_generated(sources, self.settings.clone(), self.colour)?;
         let services = files.projects.iter_mut().flat_map(|project| project.services.values_mut());
-        for (service, original) in services.zip(originals) {
+        for (service, original) in services.zip(self.services()) {
+            // Remove the references that could not be replaced in the text.
             if let Some(build) = &mut service.build {
                 build.secrets.retain(|_, name| !names.contains(name.as_str()));
             }
             service.edge.basic_auth.retain(|user| user.secrets().all(|name| !names.contains(name)));
-            // The text does not have the name of a built image.
+
+            // The original may have changed since it was parsed: a build sets its image, and aliases are removed if the
+            // cluster is too old for them. The text has neither change.
             service.source.clone_from(&original.source);
-            // The text also has the aliases that the cluster does not support yet.
             service.dotted_aliases.clone_from(&original.dotted_aliases);
         }
 
         Ok(files)
     }
 
-    /// What the deploy of a converted project sends besides its services. `selected` is `None` for all services.
+    fn services(&self) -> impl Iterator<Item = &Service> {
+        self.projects.iter().flat_map(|project| project.services.values())
+    }
+
+    /// The secrets and the record that the deploy of a Compose project sends with its services. The cluster stores the
+    /// record, so that a later deploy can reuse the options and variables of this one.
+    ///
+    /// `selected` is `None` if all services are deployed. Returns `None` if the project is not a Compose project, or if
+    /// the cluster is too old to store records.
     pub fn deploy_inputs(&self, selected: Option<&[Label]>, update: SecretUpdate) -> Option<Box<DeployInputs>> {
-        let converted = self.converted.as_ref().filter(|converted| converted.deployed.supports_records())?;
+        let converted = self.converted.as_ref()?;
+        if !converted.deployed.supports_records() {
+            return None;
+        }
+
         let mut inputs = converted.imported.deploy_inputs();
         inputs.secrets.update = update;
-        inputs.record.services.retain(|name, _| selected.is_none_or(|selected| selected.contains(name)));
+        if let Some(selected) = selected {
+            inputs.record.services.retain(|name, _| selected.contains(name));
+        }
+
         Some(Box::new(inputs))
     }
 
-    /// Whether the cluster's record of the project may be outdated, so that a deploy is needed even if no service
-    /// changes. Only the cluster can compare the digests of secrets.
+    /// Whether the cluster's record of a Compose project may be outdated. A deploy is then needed even if no service
+    /// changes.
     pub fn has_new_record(&self) -> bool {
-        self.converted.as_ref().is_some_and(|Converted { imported, deployed }| {
-            let has_values = imported.secrets.values().any(Option::is_some);
-            deployed.supports_records() && (has_values || deployed.record.updated(&imported.record) != deployed.record)
-        })
+        let Some(Converted { imported, deployed }) = &self.converted else { return false };
+        if !deployed.supports_records() {
+            return false;
+        }
+
+        // Only the cluster can compare a secret with its stored digest, so any value in the files may be a new one.
+        let has_secret_values = imported.secrets.values().any(Option::is_some);
+        has_secret_values || deployed.record.updated(&imported.record) != deployed.record
     }
 
     /// The directory to which the paths of a project are relative.
     pub fn directory(&self, project: &Label) -> PathBuf {
-        let file = self.projects.iter().zip(&self.sources).find(|(candidate, _)| candidate.name == *project);
-        compose::project_directory(Path::new(file.map_or("", |(_, file)| file.name.as_str()))).to_owned()
+        let index = self.projects.iter().position(|candidate| candidate.name == *project);
+        let file_name = index.map_or("", |index| self.sources[index].name.as_str());
+
+        compose::project_directory(Path::new(file_name)).to_owned()
     }
 
     /// Sets the image or module that a build has produced or will produce.
     pub fn set_build_result(&mut self, name: &ServiceName, built: &BuildResult) {
-        let project = self.projects.iter_mut().find(|project| project.name == name.project);
-        if let Some(service) = project.and_then(|project| project.services.get_mut(&name.service)) {
-            built.apply_to(&mut service.source);
-        }
+        let Some(project) = self.projects.iter_mut().find(|project| project.name == name.project) else { return };
+        let Some(service) = project.services.get_mut(&name.service) else { return };
+
+        built.apply_to(&mut service.source);
     }
 
-    /// The variables that each file received from the `.env` next to it, one line each.
+    /// One line for each service.toml that uses variables, such as `from .env: TAG=1.4, PORT=8080`.
     pub fn variables(&self) -> Vec<String> {
-        let sources = self.sources.iter().filter(|_| self.converted.is_none());
-        sources.filter_map(|file| describe_variables(file, &self.selection)).collect()
+        // The variables of a Compose project were substituted during its conversion.
+        if self.converted.is_some() {
+            return Vec::new();
+        }
+
+        self.sources.iter().filter_map(|file| describe_variables(file, &self.selection)).collect()
     }
 
-    /// Converts a refusal by the cluster into problems located in the files, if it concerns them.
+    /// Shows why the cluster refused a deploy at the lines that caused it, such as a route that is already taken. A
+    /// failure that concerns nothing in the files is returned unchanged.
     pub fn locate_conflicts(&self, failure: Failure) -> Failure {
         let mut problems = Vec::new();
         for (project, file) in self.projects.iter().zip(&self.sources) {
-            let found = toml::locate_conflicts(file, &validation_errors_of(project, &failure.conflicts));
-            problems.extend(found.into_iter().map(|problem| (problem, file.text.as_str().into())));
+            let errors = validation_errors_of(project, &failure.conflicts);
+            for problem in toml::locate_conflicts(file, &errors) {
+                problems.push((problem, Arc::<str>::from(file.text.as_str())));
+            }
         }
 
         if problems.is_empty() {
@@ -160,7 +217,8 @@ impl ProjectFiles {
 
         let mut located = problems_failure(problems, "nothing was deployed", self.colour);
         located.conflicts.clone_from(&failure.conflicts);
-        // A missing permission is not an error in the files.
+
+        // If the token lacks a permission, the files may be correct, so the exit code must not report invalid input.
         if failure.exit == Exit::Unauthorised {
             located.exit = failure.exit;
         }
@@ -168,26 +226,49 @@ impl ProjectFiles {
     }
 }
 
-/// Lists the variables that a service file takes from the variables file beside it, or from the files that replace it.
+/// Replaces each `${secrets.NAME}` in the text of a converted project with plain text.
+fn replace_with_placeholder(text: &str, name: &str) -> String {
+    let reference = format!("${{secrets.{name}}}");
+    let placeholder = format!("(new secret {name})");
+
+    let mut replaced = String::new();
+    for line in text.split_inclusive('\n') {
+        // This line lists the secrets of a build. They must be references, so a placeholder would not parse.
+        if line.starts_with("secrets = {") {
+            replaced.push_str(line);
+        } else {
+            replaced.push_str(&line.replace(&reference, &placeholder));
+        }
+    }
+    replaced
+}
+
+/// Lists the variables that a service.toml uses, and their origin: the files after `--env-file`, or else the `.env` in
+/// its directory. `None` if it uses none, or if they cannot be read.
 fn describe_variables(file: &SourceFile, selection: &FileSelection) -> Option<String> {
-    let mut paths = selection.env_files.clone();
-    let text = if let Some(text) = selection.variables().ok()? {
-        text
-    } else {
-        paths.push(Path::new(&file.name).with_file_name(toml::VARIABLES_FILE));
-        READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?
+    let (paths, text) = match selection.variables().ok()? {
+        Some(text) => (selection.env_files.clone(), text),
+        None => {
+            let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
+            let text = READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?;
+            (vec![path], text)
+        }
     };
 
     let variables = toml::used_variables(file, &text);
     let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    (!assignments.is_empty()).then(|| format!("from {}: {}", file_names(&paths).join(", "), assignments.join(", ")))
+    if assignments.is_empty() {
+        return None;
+    }
+
+    Some(format!("from {}: {}", file_names(&paths).join(", "), assignments.join(", ")))
 }
 
-/// The names of files as a user would write them, each once.
+/// The names of files for display, without duplicates and without `./`.
 fn file_names<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Vec<String> {
     let mut names = Vec::new();
     for path in paths {
-        let path: PathBuf = path.as_ref().components().filter(|part| *part != std::path::Component::CurDir).collect();
+        let path: PathBuf = path.as_ref().components().filter(|part| *part != Component::CurDir).collect();
         let name = path.display().to_string();
         if !names.contains(&name) {
             names.push(name);
@@ -211,38 +292,35 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
     read_selected(&FileSelection::of_paths(paths), DeployedProject::default(), colour)
 }
 
-/// The name of the selected Compose project, or `None` if the files are of another kind.
+/// The name of the selected Compose project, or `None` if the files are of another kind. The caller needs the name to
+/// fetch the deployed project for [`read_selected`].
 pub fn compose_project_name(selection: &FileSelection, colour: bool) -> Result<Option<Label>, Failure> {
-    let Some((files, _)) = find_compose(selection)? else { return Ok(None) };
+    let Some(ComposePaths { files, .. }) = find_compose(selection)? else { return Ok(None) };
+
     let request = selection.compose_request(compose::project_directory(&files[0]));
-    let name = compose::project_name(&files, request, "nothing was sent", colour)?;
-    Label::new(&name).map(Some).map_err(|error| Failure::from_error(Exit::InvalidInput, &error))
+    let name = compose::project_name(&files, request, NOTHING_SENT, colour)?;
+    let name = Label::new(&name).map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?;
+
+    Ok(Some(name))
 }
 
-/// Like [`read`]. A Compose project is converted for a cluster in which it is `deployed`.
+/// Like [`read`], with options such as `--env-file`. `deployed` is the project as the cluster has it now, which only
+/// the conversion of a Compose project uses.
 pub fn read_selected(
     selection: &FileSelection,
     deployed: DeployedProject,
     colour: bool,
 ) -> Result<ProjectFiles, Failure> {
-    if let Some((files, settings_file)) = find_compose(selection)? {
-        let settings = read_settings(settings_file.clone(), colour)?;
-        let request = selection.compose_request(compose::project_directory(&files[0]));
-        let mut request = Request { deployed: deployed.clone(), ..request };
-        if let Some(settings) = &settings {
-            request.deployed.apps_domain.clone_from(&settings.apps_domain);
-        }
-        let imported = compose::convert(&files, request, "nothing was sent", colour)?;
-
-        let source = SourceFile { name: format!("{} (converted)", files[0].display()), text: imported.text.clone() };
-        let parsed = parse_converted(vec![source], settings, colour)?;
-        let referenced = imported.files_read.iter().map(PathBuf::from);
-        let files_read = file_names(files.into_iter().chain(referenced).chain(settings_file));
-        return Ok(ProjectFiles { converted: Some(Converted { imported, deployed }), files_read, ..parsed });
+    if let Some(paths) = find_compose(selection)? {
+        return read_compose(paths, selection, deployed, colour);
     }
 
     selection.check_without_compose()?;
-    let mut files = read_service_files(selection, colour)?;
+    let mut files = match find_source_directory(&selection.files)? {
+        Some(directory) => read_source_directory(directory, colour)?,
+        None => read_service_files(selection, colour)?,
+    };
+
     if let Some(name) = &selection.project_name {
         let [project] = files.projects.as_mut_slice() else {
             let message = format!("-p names one project, but the files define {}", files.projects.len());
@@ -250,113 +328,206 @@ pub fn read_selected(
         };
         project.name = name.clone();
     }
+
     Ok(files)
 }
 
-fn read_service_files(selection: &FileSelection, colour: bool) -> Result<ProjectFiles, Failure> {
-    let paths = selection.files.as_slice();
-    if let Some((file, settings)) = find_source(paths)? {
-        let assumed_service_file = Some(file.text.clone());
-        let files_read = file_names(&settings);
-        return Ok(ProjectFiles {
-            assumed_service_file,
-            files_read,
-            ..parse_converted(vec![file], read_settings(settings, colour)?, colour)?
-        });
-    }
-
-    let found = find(paths)?;
-    for path in &found.services {
-        let failure = match read_text(path) {
-            Ok(text) => foreign::foreign_file_failure(path, Some(&text)),
-            // A file that is not text may still be recognized by its name.
-            Err(_) => foreign::foreign_file_failure(path, None),
-        };
-        if let Some(failure) = failure {
-            return Err(failure);
-        }
-    }
-
-    let read = orca_config::files::read_with_variables(&found, READ_OPTIONS, selection.variables()?.as_deref());
-    let read = read.map_err(|error| load_failure(error, colour))?;
-    let referenced = selection.env_files.iter().chain(&read.referenced_files);
-    Ok(ProjectFiles {
-        files_read: file_names(found.services.iter().chain(referenced).chain(&found.settings)),
-        selection: selection.clone(),
-        projects: read.projects,
-        settings: read.settings,
-        modules: read.modules,
-        sources: read.sources,
-        converted: None,
-        assumed_service_file: None,
-        colour,
-    })
-}
-
-fn read_settings(settings: Option<PathBuf>, colour: bool) -> Result<Option<Settings>, Failure> {
-    let read = orca_config::files::read(&ConfigPaths { services: Vec::new(), settings }, READ_OPTIONS);
-    Ok(read.map_err(|error| load_failure(error, colour))?.settings)
-}
-
-fn load_failure(error: ConfigLoadError, colour: bool) -> Failure {
-    if error.problems.is_empty() { error.into() } else { problems_failure(error.problems, "nothing was sent", colour) }
-}
-
-/// Compose files, and the cluster.toml of their directory.
-type ComposePaths = (Vec<PathBuf>, Option<PathBuf>);
-
-/// The Compose project that the paths name: only Compose files, or one directory without a service.toml.
+/// The Compose project that the selection names, if any: either only Compose files, or one directory that has Compose
+/// files and no service.toml.
 fn find_compose(selection: &FileSelection) -> Result<Option<ComposePaths>, Failure> {
     let paths = selection.files.as_slice();
-    let directory = match paths {
-        [] => Path::new("."),
-        [path] if path.is_dir() => path.as_path(),
-        _ => {
-            return Ok(paths.iter().all(|path| is_compose_file(path)).then(|| (paths.to_vec(), None)));
-        }
+    let Some(directory) = single_directory(paths) else {
+        let are_compose_files = paths.iter().all(|path| is_compose_file(path));
+        return Ok(are_compose_files.then(|| ComposePaths { files: paths.to_vec(), settings: None }));
     };
 
+    // A directory may have both kinds, for example after `orca import compose`. Its service.toml is then used.
     let found = orca_config::files::find_in_directory(directory)?;
+    if !found.services.is_empty() {
+        return Ok(None);
+    }
+
     let env_files = compose::project_paths(directory, &selection.env_files);
-    let files = if found.services.is_empty() { compose::find(directory, &env_files) } else { Vec::new() };
-    Ok((!files.is_empty()).then_some((files, found.settings)))
+    let files = compose::find(directory, &env_files);
+    if files.is_empty() {
+        return Ok(None);
+    }
+
+    Ok(Some(ComposePaths { files, settings: found.settings }))
+}
+
+/// The directory that `paths` names, if it names nothing else. Without paths, this is the current directory.
+fn single_directory(paths: &[PathBuf]) -> Option<&Path> {
+    match paths {
+        [] => Some(Path::new(".")),
+        [path] if path.is_dir() => Some(path.as_path()),
+        _ => None,
+    }
 }
 
 fn is_compose_file(path: &Path) -> bool {
     read_text(path).is_ok_and(|text| foreign::is_compose(path, &text))
 }
 
-/// The assumed project and the cluster.toml of one directory that has source code and no service.toml.
-fn find_source(paths: &[PathBuf]) -> Result<Option<(SourceFile, Option<PathBuf>)>, Failure> {
-    let directory = match paths {
-        [] => Path::new("."),
-        [path] if path.is_dir() => path.as_path(),
-        _ => return Ok(None),
-    };
+fn read_compose(
+    paths: ComposePaths,
+    selection: &FileSelection,
+    deployed: DeployedProject,
+    colour: bool,
+) -> Result<ProjectFiles, Failure> {
+    let first_file = &paths.files[0];
+    let settings = read_settings(paths.settings.clone(), colour)?;
 
-    let found = orca_config::files::find_in_directory(directory)?;
-    // `-f DIRECTORY` with only a cluster.toml deploys the settings.
-    if !found.services.is_empty() || (found.settings.is_some() && !paths.is_empty()) {
-        return Ok(None);
+    let mut request = selection.compose_request(compose::project_directory(first_file));
+    request.deployed = deployed.clone();
+    // The cluster.toml is deployed together with the project, so its `apps_domain` replaces the cluster's current one.
+    if let Some(settings) = &settings {
+        request.deployed.apps_domain.clone_from(&settings.apps_domain);
     }
-    Ok(source::default_service_file(directory)?.map(|file| (file, found.settings)))
+    let imported = compose::convert(&paths.files, request, NOTHING_SENT, colour)?;
+
+    let source = SourceFile { name: format!("{} (converted)", first_file.display()), text: imported.text.clone() };
+    let parsed = parse_generated(vec![source], settings, colour)?;
+
+    let referenced = imported.files_read.iter().map(PathBuf::from);
+    let files_read = file_names(paths.files.into_iter().chain(referenced).chain(paths.settings));
+
+    Ok(ProjectFiles { converted: Some(Converted { imported, deployed }), files_read, ..parsed })
 }
 
-/// Parses the service.toml text of converted projects.
-fn parse_converted(
+/// The directory that `paths` names, if it has recognized source code and no service.toml.
+fn find_source_directory(paths: &[PathBuf]) -> Result<Option<SourceDirectory>, Failure> {
+    let Some(directory) = single_directory(paths) else { return Ok(None) };
+
+    let found = orca_config::files::find_in_directory(directory)?;
+    if !found.services.is_empty() {
+        return Ok(None);
+    }
+
+    // If `-f` names a directory that has a cluster.toml, the user deploys those settings and not the code next to them.
+    let is_named_explicitly = !paths.is_empty();
+    if is_named_explicitly && found.settings.is_some() {
+        return Ok(None);
+    }
+
+    let Some(service_file) = source::default_service_file(directory)? else { return Ok(None) };
+    Ok(Some(SourceDirectory { service_file, settings: found.settings }))
+}
+
+fn read_source_directory(directory: SourceDirectory, colour: bool) -> Result<ProjectFiles, Failure> {
+    let assumed_service_file = Some(directory.service_file.text.clone());
+    let files_read = file_names(&directory.settings);
+
+    let settings = read_settings(directory.settings, colour)?;
+    let parsed = parse_generated(vec![directory.service_file], settings, colour)?;
+
+    Ok(ProjectFiles { assumed_service_file, files_read, ..parsed })
+}
+
+fn read_service_files(selection: &FileSelection, colour: bool) -> Result<ProjectFiles, Failure> {
+    let found = find_service_files(&selection.files)?;
+
+    // The user may have named another tool's file, such as fly.toml. Its syntax errors would not explain the mistake.
+    for path in &found.services {
+        // A file that cannot be read as text may still be recognized by its name.
+        let text = read_text(path).ok();
+        if let Some(failure) = foreign::foreign_file_failure(path, text.as_deref()) {
+            return Err(failure);
+        }
+    }
+
+    let variables = selection.variables()?;
+    let loaded = orca_config::files::read_with_variables(&found, READ_OPTIONS, variables.as_deref())
+        .map_err(|error| load_failure(error, colour))?;
+
+    let referenced = selection.env_files.iter().chain(&loaded.referenced_files);
+    let files_read = file_names(found.services.iter().chain(referenced).chain(&found.settings));
+
+    Ok(ProjectFiles {
+        projects: loaded.projects,
+        settings: loaded.settings,
+        modules: loaded.modules,
+        sources: loaded.sources,
+        converted: None,
+        assumed_service_file: None,
+        files_read,
+        selection: selection.clone(),
+        colour,
+    })
+}
+
+/// The service.toml files and the cluster.toml that `paths` names, either directly or by their directory.
+fn find_service_files(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
+    if paths.is_empty() {
+        return find_in_current_directory();
+    }
+
+    let mut all = ConfigPaths::default();
+    for path in paths {
+        let metadata = fs::metadata(path).map_err(|error| orca_config::files::unreadable(path, &error))?;
+        if metadata.is_dir() {
+            let found = find_in_named_directory(path)?;
+            all.services.extend(found.services);
+            all.settings = all.settings.or(found.settings);
+        } else if path.file_name().is_some_and(|name| name == CLUSTER_FILE) {
+            all.settings = Some(path.clone());
+        } else {
+            all.services.push(path.clone());
+        }
+    }
+
+    Ok(all)
+}
+
+/// The current directory must have a service.toml. A cluster.toml alone is deployed only if `-f` selects it.
+fn find_in_current_directory() -> Result<ConfigPaths, Failure> {
+    let directory = Path::new(".");
+    let found = orca_config::files::find_in_directory(directory)?;
+    if !found.services.is_empty() {
+        return Ok(found);
+    }
+
+    let failure = Failure::invalid_input("there is no service.toml or services/*/service.toml in this directory");
+    Err(add_foreign_file_hints(failure, directory)
+        .with_fix("change to the project's directory, or specify a file or directory with -f")
+        .with_fix("create a project: orca init"))
+}
+
+/// A directory after `-f` must have a service.toml or a cluster.toml.
+fn find_in_named_directory(directory: &Path) -> Result<ConfigPaths, Failure> {
+    let found = orca_config::files::find_in_directory(directory)?;
+    if !found.services.is_empty() || found.settings.is_some() {
+        return Ok(found);
+    }
+
+    let message = format!("there is no service.toml or services/*/service.toml in {}", directory.display());
+    let service_file = directory.join(SERVICE_FILE);
+    Err(add_foreign_file_hints(Failure::invalid_input(message), directory)
+        .with_fix("specify another file or directory")
+        .with_fix(format!("create a project: orca init web --file {}", service_file.display())))
+}
+
+/// Adds a hint about other tools' files in a directory without Orca files.
+fn add_foreign_file_hints(failure: Failure, directory: &Path) -> Failure {
+    foreign::describe_foreign_files(directory).into_iter().fold(failure, Failure::with_cause)
+}
+
+/// Parses the cluster.toml at this path, if there is one.
+fn read_settings(path: Option<PathBuf>, colour: bool) -> Result<Option<Settings>, Failure> {
+    let paths = ConfigPaths { services: Vec::new(), settings: path };
+    let loaded = orca_config::files::read(&paths, READ_OPTIONS).map_err(|error| load_failure(error, colour))?;
+
+    Ok(loaded.settings)
+}
+
+/// Parses service.toml text that Orca has generated, for a Compose project or for a directory of source code.
+fn parse_generated(
     sources: Vec<SourceFile>,
     settings: Option<Settings>,
     colour: bool,
 ) -> Result<ProjectFiles, Failure> {
-    let projects = toml::generated_projects(&sources, &|file, path| READ_OPTIONS.read_referenced_file(file, path));
-    let projects = projects.map_err(|problems| {
-        let with_text = |problem: Problem| {
-            let text = sources.iter().find(|source| source.name == problem.file).map(|source| source.text.clone());
-            (problem, text.unwrap_or_default().into())
-        };
-        problems_failure(problems.into_iter().map(with_text).collect(), "nothing was sent", colour)
-            .with_fix("change the Compose file, or run `orca import compose` and edit the service.toml")
-    })?;
+    let projects = toml::generated_projects(&sources, &|file, path| READ_OPTIONS.read_referenced_file(file, path))
+        .map_err(|problems| generated_text_failure(problems, &sources, colour))?;
 
     Ok(ProjectFiles {
         projects,
@@ -371,63 +542,40 @@ fn parse_converted(
     })
 }
 
-/// A failure that shows each problem in its file. `consequence` ends its message.
+/// The user cannot edit generated text, so the failure also explains where to correct the problems.
+fn generated_text_failure(problems: Vec<Problem>, sources: &[SourceFile], colour: bool) -> Failure {
+    let mut problems_with_text = Vec::new();
+    for problem in problems {
+        let source = sources.iter().find(|source| source.name == problem.file);
+        let text = source.map_or("", |source| source.text.as_str());
+        problems_with_text.push((problem, Arc::<str>::from(text)));
+    }
+
+    problems_failure(problems_with_text, NOTHING_SENT, colour)
+        .with_fix("change the Compose file, or run `orca import compose` and edit the service.toml")
+}
+
+fn load_failure(error: ConfigLoadError, colour: bool) -> Failure {
+    // An error such as an unreadable file has no position to show.
+    if error.problems.is_empty() {
+        return error.into();
+    }
+
+    problems_failure(error.problems, NOTHING_SENT, colour)
+}
+
+/// A failure that underlines each problem in the text of its file. `consequence` ends the message, as in
+/// `4 problems in 3 files; nothing was sent`.
 pub fn problems_failure(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bool) -> Failure {
-    let mut failure =
-        Failure::invalid_input(format!("{}; {consequence}", orca_config::files::summarize_problems(&problems)));
+    let summary = orca_config::files::summarize_problems(&problems);
+    let mut failure = Failure::invalid_input(format!("{summary}; {consequence}"));
+
     for (problem, text) in problems {
-        let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.
+        // Writing to a String cannot fail.
+        let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour));
         failure.problems.push(problem);
     }
     failure
-}
-
-fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
-    if paths.is_empty() {
-        let found = orca_config::files::find_in_directory(Path::new("."))?;
-        if found.services.is_empty() {
-            let failure =
-                Failure::invalid_input("there is no service.toml or services/*/service.toml in this directory");
-            return Err(add_foreign_file_hints(failure, Path::new("."))
-                .with_fix("change to the project's directory, or specify a file or directory with -f")
-                .with_fix("create a project: orca init"));
-        }
-        return Ok(found);
-    }
-
-    let mut all = ConfigPaths::default();
-    for path in paths {
-        let metadata =
-            fs::metadata(path).map_err(|error| Failure::from(orca_config::files::unreadable(path, &error)))?;
-        if metadata.is_dir() {
-            let found = orca_config::files::find_in_directory(path)?;
-            if found.services.is_empty() && found.settings.is_none() {
-                let directory = path.display();
-                let failure = Failure::invalid_input(format!(
-                    "there is no service.toml or services/*/service.toml in {directory}"
-                ));
-                return Err(add_foreign_file_hints(failure, path)
-                    .with_fix("specify another file or directory")
-                    .with_fix(format!(
-                        "create a project: orca init web --file {}",
-                        path.join(SERVICE_FILE).display()
-                    )));
-            }
-            all.services.extend(found.services);
-            all.settings = all.settings.or(found.settings);
-        } else if path.file_name().is_some_and(|name| name == CLUSTER_FILE) {
-            all.settings = Some(path.clone());
-        } else {
-            all.services.push(path.clone());
-        }
-    }
-
-    Ok(all)
-}
-
-/// Adds a hint about other tools' files in a directory without Orca files.
-fn add_foreign_file_hints(failure: Failure, directory: &Path) -> Failure {
-    foreign::describe_foreign_files(directory).into_iter().fold(failure, Failure::with_cause)
 }
 
 /// Reads a file up to one byte over the size limit, so that an oversized file can be detected.

@@ -1,4 +1,7 @@
-//! The output of `status`, `ps`, `nodes` and `top`.
+//! Renders the cluster's status as the text of `orca status`, `ps`, `nodes` and `top`. The dashboards reuse parts.
+//!
+//! Output must fit the terminal, so each table names the columns that it omits first. Piped output has no headers, so
+//! its cells name their own unit, as in `4 replicas`; see [`Screen::cell`].
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. A witness
 //! is a server that votes in Raft but runs no services.
@@ -10,15 +13,12 @@ use orca_diagnose::why::describe_probe_failure;
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
-use orca_model::human::age;
-use orca_model::human::count;
-use orca_model::human::format_thousands;
-use orca_model::human::latency;
-use orca_model::human::short_source;
+use orca_model::human::{age, count, format_thousands, latency, short_source};
 use orca_model::id::{Label, NodeId};
 use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::{Cause, Engine, HostFacts, Phase};
 use orca_model::report::waiting::{StandbyWait, WaitReason};
+use orca_model::resource::Memory;
 use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
 use orca_model::state::{Evidence, LastRun, Run, RunOutcome, ScheduleRecord, Window};
@@ -52,6 +52,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         let notice = "  This cluster is a rehearsal: it runs no schedules and is isolated from the network";
         lines.push(Text::styled(TextStyle::Yellow, notice));
     }
+
     lines.extend(render_node_resources(screen, &status.nodes, |_| Text::new()));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(status.public_dns.iter().map(public_name_line));
@@ -82,12 +83,14 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
 }
 
 fn public_name_line(name: &PublicName) -> Text {
-    let addresses = name.addresses.iter().map(|PublishedAddress { address, node }| match node {
-        Some(node) => format!("{address} ({node})"),
-        None => address.to_string(),
-    });
-    let addresses = addresses.collect::<Vec<_>>().join(", ");
-    let addresses = if addresses.is_empty() { "no known records" } else { addresses.as_str() };
+    let mut addresses = Vec::new();
+    for PublishedAddress { address, node } in &name.addresses {
+        addresses.push(match node {
+            Some(node) => format!("{address} ({node})"),
+            None => address.to_string(),
+        });
+    }
+    let addresses = if addresses.is_empty() { "no known records".to_owned() } else { addresses.join(", ") };
 
     Text::styled(TextStyle::Dim, "  dns      ").append(TextStyle::Plain, format!("{}: {addresses}", name.name))
 }
@@ -106,20 +109,23 @@ fn render_health(status: &Status) -> Vec<Text> {
             HealthSeverity::Warning => (TextStyle::Yellow, "!"),
         };
         lines.push(Text::styled(style, format!("  {symbol} ")).append(TextStyle::Plain, &finding.cause));
-        lines.extend(
-            finding.fix.iter().map(|fix| Text::styled(TextStyle::Cyan, "    fix ").append(TextStyle::Plain, fix)),
-        );
+        if let Some(fix) = &finding.fix {
+            lines.push(Text::styled(TextStyle::Cyan, "    fix ").append(TextStyle::Plain, fix));
+        }
     }
     lines
 }
 
+/// A write failure is shown below the nodes, and the diagnosis of a service below its row.
 fn is_shown_elsewhere(status: &Status, finding: &HealthFinding) -> bool {
-    finding.code == HOST_UNWRITABLE || status.services.iter().any(|service| is_cause_of(finding, service))
+    finding.code == HOST_UNWRITABLE || status.services.iter().any(|service| repeats_diagnosis(finding, service))
 }
 
-fn is_cause_of(finding: &HealthFinding, service: &ServiceStatus) -> bool {
-    finding.services == std::slice::from_ref(&service.name)
-        && service.diagnosis.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
+fn repeats_diagnosis(finding: &HealthFinding, service: &ServiceStatus) -> bool {
+    let Some(diagnosis) = &service.diagnosis else { return false };
+
+    let concerns_only_this_service = finding.services == std::slice::from_ref(&service.name);
+    concerns_only_this_service && finding.cause.ends_with(&diagnosis.cause)
 }
 
 /// The checks that passed, and the checks that could not run, grouped by reason.
@@ -134,13 +140,15 @@ pub fn render_checks(checks: &[HealthCheck]) -> Vec<Text> {
         }
     }
 
-    let passed =
-        (!passed.is_empty()).then(|| Text::styled(TextStyle::Dim, format!("  checked  {}", passed.join(", "))));
-    let unknown = unknown.into_iter().map(|(reason, names)| {
-        Text::styled(TextStyle::Yellow, "  unknown  ")
-            .append(TextStyle::Plain, format!("{}: {reason}", names.join(", ")))
-    });
-    passed.into_iter().chain(unknown).collect()
+    let mut lines = Vec::new();
+    if !passed.is_empty() {
+        lines.push(Text::styled(TextStyle::Dim, format!("  checked  {}", passed.join(", "))));
+    }
+    for (reason, names) in unknown {
+        let description = format!("{}: {reason}", names.join(", "));
+        lines.push(Text::styled(TextStyle::Yellow, "  unknown  ").append(TextStyle::Plain, description));
+    }
+    lines
 }
 
 /// `protected: primary on n1, standby on n2, no lag`.
@@ -149,29 +157,35 @@ pub fn standby_text(standby: &StandbyStatus) -> Text {
     Text::styled(style, standby.label()).append(TextStyle::Plain, format!(": {}", standby.describe_copies()))
 }
 
+/// The secrets that have changed since the service's replicas started, if any.
 pub fn outdated_secrets_line(service: &ServiceStatus) -> Option<Text> {
     let names: Vec<&str> = service.outdated_secrets.iter().map(SecretName::name).collect();
+    if names.is_empty() {
+        return None;
+    }
+
     let text = Text::styled(TextStyle::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
-    (!names.is_empty()).then(|| text.append(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
+    Some(text.append(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
 }
 
 /// The files that a node cannot write, although its workloads keep running.
 fn write_failure_lines(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
-    let checkpoint = facts
-        .error_message
-        .iter()
-        .map(|error| format!("its local state file, so no new replicas start on it: {error}"));
-    let files = checkpoint.chain(facts.write_errors.iter().cloned());
-    files.map(|file| Text::styled(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
+
+    let mut files = Vec::new();
+    if let Some(error) = &facts.error_message {
+        files.push(format!("its local state file, so no new replicas start on it: {error}"));
+    }
+    files.extend(facts.write_errors.iter().cloned());
+
+    files.iter().map(|file| Text::styled(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
 }
 
 fn cluster_title(status: &Status) -> String {
     if status.cluster.is_empty() { "cluster".to_owned() } else { format!("cluster {}", status.cluster) }
 }
 
-/// Shows as many columns for each service as fit. The address is never truncated: it moves to its own line if
-/// necessary.
+/// The services of one project, with as many columns as fit on the screen.
 fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStatus]) -> Vec<Text> {
     const COLUMNS: [Column; 9] = [
         left("  SERVICE"),
@@ -194,25 +208,32 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
 
     let mut rows: Vec<Vec<Text>> = services.iter().map(|service| service_row(screen, nodes, service)).collect();
     let notes = services.iter().map(|service| service_notes(service));
+
     let with_url_column = Table::fitted(screen, 2, &COLUMNS, rows.clone(), &[AGE, P99]);
     if with_url_column.width() <= screen.width {
         return with_url_column.with_notes(notes);
     }
 
+    // The table is too wide. A truncated URL cannot be opened, so each URL moves to a line below its row.
     let urls: Vec<Text> = rows.iter_mut().map(|row| std::mem::take(&mut row[URL])).collect();
     let mut table = Table::fitted(screen, 2, &COLUMNS, rows.clone(), &[AGE, P99, RATE]);
+
+    // If it is still too wide, the image names are shortened by the excess.
     if table.width() > screen.width {
         let source_width = rows.iter().map(|row| row[SOURCE].width()).max().unwrap_or(0);
-        let source_width_max = source_width.saturating_sub(table.width() - screen.width).max(SOURCE_WIDTH_MIN);
+        let excess = table.width() - screen.width;
+        let source_width_max = source_width.saturating_sub(excess).max(SOURCE_WIDTH_MIN);
         for row in &mut rows {
             row[SOURCE] = std::mem::take(&mut row[SOURCE]).truncate(source_width_max);
         }
         table = Table::fitted(screen, 2, &COLUMNS, rows, &[AGE, P99, RATE]);
     }
 
+    // Whatever still does not fit is cut off, so that no row wraps.
     for line in table.header.iter_mut().chain(&mut table.rows) {
         *line = std::mem::take(line).truncate(screen.width);
     }
+
     table.with_notes(urls.into_iter().zip(notes).map(|(url, notes)| {
         let url_line = (url.width() > 0).then(|| Text::plain("    ").concat(url));
         url_line.into_iter().chain(notes).collect()
@@ -222,22 +243,27 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
 /// The lines below the row of a service.
 fn service_notes(service: &ServiceStatus) -> Vec<Text> {
     let label = |style| Text::styled(style, format!("    {}: ", service.name.service));
-    let standby = service.standby.as_deref().map(|standby| label(TextStyle::Dim).concat(standby_text(standby)));
-    let secrets = outdated_secrets_line(service).map(|text| label(TextStyle::Yellow).concat(text));
-    standby.into_iter().chain(problem_lines(service)).chain(secrets).collect()
+
+    let mut lines = Vec::new();
+    if let Some(standby) = &service.standby {
+        lines.push(label(TextStyle::Dim).concat(standby_text(standby)));
+    }
+    lines.extend(problem_lines(service));
+    if let Some(text) = outdated_secrets_line(service) {
+        lines.push(label(TextStyle::Yellow).concat(text));
+    }
+    lines
 }
 
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
     let (style, symbol, word) = labels::service(service);
+    let has_ready_count = !service.job && !service.is_completed();
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
 
     let mut row = vec![
         Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name.service)),
         Text::styled(style, word),
-        match service.job || service.is_completed() {
-            true => Text::new(),
-            false => Text::styled(ready_style, labels::ready_count(service)),
-        },
+        if has_ready_count { Text::styled(ready_style, labels::ready_count(service)) } else { Text::new() },
         Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
     row.extend(traffic_cells(screen, &service.recent_traffic));
@@ -251,6 +277,7 @@ fn traffic_cells(screen: &Screen, recent: &Window) -> [Text; 3] {
     if recent.requests == 0 {
         return [Text::new(), Text::new(), Text::new()];
     }
+
     let errors = match recent.errors {
         0 => Text::styled(TextStyle::Dim, if screen.is_piped { "no 5xx" } else { "0" }),
         errors => Text::styled(TextStyle::Red, screen.cell("", format_thousands(errors), " 5xx")),
@@ -262,6 +289,7 @@ fn traffic_cells(screen: &Screen, recent: &Window) -> [Text; 3] {
     ]
 }
 
+/// The first URL, and the number of others: `http://shop.example.com/api +1`.
 fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
     let urls = service_urls(service, nodes);
     match urls.as_slice() {
@@ -271,7 +299,7 @@ fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
     }
 }
 
-/// The time since the service settled, or else since its oldest replica was created.
+/// The time since the last rollout ended, or else since the oldest replica entered its current state.
 fn service_age(screen: &Screen, service: &ServiceStatus) -> String {
     let settled = service.last_receipt.as_ref().map(|receipt| receipt.ended);
     let since = settled.or_else(|| service.replicas.iter().map(|replica| replica.since).min());
@@ -281,9 +309,14 @@ fn service_age(screen: &Screen, service: &ServiceStatus) -> String {
 /// The cause of a problem, and its fix.
 fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
     let Some(diagnosis) = &service.diagnosis else { return Vec::new() };
-    if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
+
+    // A service that is starting normally has a diagnosis too, but no problem.
+    let is_starting =
+        matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting;
+    if is_starting {
         return Vec::new();
     }
+
     let (style, _, _) = labels::service(service);
     let mut lines =
         vec![Text::styled(style, format!("    {}: ", service.name.service)).append(TextStyle::Plain, &diagnosis.cause)];
@@ -299,6 +332,7 @@ pub fn service_heading(service: &ServiceStatus) -> Text {
     let heading = Text::styled(TextStyle::Bold, service.name.to_string()).append(style, format!("  {symbol} {word}"));
 
     if service.job && word != labels::JOB {
+        // A state such as `failing` does not show that the service is a job.
         heading.append(TextStyle::Plain, format!(" {}", labels::JOB))
     } else if service.job || service.is_completed() {
         heading
@@ -312,21 +346,23 @@ pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String
     service.routes.iter().map(|route| route_url(route, service.https_routes.contains(route), nodes)).collect()
 }
 
-/// A route that matches all hosts gets the public address of a node.
+/// The URL of a route such as `shop.example.com/api/*`. A route without a host matches all hosts, so its URL has the
+/// public address of a node.
 pub fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let node = public_address::select_node(nodes);
-    let proxy = node.and_then(|node| Some((node, *node.facts.as_ref()?.http_addresses.first()?)));
-    let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first()).filter(|_| is_https);
+    let http_listener = node.and_then(|node| node.facts.as_ref()?.http_addresses.first());
+    let https_listener = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first());
 
-    let (scheme, port) = match https {
-        Some(https) => ("https", Some(https.port()).filter(|port| *port != 443)),
-        None => ("http", proxy.map(|(_, proxy)| proxy.port()).filter(|port| *port != 80)),
+    let (scheme, default_port, listener) =
+        if is_https && https_listener.is_some() { ("https", 443, https_listener) } else { ("http", 80, http_listener) };
+    let port = match listener {
+        Some(listener) if listener.port() != default_port => format!(":{}", listener.port()),
+        Some(_) | None => String::new(),
     };
-    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
 
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
-    let host = match (host, proxy) {
-        ("", Some((node, proxy))) => public_address::url_host(node, Some(proxy.ip())),
+    let host = match (host, node.zip(http_listener)) {
+        ("", Some((node, listener))) => public_address::url_host(node, Some(listener.ip())),
         ("", None) => "*".to_owned(),
         (name, _) => name.to_owned(),
     };
@@ -344,7 +380,7 @@ fn address_text(node: &NodeStatus) -> Text {
     Text::styled(TextStyle::Dim, format!("{}{}", node.address, public.unwrap_or_default()))
 }
 
-/// It is not a column, because a narrow screen omits columns.
+/// Names the node that holds the floating address. This has its own line, because a narrow screen could omit a column.
 fn floating_address_line(nodes: &[NodeStatus]) -> Option<Text> {
     let holder = nodes.iter().find(|node| !node.floating_addresses.is_empty())?;
     let addresses: Vec<String> = holder.floating_addresses.iter().map(ToString::to_string).collect();
@@ -391,17 +427,13 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
 /// The role and workloads of each node.
 pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
-        let no_contact_label = if node.condition == NodeCondition::Unknown { "not connected" } else { "never seen" };
-        let last_contact = node
-            .last_contact_at
-            .map_or_else(|| no_contact_label.to_owned(), |at| screen.cell("seen ", screen.age_of(at) + " ago", ""));
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition_text(screen, node),
             Text::plain(labels::role(node)),
             address_text(node),
             Text::plain(screen.count_cell(node.replicas, "replica")),
-            Text::styled(TextStyle::Dim, last_contact),
+            Text::styled(TextStyle::Dim, describe_last_contact(screen, node)),
         ];
         if let Some(facts) = &node.facts {
             row.push(load_text(node));
@@ -432,6 +464,14 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     lines
 }
 
+fn describe_last_contact(screen: &Screen, node: &NodeStatus) -> String {
+    match node.last_contact_at {
+        Some(at) => screen.cell("seen ", screen.age_of(at) + " ago", ""),
+        None if node.condition == NodeCondition::Unknown => "not connected".to_owned(),
+        None => "never seen".to_owned(),
+    }
+}
+
 pub fn condition_text(screen: &Screen, node: &NodeStatus) -> Text {
     let spans = labels::condition(node, screen.now);
     spans.into_iter().fold(Text::new(), |text, (style, label)| text.append(style, label))
@@ -458,74 +498,7 @@ pub fn render_service(
     revisions: &[RevisionInfo],
 ) -> Vec<Text> {
     let mut lines = vec![service_heading(service)];
-
-    let mut push_field =
-        |label: &str, text: Text| lines.push(Text::styled(TextStyle::Dim, format!("  {label:<9}")).concat(text));
-    let kind = if service.module { "module" } else { "image" };
-    push_field(
-        kind,
-        Text::plain(service.source.clone()).append(TextStyle::Dim, digest_text(service.digest.as_deref())),
-    );
-    push_field("revision", Text::plain(describe_revision(service, revisions)));
-    for (index, text) in service.autoscale.iter().flat_map(scheduling::render_autoscale).enumerate() {
-        push_field(if index == 0 { "scale" } else { "" }, text);
-    }
-
-    for url in service_urls(service, nodes) {
-        push_field("url", Text::styled(TextStyle::Cyan, url));
-    }
-    for (port, traffic) in &service.ports {
-        push_field(
-            "port",
-            Text::plain(port.to_string()).append(TextStyle::Dim, ", ").concat(port_traffic_text(screen, traffic)),
-        );
-    }
-    for (cron, record) in &service.schedules {
-        push_field("schedule", schedule_text(screen, cron, record));
-    }
-
-    if let Some(text) = outdated_secrets_line(service) {
-        push_field("secrets", text);
-    }
-    if let Some(standby) = &service.standby {
-        push_field("standby", standby_text(standby));
-        if let Some(reason) = standby.reason.as_ref().filter(|_| service.diagnosis.is_none()) {
-            push_field("", Text::plain(reason));
-        }
-    }
-    for pin in &service.pinned_by {
-        let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
-        push_field("pinned", text.append(TextStyle::Dim, format!("; {}", pin.hint)));
-    }
-    for backup in &service.backups {
-        push_field("backup", backup::render_volume_status(screen, backup));
-    }
-    for unprotected in &service.unprotected_volumes {
-        push_field("at risk", backup::render_unprotected(unprotected));
-    }
-
-    if service.recent_traffic.requests > 0 {
-        let recent = &service.recent_traffic;
-        let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
-        let mut text = Text::plain(format!("{} requests/s{p99}, ", rate(recent)));
-        text = match recent.errors {
-            0 => text.append(TextStyle::Plain, "no 5xx"),
-            errors => text.append(TextStyle::Red, format!("{} failed with 5xx", format_thousands(errors))),
-        };
-        push_field("traffic", text.append(TextStyle::Dim, " (last minute)"));
-    }
-
-    if let Some(rollout) = &service.rollout {
-        let verb = if rollout.is_rollback { "rolling back" } else { "rolling out" };
-        let mut text = format!("{verb} {} for {}", rollout.to, screen.age_of(rollout.started));
-        if let Some(reason) = &rollout.reason {
-            text.push_str(&format!(": {reason}"));
-        }
-        push_field("rollout", Text::plain(text));
-    }
-    for (index, reason) in wait_reasons(screen, nodes, service).into_iter().enumerate() {
-        push_field(if index == 0 { "waiting" } else { "" }, Text::plain(reason));
-    }
+    lines.extend(service_fields(screen, nodes, service, revisions));
 
     if let Some(diagnosis) = &service.diagnosis
         && diagnosis.code != Code::Starting
@@ -556,14 +529,101 @@ pub fn render_service(
     lines
 }
 
-/// A scale creates a revision but replaces no replica, so the replicas keep the number of the earlier one.
+/// The labelled lines below the heading of a service. A field with several lines has its label only on the first.
+fn service_fields(
+    screen: &Screen,
+    nodes: &[NodeStatus],
+    service: &ServiceStatus,
+    revisions: &[RevisionInfo],
+) -> Vec<Text> {
+    let mut lines = Vec::new();
+    let mut push_field =
+        |label: &str, text: Text| lines.push(Text::styled(TextStyle::Dim, format!("  {label:<9}")).concat(text));
+
+    let kind = if service.module { "module" } else { "image" };
+    let digest = digest_text(service.digest.as_deref());
+    push_field(kind, Text::plain(&service.source).append(TextStyle::Dim, digest));
+    push_field("revision", Text::plain(describe_revision(service, revisions)));
+    for (index, text) in service.autoscale.iter().flat_map(scheduling::render_autoscale).enumerate() {
+        push_field(if index == 0 { "scale" } else { "" }, text);
+    }
+
+    for url in service_urls(service, nodes) {
+        push_field("url", Text::styled(TextStyle::Cyan, url));
+    }
+    for (port, traffic) in &service.ports {
+        let traffic = port_traffic_text(screen, traffic);
+        push_field("port", Text::plain(port.to_string()).append(TextStyle::Dim, ", ").concat(traffic));
+    }
+    for (cron, record) in &service.schedules {
+        push_field("schedule", schedule_text(screen, cron, record));
+    }
+
+    if let Some(text) = outdated_secrets_line(service) {
+        push_field("secrets", text);
+    }
+    if let Some(standby) = &service.standby {
+        push_field("standby", standby_text(standby));
+        if let Some(reason) = &standby.reason
+            && service.diagnosis.is_none()
+        {
+            push_field("", Text::plain(reason));
+        }
+    }
+    for pin in &service.pinned_by {
+        let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
+        push_field("pinned", text.append(TextStyle::Dim, format!("; {}", pin.hint)));
+    }
+    for backup in &service.backups {
+        push_field("backup", backup::render_volume_status(screen, backup));
+    }
+    for unprotected in &service.unprotected_volumes {
+        push_field("at risk", backup::render_unprotected(unprotected));
+    }
+
+    if service.recent_traffic.requests > 0 {
+        push_field("traffic", traffic_text(&service.recent_traffic));
+    }
+
+    if let Some(rollout) = &service.rollout {
+        let verb = if rollout.is_rollback { "rolling back" } else { "rolling out" };
+        let mut text = format!("{verb} {} for {}", rollout.to, screen.age_of(rollout.started));
+        if let Some(reason) = &rollout.reason {
+            text.push_str(&format!(": {reason}"));
+        }
+        push_field("rollout", Text::plain(text));
+    }
+    for (index, reason) in wait_reasons(screen, nodes, service).into_iter().enumerate() {
+        push_field(if index == 0 { "waiting" } else { "" }, Text::plain(reason));
+    }
+
+    lines
+}
+
+/// `12.4 requests/s, p99 41 ms, no 5xx (last minute)`.
+fn traffic_text(recent: &Window) -> Text {
+    let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
+    let errors = match recent.errors {
+        0 => Text::plain("no 5xx"),
+        errors => Text::styled(TextStyle::Red, format!("{} failed with 5xx", format_thousands(errors))),
+    };
+
+    Text::plain(format!("{} requests/s{p99}, ", rate(recent))).concat(errors).append(TextStyle::Dim, " (last minute)")
+}
+
+/// The revision and the strategy. Scaling creates a revision but replaces no replica, so the replicas still show the
+/// earlier number. The text then names both: `v6 (v5 with a new replica count), rolling`.
 fn describe_revision(service: &ServiceStatus, revisions: &[RevisionInfo]) -> String {
     if service.job {
         return service.revision.to_string();
     }
 
-    let scaled = revisions.iter().find(|info| info.revision == service.revision).and_then(|info| info.rescale_of);
-    let scaled = scaled.map(|earlier| format!(" ({earlier} with a new replica count)")).unwrap_or_default();
+    let current = revisions.iter().find(|info| info.revision == service.revision);
+    let scaled = match current.and_then(|info| info.rescale_of) {
+        Some(earlier) => format!(" ({earlier} with a new replica count)"),
+        None => String::new(),
+    };
+
     format!("{}{scaled}, {}", service.revision, describe_strategy(service.strategy))
 }
 
@@ -635,6 +695,7 @@ pub fn schedule_text(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Te
     text.append(TextStyle::Plain, format!(", the run due {} ", date(*due))).append(style, outcome)
 }
 
+/// `sha256:` and the first 12 digits, as Docker abbreviates an image ID.
 fn digest_text(digest: Option<&str>) -> String {
     digest.map(|digest| format!("  {}", digest.chars().take(19).collect::<String>())).unwrap_or_default()
 }
@@ -650,24 +711,11 @@ pub fn describe_strategy(strategy: Strategy) -> String {
 
 /// One line for each replica.
 pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
-    let rows = services.iter().flat_map(|service| service.replicas.iter().map(move |replica| (service, replica)));
-    let rows = rows.map(|(service, replica)| {
-        let (style, word) = phase_appearance(screen, replica);
-        let service = if with_service { service.name.to_string() } else { String::new() };
-        let address = replica.address.map(|address| address.to_string()).unwrap_or_default();
-        vec![
-            Text::plain(service),
-            Text::plain(replica.id.to_string()),
-            Text::plain(replica.node_name.clone()),
-            Text::styled(TextStyle::Dim, replica.revision.to_string()),
-            Text::styled(style, word),
-            Text::styled(TextStyle::Dim, address),
-            Text::plain(describe_usage(replica)),
-            Text::plain(in_flight_text(screen, replica)),
-            restarts_text(replica),
-            Text::styled(TextStyle::Dim, screen.age_of(replica.since)),
-        ]
-    });
+    let mut rows = Vec::new();
+    for service in services {
+        let name = if with_service { service.name.to_string() } else { String::new() };
+        rows.extend(service.replicas.iter().map(|replica| replica_row(screen, &name, replica)));
+    }
 
     // Columns are dropped in this order: addresses, requests in flight, age.
     let columns = [
@@ -682,7 +730,26 @@ pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service
         left("RESTARTS"),
         right("AGE"),
     ];
-    Table::fitted(screen, if with_service { 0 } else { 2 }, &columns, rows.collect(), &[5, 7, 9]).into_lines()
+    let indent = if with_service { 0 } else { 2 };
+    Table::fitted(screen, indent, &columns, rows, &[5, 7, 9]).into_lines()
+}
+
+fn replica_row(screen: &Screen, service: &str, replica: &ReplicaStatus) -> Vec<Text> {
+    let (style, word) = phase_appearance(screen, replica);
+    let address = replica.address.map(|address| address.to_string()).unwrap_or_default();
+
+    vec![
+        Text::plain(service),
+        Text::plain(replica.id.to_string()),
+        Text::plain(replica.node_name.clone()),
+        Text::styled(TextStyle::Dim, replica.revision.to_string()),
+        Text::styled(style, word),
+        Text::styled(TextStyle::Dim, address),
+        Text::plain(describe_usage(replica)),
+        Text::plain(in_flight_text(screen, replica)),
+        restarts_text(replica),
+        Text::styled(TextStyle::Dim, screen.age_of(replica.since)),
+    ]
 }
 
 /// The style and label of a replica. Scripts read piped output, so a pull has the phase's own name and decimal sizes
@@ -717,57 +784,67 @@ pub fn describe_usage(replica: &ReplicaStatus) -> String {
 }
 
 fn in_flight_text(screen: &Screen, replica: &ReplicaStatus) -> String {
-    let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
-    if in_flight == 0 { String::new() } else { screen.cell("", format_thousands(in_flight), " in flight") }
-}
-
-pub fn restarts_text(replica: &ReplicaStatus) -> Text {
-    let exit = replica.last_exit.as_ref().map(|exit| match (exit.out_of_memory, exit.code) {
-        _ if exit.ended_by_reboot => ", last: reboot".to_owned(),
-        (true, _) => ", last: out of memory".to_owned(),
-        (false, code) => format!(", last exit {code}"),
-    });
-    match replica.restarts {
-        0 if replica.failures == 0 => Text::new(),
-        restarts => {
-            Text::styled(TextStyle::Yellow, format!("{}{}", count(restarts, "restart"), exit.unwrap_or_default()))
-        }
+    match in_flight_count(replica) {
+        0 => String::new(),
+        in_flight => screen.cell("", format_thousands(in_flight), " in flight"),
     }
 }
 
-/// Describes why a service is not done yet. The wait for a replica counts from its placement by the rollout, regardless
-/// of restarts, until it is abandoned.
+/// The open requests and upgraded connections, such as WebSockets.
+fn in_flight_count(replica: &ReplicaStatus) -> u64 {
+    u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded)
+}
+
+/// `4 restarts, last exit 1`. Empty if the replica has neither restarted nor failed.
+pub fn restarts_text(replica: &ReplicaStatus) -> Text {
+    if replica.restarts == 0 && replica.failures == 0 {
+        return Text::new();
+    }
+
+    let last_exit = match &replica.last_exit {
+        Some(exit) if exit.ended_by_reboot => ", last: reboot".to_owned(),
+        Some(exit) if exit.out_of_memory => ", last: out of memory".to_owned(),
+        Some(exit) => format!(", last exit {}", exit.code),
+        None => String::new(),
+    };
+
+    Text::styled(TextStyle::Yellow, format!("{}{last_exit}", count(replica.restarts, "restart")))
+}
+
+/// Describes why a service is not done yet. Each text follows the word "waiting", as in `for r3 to stop`.
 pub fn wait_reasons(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<String> {
     service.waiting.iter().map(|reason| describe_wait(screen, nodes, service, reason)).collect()
 }
 
 /// Describes one reason, with the pull progress and the timeout if it concerns a replica of the current rollout.
 fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &WaitReason) -> String {
-    let WaitReason::ForReady { replica, current_error: error, .. } = reason else {
-        return describe_wait_reason(screen, nodes, &service.replicas, reason);
-    };
-    let forward_rollout = service.rollout.as_ref().filter(|rollout| !rollout.is_rollback);
-    let replica = service.replicas.iter().find(|known| known.id == *replica);
-    let Some((rollout, replica)) =
-        forward_rollout.zip(replica).filter(|(rollout, replica)| replica.placed >= rollout.started)
-    else {
-        return describe_wait_reason(screen, nodes, &service.replicas, reason);
-    };
+    let describe = |reason: &WaitReason| describe_wait_reason(screen, nodes, &service.replicas, reason);
 
-    if replica.phase == Phase::Pulling && error.is_none() {
+    let WaitReason::ForReady { replica: id, current_error, .. } = reason else { return describe(reason) };
+    let Some(rollout) = &service.rollout else { return describe(reason) };
+    let Some(replica) = service.replicas.iter().find(|replica| replica.id == *id) else { return describe(reason) };
+
+    let predates_rollout = replica.placed < rollout.started;
+    if rollout.is_rollback || predates_rollout {
+        return describe(reason);
+    }
+
+    let is_pulling = replica.phase == Phase::Pulling;
+    if is_pulling && current_error.is_none() {
         let kind = if service.module { "module" } else { "image" };
         return format!("for the {kind} of {}: {}", replica.id, describe_pull(screen, replica));
     }
 
-    // This is the same start time that the rollout uses.
-    let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
-    let reason = WaitReason::ForReady { replica: replica.id, since, current_error: error.clone() };
-    let text = describe_wait_reason(screen, nodes, &service.replicas, &reason);
-    match rollout.ready_timeout_secs {
-        _ if replica.phase == Phase::Pulling => text,
-        0 => text,
-        seconds => format!("{text}; times out after {}", age(Duration::from_secs(seconds))),
+    // The rollout's timeout counts from the placement of the replica, regardless of restarts, and excludes the pull.
+    // The elapsed time is shown next to that timeout, so it must count in the same way.
+    let pull_duration = Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
+    let since = replica.placed + pull_duration;
+    let text = describe(&WaitReason::ForReady { replica: replica.id, since, current_error: current_error.clone() });
+    if is_pulling || rollout.ready_timeout_secs == 0 {
+        return text;
     }
+
+    format!("{text}; times out after {}", age(Duration::from_secs(rollout.ready_timeout_secs)))
 }
 
 fn describe_wait_reason(
@@ -785,24 +862,24 @@ fn describe_wait_reason(
     match waiting {
         WaitReason::ForReady { replica, since, current_error: error } => {
             let mut text = format!("for {replica} to become ready, {} so far", screen.age_of(*since));
-            if let Some(error) = error {
-                text.push_str(&format!(": {}", describe_cause(&error.cause)));
-            }
-            if let Some(at) = error.as_ref().and_then(|error| error.retry_at) {
-                let remaining = at.since(screen.now);
-                if remaining > Duration::ZERO {
-                    text.push_str(&format!("; retrying in {}", time::format_elapsed(remaining)));
-                }
+            let Some(error) = error else { return text };
+            text.push_str(&format!(": {}", describe_cause(&error.cause)));
+
+            let until_retry = error.retry_at.map_or(Duration::ZERO, |at| at.since(screen.now));
+            if until_retry > Duration::ZERO {
+                text.push_str(&format!("; retrying in {}", time::format_elapsed(until_retry)));
             }
             text
         }
         WaitReason::ForCapacity { refused } => {
-            let reasons: Vec<String> = refused
-                .iter()
-                .map(|(node, rejection)| {
-                    node_name(*node).map_or_else(|| rejection.to_string(), |name| format!("{name}: {rejection}"))
-                })
-                .collect();
+            let mut reasons = Vec::new();
+            for (node, rejection) in refused.iter() {
+                reasons.push(match node_name(*node) {
+                    Some(name) => format!("{name}: {rejection}"),
+                    None => rejection.to_string(),
+                });
+            }
+
             match reasons.as_slice() {
                 [] => "for an eligible node: none exists".to_owned(),
                 reasons => format!("for capacity on a node ({})", reasons.join("; ")),
@@ -848,15 +925,16 @@ fn describe_wait_reason(
             if *until <= screen.now && requests < requests_min =>
         {
             format!(
-                "for the evaluation of {revision}: too few requests, {requests} of {requests_min}; it gets {weight}% of \
-                 the requests; send more, or run `orca promote` or `orca rollback`"
+                "for the evaluation of {revision}: too few requests, {requests} of {requests_min}; it gets {weight}% \
+                 of the requests; send more, or run `orca promote` or `orca rollback`"
             )
         }
         WaitReason::ForMeasurement { revision, weight, until, requests, .. } => {
             let remaining = until.since(screen.now).as_secs();
             let served = count(*requests, "request");
             format!(
-                "for the evaluation of {revision}, due in {remaining}s; it gets {weight}% of the requests, {served} so far"
+                "for the evaluation of {revision}, due in {remaining}s; it gets {weight}% of the requests, \
+                 {served} so far"
             )
         }
     }
@@ -908,33 +986,40 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
     services.stable_sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent_traffic.requests)));
 
-    let mut rows = vec![header_row(match screen.is_piped {
-        true => ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"],
-        false => ["  SERVICE", "READY", "CPU", "MEMORY", "REQ/S", "P99", "5XX", "IN FLIGHT"],
-    })];
-    rows.extend(services.into_iter().map(|service| {
-        let (style, symbol, _) = labels::service(service);
-        let memory = orca_model::resource::Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
-        let in_flight: u64 = service
-            .replicas
-            .iter()
-            .map(|replica| u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded))
-            .sum();
-        let errors = if service.recent_traffic.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
-        vec![
-            Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name)),
-            Text::plain(if service.job { labels::JOB.to_owned() } else { labels::ready_count(service) }),
-            Text::plain(format!("{:.2}", total_cpu(service) as f64 / 1000.0)),
-            Text::plain(memory.to_string()),
-            Text::plain(rate(&service.recent_traffic)),
-            Text::plain(service.recent_traffic.p99_us.map(latency).unwrap_or_else(|| "-".to_owned())),
-            Text::styled(errors, format_thousands(service.recent_traffic.errors)),
-            Text::plain(format_thousands(in_flight)),
-        ]
-    }));
+    let header = if screen.is_piped {
+        ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"]
+    } else {
+        ["  SERVICE", "READY", "CPU", "MEMORY", "REQ/S", "P99", "5XX", "IN FLIGHT"]
+    };
+    let mut rows = vec![header_row(header)];
+    rows.extend(services.into_iter().map(usage_row));
 
     lines.extend(table(2, &[Left, Right, Right, Right, Right, Right, Right, Right], rows));
     lines
+}
+
+fn usage_row(service: &ServiceStatus) -> Vec<Text> {
+    let (style, symbol, _) = labels::service(service);
+    let ready = if service.job { labels::JOB.to_owned() } else { labels::ready_count(service) };
+
+    let cores = total_cpu(service) as f64 / 1000.0;
+    let memory = Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
+    let in_flight: u64 = service.replicas.iter().map(in_flight_count).sum();
+
+    let recent = &service.recent_traffic;
+    let p99 = recent.p99_us.map(latency).unwrap_or_else(|| "-".to_owned());
+    let errors_style = if recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
+
+    vec![
+        Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name)),
+        Text::plain(ready),
+        Text::plain(format!("{cores:.2}")),
+        Text::plain(memory.to_string()),
+        Text::plain(rate(recent)),
+        Text::plain(p99),
+        Text::styled(errors_style, format_thousands(recent.errors)),
+        Text::plain(format_thousands(in_flight)),
+    ]
 }
 
 /// The CPU usage of all replicas, in thousandths of a core.
@@ -950,7 +1035,6 @@ mod tests {
     use orca_model::id::{ReplicaId, Revision};
     use orca_model::report::replica::PullProgress;
     use orca_model::report::waiting::NodeRejection;
-    use orca_model::resource::Memory;
     use orca_model::route::RouteKey;
     use orca_model::state::{Availability, NodeRole};
 

@@ -1,4 +1,7 @@
-//! Sample clusters for tests and benchmarks: a small one with a failing service, and one of the maximum size.
+//! Sample clusters for the tests and the benchmark of the dashboard, which need a [`Status`] without running a server.
+//! [`shop`] is small and has a failing service. [`large`] has any number of services, all healthy.
+//!
+//! All times are relative to [`NOW`], so the ages in a snapshot never change.
 
 #![allow(dead_code, reason = "the tests and the benchmark each use only some of these fixtures")]
 
@@ -21,8 +24,9 @@ use orca_model::time::Timestamp;
 
 /// 2026-01-31T14:02:11Z.
 pub const NOW: Timestamp = Timestamp(1_769_868_131_000);
+const LARGE_NODE_COUNT: u64 = 20;
 
-/// The time `seconds` ago.
+/// The time `seconds` before [`NOW`].
 pub fn seconds_ago(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - 1000 * seconds)
 }
@@ -33,6 +37,7 @@ pub fn date(time: Timestamp) -> String {
     format!("2026-01-31 {:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 
+/// A replica that has been in its phase for 700 seconds, which the dashboard shows as `11m`.
 pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus {
     ReplicaStatus {
         id: ReplicaId(id),
@@ -59,6 +64,7 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
     }
 }
 
+/// A running service whose desired number of replicas is the length of `replicas`.
 pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaStatus>) -> ServiceStatus {
     let ready = replicas.iter().filter(|replica| replica.phase == Phase::Ready && !replica.leaving).count();
     ServiceStatus {
@@ -94,11 +100,15 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
     }
 }
 
+/// The traffic of the last minute.
 pub fn window(requests: u64, errors: u64) -> Window {
     Window { from: seconds_ago(60), to: NOW, requests, errors, p99_us: Some(41_000), ..Window::default() }
 }
 
+/// A server named `n1`, `n2` and so on, of which `n1` is the leader.
 fn node(id: u64, condition: NodeCondition) -> NodeStatus {
+    let seconds_since_contact = if condition == NodeCondition::Alive { 0 } else { 12 };
+
     NodeStatus {
         id: NodeId(id),
         name: format!("n{id}"),
@@ -113,7 +123,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         condition,
         restarting: false,
         cut_off: false,
-        last_contact_at: Some(seconds_ago(if condition == NodeCondition::Alive { 0 } else { 12 })),
+        last_contact_at: Some(seconds_ago(seconds_since_contact)),
         replicas: 4,
         pinned_services: Vec::new(),
         assigned_gpus: SortedMap::new(),
@@ -147,14 +157,18 @@ fn status(nodes: Vec<NodeStatus>, services: Vec<ServiceStatus>) -> Box<Status> {
     })
 }
 
-/// A shop: an API with traffic, a web page that is being updated, and a worker that crashes.
+/// Three nodes, of which `n2` is unreachable, and four services in different states.
 pub fn shop() -> Box<Status> {
-    let mut api = service(
-        "shop/api",
-        "docker.io/myorg/api:1.4.3",
-        5,
-        (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect(),
-    );
+    let nodes = vec![node(1, NodeCondition::Alive), node(2, NodeCondition::Suspect), node(3, NodeCondition::Alive)];
+    let blog = service("blog/front", "ghcr.io/org/blog@sha256:0123456789abcdef0123", 1, Vec::new());
+
+    status(nodes, vec![blog, healthy_api(), updating_web(), crashing_worker()])
+}
+
+/// `shop/api` has one ready replica on each node, and serves requests. Its last rollout ended ten minutes ago.
+fn healthy_api() -> ServiceStatus {
+    let replicas = (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect();
+    let mut api = service("shop/api", "docker.io/myorg/api:1.4.3", 5, replicas);
     api.recent_traffic = window(744, 2);
 
     api.last_receipt = Some(Receipt {
@@ -173,6 +187,11 @@ pub fn shop() -> Box<Status> {
         proxy_counters: TrafficBaseline::default(),
     });
 
+    api
+}
+
+/// The only replica of `shop/worker` has exited four times, and is waiting for its next restart.
+fn crashing_worker() -> ServiceStatus {
     let mut crashing = replica(9, 1, 2, Phase::BackOff);
     crashing.restarts = 4;
     crashing.failures = 4;
@@ -200,10 +219,16 @@ pub fn shop() -> Box<Status> {
         replica: Some(ReplicaId(9)),
     });
 
-    let mut old = replica(4, 2, 1, Phase::Ready);
-    old.leaving = true;
+    worker
+}
+
+/// `shop/web` is halfway through a rollout: an old replica is draining, a new one is ready, and another is starting.
+fn updating_web() -> ServiceStatus {
+    let draining = ReplicaStatus { leaving: true, ..replica(4, 2, 1, Phase::Ready) };
+    let ready = replica(5, 1, 2, Phase::Ready);
     let starting = replica(6, 3, 2, Phase::Starting);
-    let mut web = service("shop/web", "./web.wasm", 2, vec![old, replica(5, 1, 2, Phase::Ready), starting]);
+
+    let mut web = service("shop/web", "./web.wasm", 2, vec![draining, ready, starting]);
     web.state = ServiceState::Updating;
     web.desired_replicas = 2;
 
@@ -216,9 +241,7 @@ pub fn shop() -> Box<Status> {
         ready_timeout_secs: 120,
     });
 
-    let nodes = vec![node(1, NodeCondition::Alive), node(2, NodeCondition::Suspect), node(3, NodeCondition::Alive)];
-    let blog = service("blog/front", "ghcr.io/org/blog@sha256:0123456789abcdef0123", 1, Vec::new());
-    status(nodes, vec![blog, api, web, worker])
+    web
 }
 
 /// A cluster of 20 nodes with this many services, and this many replicas of each.
@@ -226,19 +249,27 @@ pub fn large(service_count: u64, replica_count: u64) -> Box<Status> {
     let mut services: Vec<ServiceStatus> =
         (0..service_count).map(|index| numbered_service(index, replica_count)).collect();
     services.sort_by(|left, right| left.name.cmp(&right.name));
-    status((1..=20).map(|id| node(id, NodeCondition::Alive)).collect(), services)
+
+    let nodes = (1..=LARGE_NODE_COUNT).map(|id| node(id, NodeCondition::Alive)).collect();
+    status(nodes, services)
 }
 
+/// A service of [`large`]. Its traffic depends on `index`, so that sorting by traffic reorders the services.
 fn numbered_service(index: u64, replica_count: u64) -> ServiceStatus {
-    let replicas = (0..replica_count)
-        .map(|number| replica(index * replica_count + number, number % 20 + 1, 3, Phase::Ready))
-        .collect();
+    let mut replicas = Vec::new();
+    for number in 0..replica_count {
+        let id = index * replica_count + number;
+        let node = number % LARGE_NODE_COUNT + 1;
+        replicas.push(replica(id, node, 3, Phase::Ready));
+    }
+
     let name = format!("project-{}/service-{index:03}", index % 25);
     let mut service = service(&name, "ghcr.io/org/service:1.4.2", 3, replicas);
     service.recent_traffic = window(index * 7 % 1_000, index % 3);
     service
 }
 
+/// An event that occurred `100 - index` seconds ago. A deploy is by alice, and any other event by Orca itself.
 pub fn event(index: u64, kind: EventKind, service: Option<&str>, text: &str) -> Event {
     let alice = Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
     Event {
