@@ -68,6 +68,7 @@ const LABEL_CLUSTER: &str = "orca.cluster";
 const LABEL_REPLICA: &str = "orca.replica";
 const LABEL_SERVICE: &str = "orca.service";
 const LABEL_REVISION: &str = "orca.revision";
+/// Identifies the container's image: its digest or, if it has none, its ID.
 const LABEL_DIGEST: &str = "orca.digest";
 /// The container's DNS resolver, if it is Orca's.
 const LABEL_RESOLVER: &str = "orca.resolver";
@@ -172,12 +173,15 @@ impl Docker {
     }
 
     fn client_with_timeout(&self, timeout: Duration) -> Result<bollard::Docker, Cause> {
-        // A client has only one modifier.
         let version = self.api().request_version().clone();
         let client = self.api().client_with_timeout(timeout)?;
+
+        // A bollard client has only one request modifier. This one replaces the modifier that sets the API version, so
+        // it must set the version too.
         Ok(client.with_request_modifier(move |request| version.apply(image::pull::url_safe_credentials(request))))
     }
 
+    /// Converts an error of bollard into the form in which the node reports it.
     fn cause(&self, error: bollard::errors::Error) -> Cause {
         self.api().cause(error)
     }
@@ -228,27 +232,34 @@ impl Identity {
     }
 }
 
-/// Where a running container can be reached on its service's port, which is 0 for a service without one.
+/// The address of a running container with its service's port, or with port 0 if the service has none.
 fn address(inspected: &ContainerInspectResponse) -> Option<SocketAddr> {
-    let port: u16 = match inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_PORT) {
+    let labels = inspected.config.as_ref()?.labels.as_ref()?;
+    let port: u16 = match labels.get(LABEL_PORT) {
         Some(port) => port.parse().ok()?,
-        // Its name would give access to every port of the host.
+        // This container has the host's address and no port. If it were reported, the service's name would give access
+        // to every port of the host.
         None if is_on_host_network(inspected) => return None,
         None => 0,
     };
+
     Some((ip(inspected)?, port).into())
 }
 
+/// The container's address on its project's network, or the loopback address if it uses the host's network.
 fn ip(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
     if is_on_host_network(inspected) {
         return Some(Ipv4Addr::LOCALHOST.into());
     }
 
+    let labels = inspected.config.as_ref()?.labels.as_ref()?;
+    let service: ServiceName = labels.get(LABEL_SERVICE)?.parse().ok()?;
+
     // The container may also have been attached to another network, where it has a different address and different
     // peers.
-    let service: ServiceName = inspected.config.as_ref()?.labels.as_ref()?.get(LABEL_SERVICE)?.parse().ok()?;
     let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
-    project_endpoint(networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()
+    let (_, endpoint) = project_endpoint(networks, &service.project)?;
+    endpoint.ip_address.as_deref()?.parse().ok()
 }
 
 /// The name of the project's network among those of a container, and the container's endpoint on it.
@@ -257,7 +268,9 @@ fn project_endpoint<'a>(
     project: &Label,
 ) -> Option<(&'a String, &'a EndpointSettings)> {
     let project_networks = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
-    // If it was connected to a second one manually, the result must not depend on the order of the map.
+
+    // A project can have two networks, and an operator may have connected the container to both. The result must not
+    // depend on the order of the map, so prefer an endpoint with a configured address, and then the first name.
     project_networks.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
 }
 
@@ -285,7 +298,9 @@ fn is_running(inspected: &ContainerInspectResponse) -> bool {
 
 /// The container's main process, in the engine's PID namespace.
 fn pid(inspected: &ContainerInspectResponse) -> Option<u32> {
-    u32::try_from(inspected.state.as_ref()?.pid?).ok().filter(|pid| *pid > 0)
+    let pid = inspected.state.as_ref()?.pid?;
+    // Docker reports 0 for a container that is not running.
+    u32::try_from(pid).ok().filter(|pid| *pid > 0)
 }
 
 /// Formats a time as fractional seconds for the engine.

@@ -1,5 +1,9 @@
-//! The node's event loop, which runs the [`Reconciler`]. It makes no decisions and never blocks, because a node that
-//! stalls for a few seconds is considered unreachable.
+//! The node's event loop. It passes desired states, container events and the results of actions to the [`Reconciler`],
+//! starts the actions that the reconciler returns, and publishes the node's report for the cluster's leader.
+//!
+//! The loop makes no decisions and never blocks, because a node that stalls for a few seconds is considered
+//! unreachable. Slow work runs elsewhere: the [`Executor`] runs the actions, and a queue writes each desired state to
+//! the checkpoint on disk before the reconciler receives it.
 //!
 //! After a restart, the node lists its containers before the proxy receives the checkpoint's tables, and probes them
 //! before it reports. A leader therefore never mistakes running replicas for missing ones.
@@ -52,9 +56,12 @@ use crate::shutdown::MachineShutdown;
 
 /// How often replica resource usage is sampled.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often unused Wasm module files are deleted.
+///
 /// A sweep also records that the desired modules are in use, so it must run well within their retention.
 const MODULE_SWEEP_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
+/// The inputs and outputs of the event loop.
 #[derive(Debug)]
 pub struct Driver {
     pub reconciler: Reconciler,
@@ -86,7 +93,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Runs until the session's end of `desired_states` is dropped.
+    /// Runs until the session drops the sender of `desired_states`.
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let mut report_timer = ReportTimer::new(Instant::now());
@@ -104,32 +111,29 @@ impl Driver {
         let paths = PeerPaths { links: links.clone(), tunnel: self.tunnel.clone() };
         let mut floating_reports = self.floating_address.reports();
         let mut assignment = floating_assignment(self.reconciler.desired());
+
         let mut is_isolated = false;
         let mut is_fenced = false;
+        // The newest version received. The reconciler has an older one until the checkpoint is written.
         let mut newest_version = self.reconciler.desired().number;
 
         loop {
             self.reconciler.handle_clock(now(), monotonic_now());
+
+            // A node that is cut off from the cluster fails its health path, so that load balancers stop using it. The
+            // loss of the leader is not notified, but reports wake the loop every second.
             let reachability = paths.reachability();
-            // Reports wake the loop every second, so the loss of the leader needs no notification.
             let tables = &self.reconciler.desired().tables;
-            if isolation::fails_health_path(tables, &reachability, self.session.has_leader()) != is_isolated {
-                is_isolated = !is_isolated;
+            let was_isolated = is_isolated;
+            is_isolated = isolation::fails_health_path(tables, &reachability, self.session.has_leader());
+            if is_isolated != was_isolated {
                 info!(is_isolated, "the status of the health path has changed");
                 self.reconciler.handle_path_change(monotonic_now());
             }
 
             self.configure_floating_address(assignment.clone(), &reachability);
 
-            while let Some(mut action) = self.reconciler.poll_action() {
-                if let Task::Apply { tables, .. } = &mut action.task {
-                    reachability.select_paths(tables);
-                    if is_isolated {
-                        mark_isolated(tables);
-                    }
-                }
-                self.executor.start(action);
-            }
+            self.start_actions(&reachability, is_isolated);
             if let Some(desired) = self.reconciler.poll_scan(monotonic_now()) {
                 scans.spawn_boxed(Arc::clone(&self.executor).scan_volumes(desired));
             }
@@ -149,30 +153,32 @@ impl Driver {
                 }
             }
 
-            // An event takes milliseconds while many replicas start. Tokio would handle 128 of them in a row, and delay
-            // the node's connections by seconds.
+            // While many replicas start, an event is always ready and takes milliseconds. Tokio would handle 128 of
+            // them before it runs another task, which would delay the node's connections by seconds.
             yield_now().await;
 
             let wake_at = self.reconciler.poll_timeout().map(|(at, _reason)| at);
             tokio::select! {
-                desired = self.desired_states.recv() => match desired {
-                    Some(desired)
-                        if desired.number > self.reconciler.desired().number && !self.fence.is_fenced() =>
-                    {
-                        // A full disk must not keep the address from moving.
-                        if desired.number > newest_version {
-                            assignment = floating_assignment(&desired);
-                        }
-                        newest_version = newest_version.max(desired.number);
-                        checkpoint_queue.enqueue(desired);
+                desired = self.desired_states.recv() => {
+                    let Some(desired) = desired else { return };
+                    let is_outdated = desired.number <= self.reconciler.desired().number;
+                    if is_outdated || self.fence.is_fenced() {
+                        continue;
                     }
-                    Some(_outdated) => {}
-                    None => return,
-                },
+
+                    // The floating address does not wait for the checkpoint, or a full disk would keep it from moving.
+                    if desired.number > newest_version {
+                        assignment = floating_assignment(&desired);
+                        newest_version = desired.number;
+                    }
+                    checkpoint_queue.enqueue(desired);
+                }
                 () = self.fence.wait_until_fenced(), if !is_fenced => {
                     is_fenced = true;
                     assignment = None;
-                    // Do not wait for the checkpoint, because an unwritable disk must not keep replicas running.
+
+                    // The node was removed from the cluster or is a clone of another, so it must stop its replicas. It
+                    // does not wait for the checkpoint, or an unwritable disk would keep them running.
                     self.reconciler.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
                     checkpoint_queue.enqueue(empty_desired_state(newest_version));
@@ -185,6 +191,7 @@ impl Driver {
                     let known = &self.reconciler.desired().replicas;
                     let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
                     report_timer.handle_desired_state(adds_replica, Instant::now());
+
                     self.reconciler.handle_desired_state(desired, monotonic_now());
                     self.configure();
                     self.sweep_modules(&mut module_digests);
@@ -194,15 +201,7 @@ impl Driver {
                     self.reconciler.handle_results(std::iter::once(first).chain(queued), monotonic_now());
                 }
                 event = self.events.next() => match event {
-                    ContainerEvent::Runtime(mut runtime_event) => {
-                        self.executor.redact_event(&mut runtime_event, self.reconciler.desired());
-                        if let RuntimeEvent::Running { replica, .. } = &runtime_event {
-                            self.tunnel.request_scan(Some(*replica));
-                        } else if matches!(runtime_event, RuntimeEvent::ReplicaList(_) | RuntimeEvent::Found(_)) {
-                            self.tunnel.request_scan(None);
-                        }
-                        self.reconciler.handle_runtime_event(runtime_event, monotonic_now());
-                    }
+                    ContainerEvent::Runtime(event) => self.handle_runtime_event(event),
                     ContainerEvent::Engine(status) => {
                         engine = status;
                         report_timer.handle_engine_status();
@@ -240,6 +239,34 @@ impl Driver {
         }
     }
 
+    fn start_actions(&mut self, reachability: &Reachability, is_isolated: bool) {
+        while let Some(mut action) = self.reconciler.poll_action() {
+            // The leader's routing tables are adjusted to the peers that this node can currently reach.
+            if let Task::Apply { tables, .. } = &mut action.task {
+                reachability.select_paths(tables);
+                if is_isolated {
+                    mark_isolated(tables);
+                }
+            }
+
+            self.executor.start(action);
+        }
+    }
+
+    fn handle_runtime_event(&mut self, mut event: RuntimeEvent) {
+        self.executor.redact_event(&mut event, self.reconciler.desired());
+
+        // The tunnel to other nodes must be attached to each container that has started or was discovered.
+        if let RuntimeEvent::Running { replica, .. } = &event {
+            self.tunnel.request_scan(Some(*replica));
+        } else if matches!(event, RuntimeEvent::ReplicaList(_) | RuntimeEvent::Found(_)) {
+            self.tunnel.request_scan(None);
+        }
+
+        self.reconciler.handle_runtime_event(event, monotonic_now());
+    }
+
+    /// Applies the settings of the desired state that are not specific to a replica.
     fn configure(&self) {
         self.executor.configure(self.reconciler.desired());
         self.configure_tunnel();
@@ -258,6 +285,7 @@ impl Driver {
         self.floating_address.configure(ClaimInputs { assignment, has_leader, is_isolated, is_restarting: false });
     }
 
+    /// Passes the progress of draining to the reconciler, and signals when the machine may shut down.
     fn advance_shutdown(&mut self) {
         let now = monotonic_now();
         let in_flight = self.dataplane.traffic(now).in_flight;
@@ -284,7 +312,9 @@ impl Driver {
         }
 
         self.reconciler.handle_pulls(&self.executor.pulls());
-        // The acknowledgement is read first, so that the count includes every request that earlier tables admitted.
+
+        // The report acknowledges a version of the routing tables and counts the requests in flight. The version is
+        // read first, so that the count includes every request that earlier tables admitted.
         let (replicas, acknowledged) = self.reconciler.report();
         let mut traffic = self.dataplane.traffic(now);
         if let Some(counters) = self.reconciler.predecessor_counters() {

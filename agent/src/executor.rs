@@ -1,5 +1,10 @@
-//! Executes the reconciler's actions, each in its own task. Every action produces exactly one result, even on failure,
-//! so none stays pending forever.
+//! Executes the actions of the reconciler, which decides what the node does but performs no I/O.
+//!
+//! An action fetches, creates, starts, probes, stops or removes a replica, which is a container or a Wasm module, or it
+//! applies new routing tables. Secrets arrive encrypted with the node's key, and are decrypted here when they are used.
+//!
+//! Each action runs in its own task. The reconciler waits for its result, so every action produces exactly one, even if
+//! it panics.
 
 mod exit_output;
 mod image;
@@ -146,8 +151,8 @@ impl Executor {
 
     /// Configures log export from the desired state.
     fn configure_log_export(&self, desired: &DesiredState) {
-        let headers = desired.log_destinations.to.headers.iter();
-        let headers = headers.map(|(name, template)| self.resolve_export_header(desired, name, template));
+        let templates = desired.log_destinations.to.headers.iter();
+        let headers = templates.map(|(name, template)| self.resolve_export_header(desired, name, template));
         self.config.log_exporter.apply(desired, headers.collect());
     }
 
@@ -194,6 +199,7 @@ impl Executor {
         scanned.inspect_err(|cause| debug!(error = docker::cause_message(cause), "cannot scan volumes")).ok()
     }
 
+    /// Runs the action in the background, and sends its result to the receiver that [`Executor::new`] returned.
     pub fn start(self: &Arc<Executor>, action: Action) {
         let Action { id, task } = action;
         let executor = Arc::clone(self);
@@ -202,7 +208,9 @@ impl Executor {
 
         let _entered = action_span(&task).entered();
         in_span::spawn(async move {
-            let result = match in_span::spawn(async move { worker.execute(id, task).await }).await {
+            // A panic ends only the inner task, so this one can still send a result.
+            let execution = in_span::spawn(async move { worker.execute(id, task).await });
+            let result = match execution.await {
                 Ok(result) => result,
                 Err(error) => {
                     error!(failed = %error, "an action panicked");
@@ -217,6 +225,7 @@ impl Executor {
     }
 
     async fn execute(&self, action: ActionId, task: Task) -> ActionResult {
+        // A PostgreSQL container reads from a file whether it is a primary or a standby, so the file is written first.
         if let Task::Create { replica, .. } | Task::Start { replica, .. } = &task
             && let Err(cause) = Box::pin(self.postgres.store_role(*replica)).await
         {
@@ -237,39 +246,15 @@ impl Executor {
                 Workload::Module(module) => Box::pin(self.fetch_module(action, replica, module)).await,
             },
             Task::Create { replica, desired, image, secrets } => match &desired.workload {
-                Workload::Container(_) => {
-                    let claimed = match desired.phase {
-                        DesiredPhase::RunOnce => self.config.run_once.claim(&self.config.docker, replica).await,
-                        DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
-                            Ok(false)
-                        }
-                    };
-                    let is_new = match claimed {
-                        Ok(is_new) => is_new,
-                        Err(cause) => return ActionResult::Failed(cause),
-                    };
-
-                    let created = self.create_container(replica, &desired, &image, &secrets).await;
-                    if is_new && matches!(created, ActionResult::Failed(_)) {
-                        // The container never started, so it may be retried. If it exists, it is found by its name.
-                        self.config.run_once.remove(replica);
-                    }
-                    created
+                Workload::Container(_) if desired.phase == DesiredPhase::RunOnce => {
+                    self.create_one_off_container(replica, &desired, &image, &secrets).await
                 }
+                Workload::Container(_) => self.create_container(replica, &desired, &image, &secrets).await,
                 Workload::Module(_) => ActionResult::Created,
             },
             Task::Start { replica, desired, secrets } => {
                 let result = match &desired.workload {
-                    Workload::Container(_) => {
-                        let stored = self.config.secret_sets.read(replica, &desired);
-                        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, &secrets, name);
-                        let mut started = self.config.docker.containers().start(replica, &desired, &unseal).await;
-                        if let ActionResult::Ended(exited) = &mut started {
-                            self.redact_exit(replica, exited, &desired, &secrets);
-                        }
-                        self.config.collector.notify(&desired.service, replica);
-                        started
-                    }
+                    Workload::Container(_) => self.start_container(replica, &desired, &secrets).await,
                     Workload::Module(module) => {
                         self.start_module(replica, &desired, module, &secrets).unwrap_or_else(ActionResult::Failed)
                     }
@@ -322,7 +307,31 @@ impl Executor {
         }
     }
 
-    /// The set of secrets is stored first, so that no container exists without it.
+    /// Creates a container that must run at most once. A marker on disk records the attempt, so that a container that
+    /// has disappeared is not created again.
+    async fn create_one_off_container(
+        &self,
+        replica: ReplicaId,
+        desired: &DesiredReplica,
+        image: &str,
+        secrets: &Secrets,
+    ) -> ActionResult {
+        let is_first_attempt = match self.config.run_once.claim(&self.config.docker, replica).await {
+            Ok(is_first_attempt) => is_first_attempt,
+            Err(cause) => return ActionResult::Failed(cause),
+        };
+
+        let created = self.create_container(replica, desired, image, secrets).await;
+        if is_first_attempt && matches!(created, ActionResult::Failed(_)) {
+            // The container never started, so it may be retried. If it exists, it is found by its name.
+            self.config.run_once.remove(replica);
+        }
+
+        created
+    }
+
+    /// A container keeps the secret values with which it was created, even if they change later. They are stored first,
+    /// so that no container exists without them.
     async fn create_container(
         &self,
         replica: ReplicaId,
@@ -332,7 +341,8 @@ impl Executor {
     ) -> ActionResult {
         let ExecutorConfig { docker, secret_sets, .. } = &self.config;
         let stored = secret_sets.read(replica, desired);
-        if stored.is_empty() {
+        let stores_secrets = stored.is_empty();
+        if stores_secrets {
             let written = write_error::retry(|| secret_sets.write(replica, desired, secrets)).await;
             if let Err(cause) = written {
                 return ActionResult::Failed(cause);
@@ -341,14 +351,29 @@ impl Executor {
 
         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
         let created = docker.containers().create(replica, desired, image, &[], &unseal).await;
-        if stored.is_empty()
-            && matches!(created, ActionResult::Failed(_))
-            && matches!(docker.containers().has_container(replica).await, Ok(false))
-        {
-            // A secret's value may have caused the failure, so the next attempt must use the current values.
+
+        // A secret's value may have caused a failure. If no container uses the values that were just stored, they are
+        // removed, so that the next attempt uses the current ones.
+        let has_failed = matches!(created, ActionResult::Failed(_));
+        if stores_secrets && has_failed && matches!(docker.containers().has_container(replica).await, Ok(false)) {
             secret_sets.remove(replica);
         }
+
         created
+    }
+
+    async fn start_container(&self, replica: ReplicaId, desired: &DesiredReplica, secrets: &Secrets) -> ActionResult {
+        let stored = self.config.secret_sets.read(replica, desired);
+        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
+
+        let mut started = self.config.docker.containers().start(replica, desired, &unseal).await;
+        // A one-off container may already have run. The result then has its last output, which may contain secrets.
+        if let ActionResult::Ended(exited) = &mut started {
+            self.redact_exit(replica, exited, desired, secrets);
+        }
+
+        self.config.collector.notify(&desired.service, replica);
+        started
     }
 
     /// Runs a probe with its secrets resolved, and removes their values from its output. `None` if it has no result.
@@ -368,26 +393,21 @@ impl Executor {
         let resolved = match &spec.check {
             Check::ImageHealthcheck => return self.config.docker.containers().health_check_result(replica).await,
             Check::Tcp => {
-                Ok(ContainerProbe::Network(match desired.startup_request.clone().zip(startup_response_wait) {
-                    Some((request, wait)) => ProbeRequest::Startup { request, wait },
-                    None => ProbeRequest::Tcp,
-                }))
+                let request = match (&desired.startup_request, startup_response_wait) {
+                    (Some(request), Some(wait)) => ProbeRequest::Startup { request: request.clone(), wait },
+                    _ => ProbeRequest::Tcp,
+                };
+                Ok(ContainerProbe::Network(request))
             }
             Check::Grpc => Ok(ContainerProbe::Network(ProbeRequest::Grpc)),
             Check::Exec(command) => arguments(command, desired, &unseal).map(ContainerProbe::Command),
             Check::Http(path) => {
                 let HttpRequest { host, headers, scheme, protocol } = &spec.http;
-                resolve_all(headers, desired, &unseal)
-                    .map(|headers| {
-                        ProbeRequest::Http(HttpGet {
-                            path: path.clone(),
-                            host: host.clone(),
-                            headers,
-                            scheme: *scheme,
-                            protocol: *protocol,
-                        })
-                    })
-                    .map(ContainerProbe::Network)
+                resolve_all(headers, desired, &unseal).map(|headers| {
+                    let path = path.clone();
+                    let request = HttpGet { path, host: host.clone(), headers, scheme: *scheme, protocol: *protocol };
+                    ContainerProbe::Network(ProbeRequest::Http(request))
+                })
             }
         };
         let resolved = match resolved {
@@ -400,7 +420,7 @@ impl Executor {
 
         let mut pauses = self.config.docker.containers().pause_watcher();
         let result = loop {
-            let pause_state = pauses.begin();
+            let was_paused = pauses.begin();
             let result = match &resolved {
                 ContainerProbe::Network(request) => probe(request, address, spec.timeout).await,
                 ContainerProbe::Command(argv) => {
@@ -408,17 +428,22 @@ impl Executor {
                     self.config.docker.containers().run_probe(replica, &argv, spec.timeout).await?
                 }
             };
-            // A probe that fails while a backup has paused containers does not indicate the replica's health.
-            if result.is_ok() || !pauses.was_paused_since_begin(pause_state).await {
+
+            // A backup may have paused the container during the probe. A failure then says nothing about the replica's
+            // health, so the probe is repeated after the pause.
+            if result.is_ok() || !pauses.was_paused_since_begin(was_paused).await {
                 break result;
             }
         };
 
-        // An error quotes the command, and a command may print its arguments.
-        let secret_values: Vec<_> = spec
-            .secrets()
-            .filter_map(|name| Some((name.to_owned(), unseal(desired.secrets.get(name)?).ok()?)))
-            .collect();
+        // An error quotes the command, and a command may print its arguments, so a failure may contain secrets.
+        let mut secret_values = Vec::new();
+        for name in spec.secrets() {
+            let Some(scoped_name) = desired.secrets.get(name) else { continue };
+            let Ok(value) = unseal(scoped_name) else { continue };
+            secret_values.push((name.to_owned(), value));
+        }
+
         Some(result.map_err(|failure| match failure {
             ProbeFailure::Exit { code, output } => {
                 ProbeFailure::Exit { code, output: docker::output_tail(&redact_secrets(output, &secret_values)) }
@@ -498,27 +523,22 @@ impl Executor {
         desired: Option<&DesiredReplica>,
         erase: bool,
     ) -> ActionResult {
+        let storage = self.config.docker.storage();
+        let anonymous_volumes = &self.config.anonymous_volumes;
+
+        // A container that is in no desired state was found by its labels. Its data is never erased.
         let Some(desired) = desired else {
             self.save_last_log_lines(replica, service).await;
             self.config.run_once.remove(replica);
-            return self
-                .config
-                .docker
-                .storage()
-                .remove_and_retain_data((replica, service), None, false, &self.config.anonymous_volumes)
-                .await;
+            return storage.remove_and_retain_data((replica, service), None, false, anonymous_volumes).await;
         };
 
         self.modules.unload(replica);
         match &desired.workload {
             Workload::Container(_) => {
                 self.save_last_log_lines(replica, service).await;
-                let removed = self
-                    .config
-                    .docker
-                    .storage()
-                    .remove_and_retain_data((replica, service), Some(desired), erase, &self.config.anonymous_volumes)
-                    .await;
+                let removed =
+                    storage.remove_and_retain_data((replica, service), Some(desired), erase, anonymous_volumes).await;
                 if removed == ActionResult::Removed {
                     self.config.run_once.remove(replica);
                 }

@@ -1,4 +1,11 @@
-//! Agent configuration and start-up.
+//! Starts the agent: creates its parts, connects them to each other, and spawns their tasks.
+//!
+//! The proxy calls into some of these parts, so the start has two steps. [`Agent::modules`] creates those parts, the
+//! caller starts the proxy with them, and [`Agent::start`] creates the rest.
+//!
+//! During a *handover*, such as an upgrade, two Orca processes run on the node: the *predecessor* keeps serving until
+//! its successor has taken over. The network tasks are therefore kept apart from the others, in a [`Resolver`], which
+//! can outlive the agent.
 
 use std::io;
 use std::net::SocketAddr;
@@ -53,7 +60,7 @@ use crate::shutdown::MachineShutdown;
 use crate::symptoms::{LineCounter, Sampler};
 use crate::volumes::backup;
 
-/// The delay before a failed certificate renewal is retried; a third of the lifetime remains at that point.
+/// The delay before a failed certificate renewal is retried. Renewal starts when a third of the lifetime remains.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The retry delay after the certificate has expired: the node has no session until it is renewed.
@@ -135,6 +142,7 @@ pub struct Agent {
     shutdown: MachineShutdown,
     floating_address: FloatingAddress,
     resolver: Resolver,
+    /// When the agent is dropped, this resumes the containers that a backup has paused.
     #[expect(dead_code, reason = "it is kept, not used")]
     resume_guard: docker::ResumeGuard,
 }
@@ -142,7 +150,7 @@ pub struct Agent {
 /// Serves DNS for service names from the latest routing tables.
 #[derive(Debug)]
 pub struct Resolver {
-    /// It is held so that the tables can still be updated.
+    /// It is held so that the routing tables can still be updated after the agent has stopped.
     discovery: Discovery,
     network_tasks: JoinSet<()>,
     /// Notifies the tasks that open exposed ports that another process has taken over.
@@ -190,6 +198,7 @@ impl Agent {
         })
     }
 
+    /// Starts the agent. It does not wait for a connection to a server.
     pub fn start(
         config: Config,
         modules: Modules,
@@ -218,6 +227,7 @@ impl Agent {
             sockets,
             connections,
         } = config;
+        let is_successor = predecessor_counters.is_some();
 
         let mut identity_updates = identity.subscribe();
         let current_identity = identity_updates.borrow_and_update().clone();
@@ -231,7 +241,7 @@ impl Agent {
         if let Some(config) = mesh_config
             && let Err(error) = mesh.open(config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
         {
-            // Local replicas are still served.
+            // The agent starts without the mesh, because the proxy can still serve the replicas on this node.
             error!(
                 error = error_chain(&error),
                 "cannot start the mesh; requests cannot be proxied between this node and other nodes"
@@ -240,6 +250,7 @@ impl Agent {
 
         let lines = Arc::new(LineCounter::new(crate::clock::now()));
         logs.observe(Arc::<LineCounter>::clone(&lines));
+
         let docker = Docker::new(docker::Config {
             socket: docker_socket,
             cluster: cluster.to_string(),
@@ -250,6 +261,9 @@ impl Agent {
         docker.networks().set_resolv_conf_directory(&directory.join("dns"));
         docker.storage().set_wal_directory(&directory.join("wal"));
         docker.containers().set_roles_directory(&directory.join("roles"));
+
+        // The previous process may have stopped during a restore or a backup, and left volumes partly replaced or
+        // containers paused.
         if let Err(reason) = docker::storage::renames::undo(docker.storage().restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
@@ -260,30 +274,31 @@ impl Agent {
         let fence = Fence::new(&keys);
         let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
 
+        // The network tasks belong to the `Resolver`. Some of them stop when `handed_over` is cancelled.
         let mut network_tasks = JoinSet::new();
-        let forwarded =
-            ForwardedConnections::start(dataplane.services(), connections, &directory, predecessor_counters.is_some());
-        let forwarders = (dataplane.services(), forwarded.clone());
+        let handed_over = CancellationToken::new();
+        let forwarded = ForwardedConnections::start(dataplane.services(), connections, &directory, is_successor);
         let switch = EbpfSwitch::in_directory(directory.clone());
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
-        let handed_over = CancellationToken::new();
+
         let repairs = Box::pin(host_repair::maintain(docker.clone(), switch.bridge_table()));
         network_tasks.spawn_boxed(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
-        let services = dataplane.services();
+
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
         let direct = DirectConnections::start(
             &directory,
             switch.clone(),
             docker.clone(),
-            services,
+            dataplane.services(),
             PeerPaths { links: mesh.links(), tunnel: tunnel.clone() },
             handed_over.clone(),
             &mut network_tasks,
         );
 
         let tables = desired.as_ref().map(|desired| desired.tables.clone()).unwrap_or_default();
-        let previous = PreviousProcess { is_serving: predecessor_counters.is_some(), sockets, tables };
+        let previous = PreviousProcess { is_serving: is_successor, sockets, tables };
+        let forwarders = (dataplane.services(), forwarded.clone());
         let discovery =
             Discovery::start(direct, switch.clone(), docker.clone(), forwarders, previous, &mut network_tasks);
 
@@ -291,7 +306,7 @@ impl Agent {
             own_ports: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             port_holders_file: Some(directory.join("port-holders.json")),
             http_limit: expose::HttpLimit::new(&dataplane),
-            is_successor: predecessor_counters.is_some(),
+            is_successor,
             handed_over: handed_over.clone(),
             forwarded: forwarded.clone(),
             switch: Some(switch),
@@ -359,6 +374,8 @@ impl Agent {
         if let Some(predecessor_counters) = &mut predecessor_counters {
             reconciler.handle_predecessor_counters(predecessor_counters.borrow_and_update().clone(), now);
         }
+
+        // None of these tasks may exit; see `wait_for_task_exit`.
         let mut tasks = JoinSet::new();
         let floating_address = FloatingAddress::start(dataplane.clone(), &mut tasks);
         let shutdown = MachineShutdown::default();
@@ -391,9 +408,12 @@ impl Agent {
         };
 
         tasks.spawn_boxed(apply_renewed_certificates(endpoint, identity_updates));
-        if raft.is_none() {
+        // A server, which is a member of the Raft group, renews its own certificate.
+        let is_server = raft.is_some();
+        if !is_server {
             tasks.spawn_boxed(renew_certificate_periodically(session.clone(), identity, keys));
         }
+
         let report_receiver = if is_witness {
             let (filtered, receiver) = watch::channel(None);
             tasks.spawn_boxed(report_as_witness(report_receiver, filtered));
@@ -403,12 +423,14 @@ impl Agent {
             tasks.spawn_boxed(docker.containers().monitor_live_restore());
             report_receiver
         };
+
         tasks.spawn_boxed(driver.run());
         tasks.spawn_boxed(log_collection);
         tasks.spawn_boxed(log_export);
         tasks.spawn_boxed(history_writer);
         tasks.spawn_boxed(sampler.run());
         tasks.spawn_boxed(session.clone().run(servers, report_receiver, desired_states, rpc_handler));
+
         Ok(Agent { tasks, session, shutdown, floating_address, resolver, resume_guard })
     }
 
@@ -459,7 +481,8 @@ impl Agent {
     }
 }
 
-/// Removes the proxy and the Docker engine from the reports, so that no client of any release relies on them.
+/// A witness runs no workloads. Its reports omit the HTTP addresses and show Docker as unreachable, so that no client
+/// of any release relies on them.
 async fn report_as_witness(
     mut reports: watch::Receiver<Option<Arc<NodeReport>>>,
     filtered: watch::Sender<Option<Arc<NodeReport>>>,
@@ -473,12 +496,13 @@ async fn report_as_witness(
         }
         filtered.send_replace(report);
     }
-    // The driver has stopped, and its task reports the cause.
+
+    // The driver has stopped. This task keeps running, so that `wait_for_task_exit` reports the cause of that.
     std::future::pending().await
 }
 
-/// Certificates last for days, and a connection may be lost at any time. Each new connection uses the newest
-/// certificate.
+/// Passes each renewed certificate to the endpoint. A certificate lasts only for days, so a later reconnection would
+/// fail with the one that the endpoint was created with.
 async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
     while identity.changed().await.is_ok() {
         let newest = identity.borrow_and_update().clone();
@@ -486,7 +510,8 @@ async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Rec
             error!(error = error_chain(&error), "the node's new certificate cannot be used");
         }
     }
-    // The certificate is no longer being renewed. This task must not stop the rest of the agent.
+
+    // The certificate is no longer being renewed. This task keeps running, because its exit would stop the agent.
     std::future::pending().await
 }
 

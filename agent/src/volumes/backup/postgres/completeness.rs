@@ -1,8 +1,12 @@
-//! Checks that a set of volumes has the WAL and the tablespaces of its PostgreSQL servers. No pause can add a directory
-//! that is outside the set, and a server does not start without it.
+//! Checks that a backup contains every directory that its PostgreSQL servers need.
 //!
-//! The links of a running server are resolved in its container. Those of a stopped server cannot be resolved, so its
-//! directories are recognized by their content, and one counts as missing only if no directory of the set can be it.
+//! A server's data directory can have symbolic links to other places: `pg_wal` to the write-ahead log (WAL), and each
+//! entry of `pg_tblspc` to a tablespace. If the target is in none of the backed-up volumes, or a pattern in
+//! `[backup] exclude` omits it, the files are copied without an error, but the restored server does not start.
+//!
+//! The target of a link is a path in the server's container. If the server is running, the link is resolved there. If
+//! it is stopped, the WAL and the tablespaces can only be recognized by their content, so they count as missing only if
+//! the volumes have too few directories that look like them.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -14,14 +18,17 @@ use super::BackupModeError;
 use super::discovery::{DIRECTORIES_MAX, inspect_server, list_directories, read_pid_file};
 use crate::docker::WritingReplica;
 
-/// The name of the first missing directory, for an error message.
+/// Describes the first directory that a server needs and the backup lacks, as the subject of an error message:
+/// "`pg_wal`" or "a tablespace", for example.
+///
+/// `members` are the volumes of the backup, and `replicas` are the running containers that can write to them.
 pub(super) fn find_missing_directory(
     members: &[SetMember],
     exclude: &[String],
     replicas: &[WritingReplica],
 ) -> Option<String> {
     let directories = Vec::from_iter(members.iter().flat_map(|member| list_directories(&member.directory)));
-    // A truncated listing proves no absence.
+    // The listing may have stopped at its limit, so a directory that is not in it may still exist.
     if directories.len() >= DIRECTORIES_MAX {
         return None;
     }
@@ -38,61 +45,112 @@ pub(super) fn find_missing_directory(
         match inspect_server(data, pid_file, replicas, &directories) {
             Ok(_) => has_running_server = true,
             Err(BackupModeError::OutsideVolumes(name)) => return Some(format!("`{name}`")),
+            // The server cannot be inspected, for example because it crashed and left its PID file. It counts as
+            // stopped.
             Err(_) => {}
         }
     }
 
-    // Other data directories beside a running server are old copies.
+    // A running server has all its directories. Any other data directory is then an old copy, which may be incomplete.
     if has_running_server {
         return None;
     }
-    data_directories.into_iter().find_map(|data| find_missing_by_content(data, &directories)).map(str::to_owned)
+
+    let missing = data_directories.into_iter().find_map(|data| find_missing_by_content(data, &directories));
+    missing.map(str::to_owned)
 }
 
-/// The name of a server's directory that a pattern omits, or whose files it omits. Whoever excludes a whole data
-/// directory has no database in the backup, and usually a dump instead.
+/// If `directory` is the `pg_tblspc` of a data directory in which a server has run, returns that data directory.
+fn data_directory_of(directory: &Path) -> Option<&Path> {
+    if !directory.ends_with("pg_tblspc") {
+        return None;
+    }
+
+    // A server writes `postmaster.opts` when it starts. Tools such as `pg_basebackup` omit the file, so their copies
+    // are not mistaken for a server.
+    let data = directory.parent()?;
+    data.join("postmaster.opts").is_file().then_some(data)
+}
+
+/// The name of a directory that a server needs, if a pattern in `exclude` omits it or its content.
 fn find_excluded_directory(
     members: &[SetMember],
     exclude: &[String],
     directories: &[PathBuf],
     data_directories: &[&Path],
 ) -> Option<String> {
-    let is_omitted = |path: &Path| members.iter().any(|member| is_excluded(&member.directory, exclude, path));
-    if exclude.is_empty() || data_directories.iter().all(|data| is_omitted(&data.join("PG_VERSION"))) {
+    if exclude.is_empty() {
         return None;
     }
 
-    directories.iter().find_map(|directory| {
-        let name = directory.file_name()?.to_str()?;
-        // A typical entry, which need not exist.
-        let entry = match name {
-            _ if directory.join("archive_status").is_dir() => "000000010000000000000001",
-            "base" | "global" | "pg_xact" if data_directories.contains(&directory.parent()?) => "1",
-            _ if name.starts_with("PG_") => "1",
-            _ => return None,
-        };
+    let is_omitted = |path: &Path| members.iter().any(|member| is_excluded(&member.directory, exclude, path));
+
+    // A user who excludes every data directory wants no database files in the backup, and usually has a dump instead.
+    // Testing a file in the directory covers both `/data/` and `/data/*`.
+    let omits_every_database = data_directories.iter().all(|data| is_omitted(&data.join("PG_VERSION")));
+    if omits_every_database {
+        return None;
+    }
+
+    for directory in directories {
+        let Some(name) = directory.file_name().and_then(OsStr::to_str) else { continue };
+        let Some(entry) = typical_entry(directory, data_directories) else { continue };
+
+        // A data directory that is excluded as a whole, such as an old copy, is not expected to be restored.
         let is_in_omitted_copy = data_directories.iter().any(|data| directory.starts_with(data) && is_omitted(data));
-        (is_omitted(&directory.join(entry)) && !is_in_omitted_copy).then(|| name.to_owned())
-    })
+        if is_in_omitted_copy {
+            continue;
+        }
+
+        // A pattern such as `/data/pg_wal/*` keeps the directory but omits its files, so the test is for an entry.
+        if is_omitted(&directory.join(entry)) {
+            return Some(name.to_owned());
+        }
+    }
+
+    None
 }
 
-/// The parent of a `pg_tblspc`, if a server has run there. Backup tools omit `postmaster.opts` from their copies.
-fn data_directory_of(directory: &Path) -> Option<&Path> {
-    directory.parent().filter(|data| directory.ends_with("pg_tblspc") && data.join("postmaster.opts").is_file())
+/// If a server needs `directory`, returns a name that an entry in it could have. The entry need not exist.
+fn typical_entry(directory: &Path, data_directories: &[&Path]) -> Option<&'static str> {
+    if is_wal_directory(directory) {
+        return Some("000000010000000000000001");
+    }
+
+    let has_required_name = ["base", "global", "pg_xact"].iter().any(|name| directory.ends_with(name));
+    let is_in_data_directory = directory.parent().is_some_and(|parent| data_directories.contains(&parent));
+    if has_required_name && is_in_data_directory {
+        return Some("1");
+    }
+
+    is_tablespace_directory(directory).then_some("1")
 }
 
+/// Describes a directory that the stopped server in `data` needs, if too few of `directories` look like it.
 fn find_missing_by_content(data: &Path, directories: &[PathBuf]) -> Option<&'static str> {
-    // Releases before 10 have no `pg_wal`.
+    // Releases before PostgreSQL 10 have no `pg_wal`, so their WAL is not checked.
     let needs_wal = fs::symlink_metadata(data.join("pg_wal")).is_ok();
-    if needs_wal && !directories.iter().any(|directory| directory.join("archive_status").is_dir()) {
+    if needs_wal && !directories.iter().any(|directory| is_wal_directory(directory)) {
         return Some("`pg_wal`");
     }
 
-    let links = fs::read_dir(data.join("pg_tblspc")).ok()?.flatten().filter(|entry| entry.path().is_symlink());
-    // A tablespace has a directory for each release, such as `PG_15_202209061`.
-    let names = directories.iter().filter_map(|directory| directory.file_name().and_then(OsStr::to_str));
-    let tablespaces = names.filter(|name| name.starts_with("PG_"));
-    (links.count() > tablespaces.count()).then_some("a tablespace")
+    // It is unknown which link leads to which directory, so only their numbers can be compared.
+    let entries = fs::read_dir(data.join("pg_tblspc")).ok()?.flatten();
+    let link_count = entries.filter(|entry| entry.path().is_symlink()).count();
+    let tablespace_count = directories.iter().filter(|directory| is_tablespace_directory(directory)).count();
+
+    (link_count > tablespace_count).then_some("a tablespace")
+}
+
+/// The target of `pg_wal` can have any name, but it always contains `archive_status`.
+fn is_wal_directory(directory: &Path) -> bool {
+    directory.join("archive_status").is_dir()
+}
+
+/// A tablespace stores its files in a directory that is named after the release, such as `PG_15_202209061`.
+fn is_tablespace_directory(directory: &Path) -> bool {
+    let name = directory.file_name().and_then(OsStr::to_str);
+    name.is_some_and(|name| name.starts_with("PG_"))
 }
 
 #[cfg(test)]
