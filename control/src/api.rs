@@ -1,6 +1,6 @@
-//! The operations of the client API, one function each. The QUIC API and the HTTP API call the same functions,
-//! so they behave identically (`exec` is available over QUIC only). Each function checks authorization first, leaves
-//! decisions about the cluster to [`State::apply`](orca_model::state::State::apply), and returns a response or a refusal.
+//! The operations of the client API, one function each. The dispatcher calls them for QUIC and HTTP alike. Each
+//! function checks authorization first, leaves decisions about the cluster to
+//! [`State::apply`](orca_model::state::State::apply), and returns a response or a refusal.
 //!
 //! Backups, volume transfers, Git and the language model are implemented outside this module. The handlers for
 //! webhooks are in [`webhook`](crate::webhook).

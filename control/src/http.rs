@@ -9,7 +9,9 @@
 mod body;
 mod forward;
 mod handler;
+mod input;
 pub mod metrics;
+mod output;
 mod problem;
 mod route;
 mod webhook;

@@ -12,6 +12,7 @@
 //!
 //! ```text
 //!   client_plane, http, tasks   the QUIC and HTTP transports, and the background tasks
+//!   dispatch                    the checks that apply to every request, and the choice of its handler
 //!   webhook                     webhook management, deliveries, and the deploys that follow them
 //!   api                         one handler for each client request
 //!   backup                      backups, restores and test restores
@@ -58,6 +59,8 @@ mod work;
 
 pub mod api;
 pub mod webhook;
+
+mod dispatch;
 
 pub mod client_plane;
 pub mod http;

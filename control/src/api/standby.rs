@@ -16,13 +16,13 @@ use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
 use crate::refusal::{conflict, no_service};
 
-/// `epoch` is the one that the caller has seen. Without it, the request applies to the current roles.
-pub async fn switch_over(core: &Core, caller: &Caller, service: ServiceName, epoch: Option<u64>) -> ApiResult {
+/// `epoch` is the one that the caller has seen, so that a repeated request does not exchange the roles twice.
+pub async fn switch_over(core: &Core, caller: &Caller, service: ServiceName, epoch: u64) -> ApiResult {
     core.authorize(caller, Action::SWITCH_OVER, Object::Project(&service.project))?;
     propose(core, caller, &service, epoch, StandbyRequest::Switchover).await
 }
 
-pub async fn force_promotion(core: &Core, caller: &Caller, service: ServiceName, epoch: Option<u64>) -> ApiResult {
+pub async fn force_promotion(core: &Core, caller: &Caller, service: ServiceName, epoch: u64) -> ApiResult {
     core.authorize(caller, Action::FORCE_PROMOTION, Object::Project(&service.project))?;
     propose(core, caller, &service, epoch, StandbyRequest::ForcePromotion).await
 }
@@ -31,7 +31,7 @@ async fn propose(
     core: &Core,
     caller: &Caller,
     service: &ServiceName,
-    epoch: Option<u64>,
+    epoch: u64,
     request: StandbyRequest,
 ) -> ApiResult {
     version::require(core, STANDBY).await?;
@@ -39,7 +39,7 @@ async fn propose(
     if !state.services.contains_key(service) {
         return Err(no_service(service));
     }
-    let Some((volume, record)) = state.standby_record(service) else {
+    let Some((volume, _)) = state.standby_record(service) else {
         return Err(conflict(
             format!("{service} has no standby"),
             "add `standby = true` to the service, and deploy it",
@@ -49,7 +49,6 @@ async fn propose(
     let overview = core.overview_after_reports().await?;
     check(View { state: &state, ..overview.view(monotonic_now()) }, service, request)?;
 
-    let epoch = epoch.unwrap_or(record.standby.epoch);
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Standby { volume, epoch, request })).await?.response())
 }
 

@@ -71,9 +71,14 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
 
-/// Deletes the volume, or its retained copies that match `scope`. Unlike [`remove`], the caller need not list the
-/// copies.
-pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, scope: DeletionScope<'_>) -> ApiResult {
+/// Lists the copies that [`remove`] must delete for `scope`, such as all retained copies on one node. The CLI makes this
+/// selection itself, because it shows the copies before it asks for confirmation.
+pub async fn select_copies(
+    core: &Core,
+    caller: &Caller,
+    volume: &VolumeName,
+    scope: DeletionScope<'_>,
+) -> Result<Deletion, Refused> {
     core.authorize(caller, Action::REMOVE_VOLUMES, Object::Project(&volume.project))?;
     version::require(core, VOLUME_COMMANDS).await?;
 
@@ -84,13 +89,7 @@ pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, sco
     let selected = SelectedCopies::new(listed, scope);
     let selected = selected.ok_or_else(|| missing(format!("volume {volume} has no such retained copy")))?;
 
-    remove(core, caller, selected.deletion()).await
-}
-
-/// The name of the node that the planner would move the volume to.
-pub async fn move_target(core: &Core, caller: &Caller, volume: &VolumeName) -> Result<String, Refused> {
-    core.authorize(caller, Action::MOVE_VOLUMES, Object::Project(&volume.project))?;
-    Ok(plan(core, volume, None).await?.to)
+    Ok(selected.deletion())
 }
 
 pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> ApiResult {

@@ -6,10 +6,9 @@ use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
 use http_body_util::BodyExt as _;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
-use super::problem::{Problem, json, request_connection};
+use super::problem::{Problem, request_connection};
 use super::{ConnectionInfo, Timeouts};
 use crate::refusal::invalid_request;
 
@@ -114,16 +113,4 @@ pub async fn read_body(request: Request, bytes_max: u64) -> Result<Bytes, Proble
 fn too_large(bytes_max: u64) -> Problem {
     let message = format!("the body is larger than {} MiB, the limit for a request", bytes_max >> 20);
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, invalid_request(message, None))
-}
-
-/// The body, parsed as JSON regardless of its content type.
-pub struct JsonBody<T>(pub T);
-
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
-    type Rejection = Problem;
-
-    async fn from_request(request: Request, state: &S) -> Result<JsonBody<T>, Problem> {
-        let BufferedBody(bytes) = BufferedBody::from_request(request, state).await?;
-        json(&bytes).map(JsonBody)
-    }
 }

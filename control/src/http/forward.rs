@@ -22,7 +22,7 @@ use orca_wire::message::peer::PeerRequest;
 use tracing::debug;
 
 use super::body::BufferedBody;
-use super::handler::is_json;
+use super::handler::project::is_json;
 use super::problem::{Authenticated, Problem, request_connection};
 use super::webhook::{SignedDelivery, verify_delivery};
 use super::{ConnectionInfo, LIMITS, Timeouts, routes, serve_connection};

@@ -1,11 +1,10 @@
-//! Error responses as `application/problem+json` (RFC 9457), and the request extractors that produce them.
+//! Error responses as `application/problem+json` (RFC 9457), and the checks of a request that produce them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{FromRequestParts, Path, Query, Request, State};
+use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
@@ -18,7 +17,6 @@ use orca_model::time::Timestamp;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{Reason, Refused};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::ConnectionInfo;
 use crate::auth::{self, Caller, Unauthenticated};
@@ -301,38 +299,6 @@ fn parse_bearer_token(authorization: Option<&header::HeaderValue>) -> Result<Tok
         return Err(Unauthenticated);
     }
     token.parse().map_err(|_| Unauthenticated)
-}
-
-/// The path parameters. Unlike [`Path`], it rejects a request with a [`Problem`].
-pub struct PathParams<T>(pub T);
-
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<PathParams<T>, Problem> {
-        let path = Path::from_request_parts(parts, state).await;
-        path.map(|Path(value)| PathParams(value)).map_err(|rejection: PathRejection| {
-            invalid_request(format!("the path is invalid: {}", rejection.body_text()), None).into()
-        })
-    }
-}
-
-/// The query parameters. Unlike [`Query`], it rejects a request with a [`Problem`].
-pub struct QueryParams<T>(pub T);
-
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for QueryParams<T> {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<QueryParams<T>, Problem> {
-        let query = Query::from_request_parts(parts, state).await;
-        query.map(|Query(value)| QueryParams(value)).map_err(|rejection: QueryRejection| {
-            invalid_request(format!("the query is invalid: {}", rejection.body_text()), None).into()
-        })
-    }
-}
-
-pub fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(bytes).map_err(|error| invalid_request(format!("the body is invalid: {error}"), None).into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The route table, including the OpenAPI description of each route.
+//! The route table. Each entry has a path, its description for the OpenAPI document, and the request that it sends to
+//! the dispatcher.
 
 #[cfg(test)]
 mod document;
@@ -11,10 +12,14 @@ use axum::handler::Handler;
 use axum::http::{Method, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
+use orca_model::state::Availability;
+use orca_wire::message::client::Request;
+use orca_wire::message::volume::VolumeRequest;
 
 use super::body::{JSON, NDJSON, TEXT};
-use super::handler::{job, operation, standby, storage};
-use super::{handler, webhook};
+use super::handler::{cluster, log_search, project, secret, send, send_body, service, storage};
+use super::input::json;
+use super::webhook;
 use crate::core::Core;
 
 /// One method on one path. Types are written as `string`, `integer`, `boolean`, `any`, the name of a schema, or `[type]`
@@ -128,47 +133,56 @@ pub fn routes() -> Vec<Route> {
     const PROJECT: &[(&str, &str, &str)] =
         &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
     let mut routes = vec![
-        Route::get("/api/v1/health", "Check that the store works and a leader is known.", handler::health)
+        Route::get("/api/v1/health", "Check that the store works and a leader is known.", cluster::health)
             .returns("Health")
             .without_token(),
         Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).returns("any").without_token(),
-        Route::get("/metrics", "Get Prometheus metrics.", handler::show_metrics).plain_text(),
-        Route::get("/api/v1/whoami", "Show the name and permissions of the caller's token.", handler::whoami)
-            .returns("Whoami"),
-        Route::get("/api/v1/status", "Get the status of the cluster.", handler::cluster_status).returns("Status"),
-        Route::get("/api/v1/services", "List services.", handler::services).returns("[ServiceStatus]"),
-        Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", handler::service_status)
+        Route::get("/metrics", "Get Prometheus metrics.", cluster::show_metrics).plain_text(),
+        Route::get(
+            "/api/v1/whoami",
+            "Show the name and permissions of the caller's token.",
+            send(|_| Ok(Request::Whoami)),
+        )
+        .returns("Whoami"),
+        Route::get("/api/v1/status", "Get the status of the cluster.", send(|_| Ok(Request::Status { service: None })))
+            .returns("Status"),
+        Route::get("/api/v1/services", "List services.", service::list).returns("[ServiceStatus]"),
+        Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", service::status)
             .returns("ServiceStatus"),
-        Route::delete("/api/v1/services/{project}/{service}", "Remove a service.", handler::remove).query(&[(
+        Route::delete("/api/v1/services/{project}/{service}", "Remove a service.", send(service::remove)).query(&[(
             "volumes",
             "boolean",
             "remove its volumes too, with all their data",
         )]),
-        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", handler::why)
-            .returns("Why"),
+        Route::get(
+            "/api/v1/services/{project}/{service}/why",
+            "Diagnose a service and suggest a fix.",
+            send(|input| Ok(Request::Why { service: input.service()? })),
+        )
+        .returns("Why"),
         Route::get(
             "/api/v1/services/{project}/{service}/history",
             "List the revisions and rollouts of a service.",
-            handler::history,
+            send(|input| Ok(Request::History { service: input.service()? })),
         )
         .returns("History"),
         Route::get(
             "/api/v1/services/{project}/{service}/spec",
             "Get the specification of the current revision.",
-            handler::spec,
+            send(|input| Ok(Request::Spec { service: input.service()? })),
         )
         .returns("Spec"),
         Route::get(
             "/api/v1/services/{project}/{service}/progress",
             "Stream status changes of a service.",
-            handler::progress,
+            service::progress,
         )
         .returns("Progress")
         .ndjson(),
         Route::get(
             "/api/v1/services/{project}/{service}/logs",
             "Get the logs of a service's replicas, ordered by time.",
-            handler::read_logs,
+            service::logs,
         )
         .query(&[
             ("replica", "integer", "only this replica, even if it no longer exists"),
@@ -182,7 +196,7 @@ pub fn routes() -> Vec<Route> {
         Route::get(
             "/api/v1/logs",
             "Search the output of services, their requests, or the log of a node.",
-            handler::log_search::search,
+            send(log_search::search),
         )
         .query(&[
             ("project", "Label", "all services of this project; the default is every service that the token may read"),
@@ -203,87 +217,108 @@ pub fn routes() -> Vec<Route> {
         ])
         .returns("LogRecord")
         .ndjson(),
-        Route::post("/api/v1/services/{project}/{service}/scale", "Change the number of replicas.", handler::scale)
-            .accepts("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
+        Route::post(
+            "/api/v1/services/{project}/{service}/scale",
+            "Change the number of replicas.",
+            send_body(service::scale),
+        )
+        .accepts("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
         Route::post(
             "/api/v1/services/{project}/{service}/stop",
             "Stop a service and keep its specification.",
-            handler::stop,
+            send(|input| Ok(Request::Stop { service: input.service()? })),
         ),
-        Route::post("/api/v1/services/{project}/{service}/start", "Start a stopped service.", handler::start),
+        Route::post(
+            "/api/v1/services/{project}/{service}/start",
+            "Start a stopped service.",
+            send(|input| Ok(Request::Start { service: input.service()? })),
+        ),
         Route::post(
             "/api/v1/services/{project}/{service}/maintenance/on",
             "Turn on the maintenance page of a service.",
-            handler::maintenance_on,
+            send(|input| Ok(Request::SetMaintenance { service: input.service()?, enabled: true })),
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/maintenance/off",
             "Turn off the maintenance page of a service.",
-            handler::maintenance_off,
+            send(|input| Ok(Request::SetMaintenance { service: input.service()?, enabled: false })),
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/standby/switchover",
             "Start a switchover to the standby. `standby` in the service's status shows the result.",
-            standby::switch_over,
+            service::switch_over,
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/standby/force-promotion",
             "Promote the standby of a primary that is down, although it may lack commits.",
-            standby::force_promotion,
+            service::force_promotion,
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/restart",
             "Replace the replicas with new ones of the same revision.",
-            handler::restart,
+            send(|input| Ok(Request::Restart { service: input.service()? })),
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/redeploy",
             "Pull the image again and replace the replicas.",
-            handler::redeploy,
+            send(|input| Ok(Request::Redeploy { service: input.service()? })),
         ),
-        Route::post("/api/v1/services/{project}/{service}/promote", "Promote the canary.", handler::promote),
+        Route::post(
+            "/api/v1/services/{project}/{service}/promote",
+            "Promote the canary.",
+            send(|input| Ok(Request::Promote { service: input.service()? })),
+        ),
         Route::post(
             "/api/v1/services/{project}/{service}/rollback",
             "Roll back to the previous revision, or to a given one.",
-            handler::rollback,
+            send_body(service::roll_back),
         )
         .accepts("empty, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
-        Route::put("/api/v1/projects/{project}", "Deploy a project.", handler::deploy_project)
+        Route::put("/api/v1/projects/{project}", "Deploy a project.", project::deploy)
             .query(DEPLOY)
             .accepts("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
             .returns("Deployed"),
-        Route::post(
-            "/api/v1/projects/{project}/rollback",
-            "Undo the project's last deploy.",
-            handler::project::roll_back,
-        )
-        .query(PROJECT_ROLLBACK)
-        .returns("Deployed"),
-        Route::get("/api/v1/previews", "List preview environments.", handler::previews).returns("Previews"),
+        Route::post("/api/v1/projects/{project}/rollback", "Undo the project's last deploy.", project::roll_back)
+            .query(PROJECT_ROLLBACK)
+            .returns("Deployed"),
+        Route::get("/api/v1/previews", "List preview environments.", send(|_| Ok(Request::Previews)))
+            .returns("Previews"),
         Route::post(
             "/api/v1/projects/{project}/previews",
             "Create a preview of a project, or update it and extend its lifetime.",
-            handler::put_preview,
+            send_body(project::put_preview),
         )
         .accepts("`{\"name\": \"pr-123\", \"images\": {\"api\": \"myorg/api:pr-123\"}}`", &[(JSON, "NewPreview")])
         .returns("Previewed"),
-        Route::delete("/api/v1/previews/{project}", "Remove a preview with its volumes.", handler::remove_preview),
+        Route::delete(
+            "/api/v1/previews/{project}",
+            "Remove a preview with its volumes.",
+            send(|input| Ok(Request::RemovePreview { project: input.path("project")? })),
+        ),
         Route::post(
             "/api/v1/modules/missing",
             "List the given modules that have not been uploaded.",
-            handler::missing_modules,
+            send_body(project::missing_modules),
         )
         .accepts("`{\"digests\": [\"<hex SHA-256>\"]}`", &[(JSON, "Digests")])
         .returns("Digests"),
-        Route::put("/api/v1/modules/{digest}", "Upload a module.", handler::put_module)
+        Route::put("/api/v1/modules/{digest}", "Upload a module.", project::put_module)
             .accepts("the module's bytes; the digest is their SHA-256 in hexadecimal", &[("application/wasm", "any")]),
-        Route::put("/api/v1/settings", "Replace the cluster's settings.", handler::set_settings)
+        Route::put("/api/v1/settings", "Replace the cluster's settings.", send_body(project::set_settings))
             .accepts("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
             .query(&[("dry_run", "boolean", "show the changes without applying them")]),
-        Route::get("/api/v1/nodes", "List nodes.", handler::nodes).returns("Nodes"),
-        Route::post("/api/v1/nodes/{node}/drain", "Start moving all replicas off a node.", handler::drain),
-        Route::post("/api/v1/nodes/{node}/undrain", "Let a drained node accept replicas again.", handler::undrain),
-        Route::get("/api/v1/events", "List events, oldest first.", handler::read_events)
+        Route::get("/api/v1/nodes", "List nodes.", send(|_| Ok(Request::Nodes))).returns("Nodes"),
+        Route::post(
+            "/api/v1/nodes/{node}/drain",
+            "Start moving all replicas off a node.",
+            send(|input| cluster::set_availability(input, Availability::Drain)),
+        ),
+        Route::post(
+            "/api/v1/nodes/{node}/undrain",
+            "Let a drained node accept replicas again.",
+            send(|input| cluster::set_availability(input, Availability::Serve)),
+        ),
+        Route::get("/api/v1/events", "List events, oldest first.", send(cluster::events))
             .query(&[
                 ("project", "Label", "only events for services of this project"),
                 ("service", "ServiceName", "only events for this service, as project/service"),
@@ -296,31 +331,59 @@ pub fn routes() -> Vec<Route> {
         Route::get(
             "/api/v1/secrets",
             "List the names and versions of secrets, without their values.",
-            handler::secrets,
+            send(secret::list),
         )
         .query(PROJECT)
         .returns("Secrets"),
-        Route::put("/api/v1/secrets/{name}", "Set a secret that every project can use.", handler::set_global_secret)
-            .accepts("the raw value", &[(TEXT, "string")]),
-        Route::delete("/api/v1/secrets/{name}", "Remove a global secret.", handler::remove_global_secret),
+        Route::put(
+            "/api/v1/secrets/{name}",
+            "Set a secret that every project can use.",
+            send_body(|input, value| Ok(secret::set(secret::global_name(input)?, value))),
+        )
+        .accepts("the raw value", &[(TEXT, "string")]),
+        Route::delete(
+            "/api/v1/secrets/{name}",
+            "Remove a global secret.",
+            send(|input| Ok(Request::RemoveSecret { name: secret::global_name(input)? })),
+        ),
         Route::put(
             "/api/v1/settings/secrets/{name}",
             "Set a secret that only the settings can use.",
-            handler::set_settings_secret,
+            send_body(|input, value| Ok(secret::set(secret::settings_name(input)?, value))),
         )
         .accepts("the raw value", &[(TEXT, "string")]),
-        Route::delete("/api/v1/settings/secrets/{name}", "Remove a settings secret.", handler::remove_settings_secret),
-        Route::put("/api/v1/projects/{project}/secrets/{name}", "Set a secret of a project.", handler::set_secret)
-            .accepts("the raw value", &[(TEXT, "string")]),
-        Route::delete("/api/v1/projects/{project}/secrets/{name}", "Remove a secret.", handler::remove_secret),
-        Route::post("/api/v1/data-keys", "Re-encrypt the secrets of a scope with a new data key.", handler::rotate)
-            .query(PROJECT),
-        Route::get("/api/v1/tokens", "List tokens and open join tokens, without their secrets.", handler::tokens)
-            .returns("Tokens"),
+        Route::delete(
+            "/api/v1/settings/secrets/{name}",
+            "Remove a settings secret.",
+            send(|input| Ok(Request::RemoveSecret { name: secret::settings_name(input)? })),
+        ),
+        Route::put(
+            "/api/v1/projects/{project}/secrets/{name}",
+            "Set a secret of a project.",
+            send_body(|input, value| Ok(secret::set(secret::project_name(input)?, value))),
+        )
+        .accepts("the raw value", &[(TEXT, "string")]),
+        Route::delete(
+            "/api/v1/projects/{project}/secrets/{name}",
+            "Remove a secret.",
+            send(|input| Ok(Request::RemoveSecret { name: secret::project_name(input)? })),
+        ),
+        Route::post(
+            "/api/v1/data-keys",
+            "Re-encrypt the secrets of a scope with a new data key.",
+            send(secret::rotate),
+        )
+        .query(PROJECT),
+        Route::get(
+            "/api/v1/tokens",
+            "List tokens and open join tokens, without their secrets.",
+            send(|_| Ok(Request::ListTokens)),
+        )
+        .returns("Tokens"),
         Route::post(
             "/api/v1/tokens",
             "Create a token. Its value is returned only in this response.",
-            handler::create_token,
+            send_body(|_, body| Ok(Request::CreateToken(json(body)?))),
         )
         .accepts(
             "`{\"name\": \"ci\", \"role\": \"deployer\", \"project\": \"shop\", \"expires\": null}`",
@@ -330,20 +393,21 @@ pub fn routes() -> Vec<Route> {
         Route::delete(
             "/api/v1/tokens/{id}",
             "Revoke a token or a join token, with immediate effect.",
-            handler::revoke_token,
+            send(|input| Ok(Request::RevokeToken { id: input.path("id")? })),
         ),
-        Route::get("/api/v1/certificates", "List TLS certificates by host.", handler::certificates)
+        Route::get("/api/v1/certificates", "List TLS certificates by host.", send(|_| Ok(Request::Certificates)))
             .returns("Certificates"),
         Route::post(
             "/api/v1/certificates/{host}/retry",
             "Order this host's certificate now.",
-            handler::retry_certificate,
+            send(|input| Ok(Request::RetryCertificates { host: Some(input.path("host")?) })),
         ),
-        Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", handler::webhooks).returns("Webhooks"),
+        Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", send(|_| Ok(Request::ListWebhooks)))
+            .returns("Webhooks"),
         Route::post(
             "/api/v1/webhooks",
             "Create a webhook that deploys on a push to a Git repository, or creates previews for pull requests.",
-            handler::add_webhook,
+            send_body(|_, body| Ok(Request::AddWebhook(Box::new(json(body)?)))),
         )
         .accepts(
             "`{\"repo\": \"myorg/infra\", \"service_name\": \"infra\", \"branch\": \"main\", \"infra\": true}`; \
@@ -351,15 +415,23 @@ pub fn routes() -> Vec<Route> {
             &[(JSON, "NewWebhook")],
         )
         .returns("Webhook"),
-        Route::delete("/api/v1/webhooks/{id}", "Remove a webhook, by its id or name.", handler::remove_webhook),
+        Route::delete(
+            "/api/v1/webhooks/{id}",
+            "Remove a webhook, by its id or name.",
+            send(|input| Ok(Request::RemoveWebhook { webhook: input.path("id")? })),
+        ),
         Route::post(
             "/api/v1/webhooks/{id}/confirm",
             "Let a service's admin webhook deploy it as an admin of the cluster.",
-            handler::confirm_webhook,
+            send(|input| Ok(Request::ConfirmWebhook { webhook: input.path("id")? })),
         ),
-        Route::post("/api/v1/webhooks/{id}/test", "Show the changes that a push would apply.", handler::test_webhook)
-            .query(&[("deploy", "boolean", "deploy, even if the branch has no new commits")])
-            .returns("WebhookTest"),
+        Route::post(
+            "/api/v1/webhooks/{id}/test",
+            "Show the changes that a push would apply.",
+            send(cluster::test_webhook),
+        )
+        .query(&[("deploy", "boolean", "deploy, even if the branch has no new commits")])
+        .returns("WebhookTest"),
         Route::post(
             "/api/v1/webhooks/{id}/deliveries",
             "Receive a webhook delivery from a Git host.",
@@ -371,21 +443,34 @@ pub fn routes() -> Vec<Route> {
         )
         .returns("any")
         .with_signature(),
-        Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
+        Route::post(
+            "/api/v1/notify/test",
+            "Send a test message to all notification channels.",
+            send(|_| Ok(Request::TestNotify)),
+        )
+        .returns("Findings"),
+        Route::get("/api/v1/doctor", "Run the server's health checks.", send(|_| Ok(Request::Doctor)))
             .returns("Findings"),
-        Route::get("/api/v1/doctor", "Run the server's health checks.", handler::run_doctor).returns("Findings"),
-        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", handler::ask)
-            .accepts(
-                "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
-                &[(JSON, "Question")],
-            )
-            .returns("Answered"),
-        Route::post("/api/v1/generate", "Generate a service.toml from a description.", handler::generate)
-            .accepts(
-                "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
-                &[(JSON, "Wanted")],
-            )
-            .returns("Generated"),
+        Route::post(
+            "/api/v1/ask",
+            "Diagnose a problem from a natural-language question.",
+            send_body(|_, body| Ok(Request::Ask(Box::new(json(body)?)))),
+        )
+        .accepts(
+            "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
+            &[(JSON, "Question")],
+        )
+        .returns("Answered"),
+        Route::post(
+            "/api/v1/generate",
+            "Generate a service.toml from a description.",
+            send_body(|_, body| Ok(Request::Generate(json(body)?))),
+        )
+        .accepts(
+            "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
+            &[(JSON, "Wanted")],
+        )
+        .returns("Generated"),
     ];
     routes.extend(job_routes());
     routes.extend(storage_routes());
@@ -395,69 +480,97 @@ pub fn routes() -> Vec<Route> {
 
 fn job_routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/jobs", "List jobs, and services that have run a one-off or release command.", job::list)
-            .returns("Jobs"),
-        Route::post("/api/v1/services/{project}/{service}/run", "Start a job or a one-off command.", job::run)
-            .accepts("empty for a job, or `{\"command\": [\"./migrate\"]}`", &[(JSON, "NewRun")])
-            .returns("Run"),
+        Route::get(
+            "/api/v1/jobs",
+            "List jobs, and services that have run a one-off or release command.",
+            send(|_| Ok(Request::Attempts { service: None })),
+        )
+        .returns("Jobs"),
+        Route::post(
+            "/api/v1/services/{project}/{service}/run",
+            "Start a job or a one-off command.",
+            send_body(service::run),
+        )
+        .accepts("empty for a job, or `{\"command\": [\"./migrate\"]}`", &[(JSON, "NewRun")])
+        .returns("Run"),
         Route::get(
             "/api/v1/services/{project}/{service}/attempts",
             "List the recent attempts of a job or a service, with their results.",
-            job::attempts,
+            service::attempts,
         )
         .returns("ServiceAttempts"),
         Route::post(
             "/api/v1/services/{project}/{service}/attempts/{attempt}/stop",
             "Stop an attempt that is active.",
-            job::stop,
+            send(|input| Ok(Request::StopAttempt { service: input.service()?, attempt: input.path("attempt")? })),
         ),
     ]
 }
 
 fn operation_routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/operations", "List active and recently finished operations.", operation::list)
-            .returns("Operations"),
+        Route::get(
+            "/api/v1/operations",
+            "List active and recently finished operations.",
+            send(|_| Ok(Request::Operations)),
+        )
+        .returns("Operations"),
         Route::get(
             "/api/v1/operations/{operation}/progress",
             "Stream the progress of an operation until it finishes.",
-            operation::watch,
+            send(|input| Ok(Request::WatchOperation { id: cluster::operation_id(input)? })),
         )
         .returns("OperationSummary")
         .ndjson(),
-        Route::post("/api/v1/operations/{operation}/cancel", "Start to cancel an operation.", operation::cancel),
+        Route::post(
+            "/api/v1/operations/{operation}/cancel",
+            "Start to cancel an operation.",
+            send(|input| Ok(Request::CancelOperation { id: cluster::operation_id(input)? })),
+        ),
     ]
 }
 
 fn storage_routes() -> Vec<Route> {
     const EXCLUDE: &str = "empty, or `{\"exclude\": [\"cache\"]}`";
     vec![
-        Route::get("/api/v1/backups", "List backups by volume.", storage::backups).returns("BackupList"),
-        Route::post("/api/v1/backups", "Back up all volumes and the cluster state.", storage::back_up_all)
-            .accepts(EXCLUDE, &[(JSON, "NewBackup")])
-            .returns("BackupStep")
-            .ndjson(),
-        Route::post("/api/v1/backups/drill", "Test the restore of all newest backups.", storage::drill_all)
-            .returns("BackupStep")
-            .ndjson(),
-        Route::post("/api/v1/backups/repair", "Repair the backup repository.", storage::repair)
-            .returns("BackupStep")
-            .ndjson(),
-        Route::post("/api/v1/services/{project}/{service}/backups", "Back up a service's volumes.", storage::back_up)
-            .accepts(EXCLUDE, &[(JSON, "NewBackup")])
+        Route::get("/api/v1/backups", "List backups by volume.", send(|_| Ok(Request::Backups))).returns("BackupList"),
+        Route::post(
+            "/api/v1/backups",
+            "Back up all volumes and the cluster state.",
+            send_body(|input, body| storage::back_up(input, None, body)),
+        )
+        .accepts(EXCLUDE, &[(JSON, "NewBackup")])
+        .returns("BackupStep")
+        .ndjson(),
+        Route::post(
+            "/api/v1/backups/drill",
+            "Test the restore of all newest backups.",
+            send(|_| Ok(Request::DrillBackups { service: None })),
+        )
+        .returns("BackupStep")
+        .ndjson(),
+        Route::post("/api/v1/backups/repair", "Repair the backup repository.", send(|_| Ok(Request::RepairBackups)))
             .returns("BackupStep")
             .ndjson(),
         Route::post(
+            "/api/v1/services/{project}/{service}/backups",
+            "Back up a service's volumes.",
+            send_body(|input, body| storage::back_up(input, Some(input.service()?), body)),
+        )
+        .accepts(EXCLUDE, &[(JSON, "NewBackup")])
+        .returns("BackupStep")
+        .ndjson(),
+        Route::post(
             "/api/v1/services/{project}/{service}/backups/drill",
             "Test the restore of a service's newest backup.",
-            storage::drill,
+            send(|input| Ok(Request::DrillBackups { service: Some(input.service()?) })),
         )
         .returns("BackupStep")
         .ndjson(),
         Route::post(
             "/api/v1/services/{project}/{service}/backups/restore",
             "Replace a service's volumes with a backup.",
-            storage::restore,
+            send_body(storage::restore),
         )
         .accepts("empty for the newest backup, or `{\"snapshot\": \"4f2a9c1d\"}`", &[(JSON, "NewRestore")])
         .returns("BackupStep")
@@ -465,12 +578,17 @@ fn storage_routes() -> Vec<Route> {
         Route::post(
             "/api/v1/volumes/{project}/{volume}/restore",
             "Restore the backup of a volume, or one path of it, into that volume or another one.",
-            storage::restore_volume,
+            send_body(storage::restore_volume),
         )
         .accepts("empty for the newest backup, or `{\"into\": \"staging/data\"}`", &[(JSON, "NewVolumeRestore")])
         .returns("BackupStep")
         .ndjson(),
-        Route::get("/api/v1/volumes", "List volumes with their retained copies.", storage::volumes).returns("Volumes"),
+        Route::get(
+            "/api/v1/volumes",
+            "List volumes with their retained copies.",
+            send(|_| Ok(Request::Volume(VolumeRequest::List))),
+        )
+        .returns("Volumes"),
         Route::delete(
             "/api/v1/volumes/{project}/{volume}",
             "Delete an unused volume or retained copies, with their data.",
@@ -485,13 +603,13 @@ fn storage_routes() -> Vec<Route> {
         Route::post(
             "/api/v1/volumes/{project}/{volume}/rename",
             "Rename a volume, keeping its data and backups.",
-            storage::rename_volume,
+            send_body(storage::rename_volume),
         )
         .accepts("`{\"to\": \"pgdata\"}`", &[(JSON, "VolumeRename")]),
         Route::post(
             "/api/v1/volumes/{project}/{volume}/use",
             "Make another copy of a volume current, and restart its services on it.",
-            storage::use_copies,
+            send_body(storage::use_copies),
         )
         .accepts("`{\"copies\": [\"copy-1f3a9c07\"]}`", &[(JSON, "CopySelection")]),
         Route::post(

@@ -2,25 +2,20 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use axum::extract::State;
-use axum::response::Response;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::time::Timestamp;
-use orca_wire::message::client::Refused;
-use orca_wire::message::logs::{LogPattern, LogRecord, LogSearch, LogSelection, LogSource, LogTarget, StatusRange};
+use orca_wire::message::client::{Refused, Request};
+use orca_wire::message::logs::{LogPattern, LogSearch, LogSelection, LogSource, LogTarget, StatusRange};
 use serde::Deserialize;
 
-use super::ndjson_response;
-use crate::api::logs;
-use crate::core::Core;
-use crate::http::problem::{Authenticated, Problem, QueryParams};
+use super::RequestResult;
+use crate::http::input::Input;
 use crate::refusal::invalid_request;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct SearchParams {
+struct SearchParams {
     project: Option<Label>,
     /// Comma-separated.
     services: Option<String>,
@@ -40,14 +35,10 @@ pub struct SearchParams {
     after: u32,
 }
 
-pub async fn search(
-    State(core): State<Arc<Core>>,
-    Authenticated(caller): Authenticated,
-    QueryParams(params): QueryParams<SearchParams>,
-) -> Result<Response, Problem> {
-    let request = LogSearch { source: parse_source(&params)?, selection: parse_selection(params)? };
-    let records = Box::pin(logs::search(&core, &caller, request)).await;
-    ndjson_response::<LogRecord>(core, caller.token, records)
+pub fn search(input: &Input) -> RequestResult {
+    let params: SearchParams = input.query()?;
+    let search = LogSearch { source: parse_source(&params)?, selection: parse_selection(params)? };
+    Ok(Request::SearchLogs(Box::new(search)))
 }
 
 fn parse_source(params: &SearchParams) -> Result<LogSource, Refused> {

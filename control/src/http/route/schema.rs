@@ -71,11 +71,11 @@ fn requests() -> Schemas {
     generator.subschema_for::<Project>();
     generator.subschema_for::<SecretVariable>();
     generator.subschema_for::<Settings>();
-    generator.subschema_for::<handler::Digests>();
-    generator.subschema_for::<handler::NewPreview>();
-    generator.subschema_for::<handler::RollbackBody>();
-    generator.subschema_for::<handler::Scaling>();
-    generator.subschema_for::<handler::job::NewRun>();
+    generator.subschema_for::<handler::project::Digests>();
+    generator.subschema_for::<handler::project::NewPreview>();
+    generator.subschema_for::<handler::service::RollbackBody>();
+    generator.subschema_for::<handler::service::Scaling>();
+    generator.subschema_for::<handler::service::NewRun>();
     generator.subschema_for::<handler::storage::CopySelection>();
     generator.subschema_for::<handler::storage::NewBackup>();
     generator.subschema_for::<handler::storage::NewMove>();
@@ -94,7 +94,7 @@ fn responses() -> Schemas {
     generator.subschema_for::<MoveStep>();
     generator.subschema_for::<Progress>();
     generator.subschema_for::<Response>();
-    generator.subschema_for::<handler::Health>();
+    generator.subschema_for::<handler::cluster::Health>();
     generator.subschema_for::<problem::Body<'static>>();
     let mut schemas = generator.take_definitions(true);
     let response = schemas.remove("Response").unwrap();

@@ -2,6 +2,7 @@
 //! tests check that every request uses it.
 
 mod every_request;
+mod rehearsal;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
@@ -119,7 +120,6 @@ async fn quic_and_http_require_the_same_role_and_give_the_same_refusal() {
             let expected = if is_allowed { 200 } else { 403 };
             assert_eq!(http_response.status, expected, "{role:?} {method} {path}: {}", http_response.body);
 
-            // Over QUIC the refusal comes from the request's declaration, and over HTTP from its handler.
             if let Response::Refused(refused) = response {
                 assert!(http_response.body.contains(&refused.message), "{refused:?} and {}", http_response.body);
             }

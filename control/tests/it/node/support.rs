@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use orca_config::toml::{SourceFile, project};
 use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
@@ -556,9 +557,31 @@ pub async fn http_allow_incomplete(
     body: &str,
     media: Option<&str>,
 ) -> (HttpResponse, bool) {
+    let exchange = async { read_http(send_http(node, token, method, path, body, media).await).await };
+    timeout(WAIT_TIMEOUT, exchange).await.unwrap()
+}
+
+/// Reads the body only of an error, because the response to a successful request may be a stream that never ends.
+pub async fn http_head(node: &Node, token: &Token, method: &str, path: &str, body: &str) -> HttpResponse {
+    let response = timeout(WAIT_TIMEOUT, send_http(node, Some(token), method, path, body, None)).await.unwrap();
+    if response.status().is_success() {
+        return HttpResponse { status: response.status().as_u16(), body: String::new() };
+    }
+    timeout(WAIT_TIMEOUT, read_http(response)).await.unwrap().0
+}
+
+async fn send_http(
+    node: &Node,
+    token: Option<&Token>,
+    method: &str,
+    path: &str,
+    body: &str,
+    media: Option<&str>,
+) -> hyper::Response<Incoming> {
     let socket = tokio::net::TcpStream::connect(node.handle.http_address()).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
-    let connection = tokio::spawn(connection);
+    // The connection closes when the response is dropped.
+    tokio::spawn(connection);
 
     let mut request = hyper::Request::builder().method(method).uri(path).header("host", "localhost");
     if let Some(token) = token {
@@ -568,25 +591,21 @@ pub async fn http_allow_incomplete(
         request = request.header("content-type", media).header("accept", media);
     }
     let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
+    sender.send_request(request).await.unwrap()
+}
 
-    let exchange = async {
-        let response = sender.send_request(request).await.unwrap();
-        let status = response.status().as_u16();
-        let mut body = response.into_body();
-        let mut bytes = Vec::new();
-        let is_complete = loop {
-            match body.frame().await {
-                Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
-                Some(Err(_)) => break false,
-                None => break true,
-            }
-        };
-        (HttpResponse { status, body: String::from_utf8(bytes).unwrap() }, is_complete)
+async fn read_http(response: hyper::Response<Incoming>) -> (HttpResponse, bool) {
+    let status = response.status().as_u16();
+    let mut body = response.into_body();
+    let mut bytes = Vec::new();
+    let is_complete = loop {
+        match body.frame().await {
+            Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Err(_)) => break false,
+            None => break true,
+        }
     };
-
-    let response = timeout(WAIT_TIMEOUT, exchange).await.unwrap();
-    connection.abort();
-    response
+    (HttpResponse { status, body: String::from_utf8(bytes).unwrap() }, is_complete)
 }
 
 /// The path and content of every file under a directory.

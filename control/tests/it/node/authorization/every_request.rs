@@ -56,7 +56,7 @@ macro_rules! samples {
 }
 
 /// At least one sample of each request, with its minimum role.
-fn samples() -> Vec<(Role, Request)> {
+pub(super) fn samples() -> Vec<(Role, Request)> {
     samples! {
         Request::Plan(_) => (Viewer, Request::Plan(deploy_request(&web_service_file("web:1")))),
         Request::Deploy(_) => (Deployer, Request::Deploy(deploy_request(&web_service_file("web:1")))),
@@ -232,7 +232,7 @@ fn every_request_declares_its_minimum_role() {
 }
 
 /// Sends a request without further input, and returns the first message of the response if that is a refusal.
-async fn first_refusal(client: &Client, request: &Request) -> Option<Refused> {
+pub(super) async fn first_refusal(client: &Client, request: &Request) -> Option<Refused> {
     let mut stream = client.open(request.clone()).await;
     // This fails if the server has already responded and stopped reading.
     let _ = stream.finish().await;

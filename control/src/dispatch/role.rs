@@ -1,5 +1,5 @@
 //! Enforces the minimum role that a request [declares](orca_wire::message::call), before its handler runs. The handlers
-//! have their own checks, because the HTTP API and webhooks call them too, and because some permissions depend on the
+//! have their own checks, because webhooks call them too, and because some permissions depend on the
 //! cluster's state.
 
 use orca_wire::message::client::{Refused, Request};
