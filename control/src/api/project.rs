@@ -1,9 +1,9 @@
 //! Reads and updates the [record of a project's files](orca_model::project).
 
 use orca_model::id::Label;
-use orca_model::project::{DeployInputs, DeployedProject, ProjectRecord, RECORD_BYTES_MAX};
+use orca_model::project::{DeployedProject, ProjectRecord, RECORD_BYTES_MAX};
 use orca_model::state::State;
-use orca_wire::message::client::{Deploy, Refused, Response};
+use orca_wire::message::client::{Refused, Response};
 
 use crate::auth::{self, Action, Caller, Object, Verb};
 use crate::core::{ApiResult, Core};
@@ -28,16 +28,6 @@ pub fn deployed(state: &State, project: &Label) -> DeployedProject {
         services: services.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect(),
         record: state.projects.get(project).cloned().unwrap_or_default(),
     }
-}
-
-/// Takes the inputs out of a deploy, without the records of services that the deploy does not select.
-pub fn take_inputs(deploy: &mut Deploy) -> Option<DeployInputs> {
-    let mut inputs = *deploy.inputs.take()?;
-    // A CLI omits the services that need no change, whose records may be new. It has removed the unselected ones.
-    if deploy.omitted.is_none() && !deploy.only.is_empty() {
-        inputs.record.services.retain(|name, _| deploy.only.contains(name));
-    }
-    Some(inputs)
 }
 
 /// The record that a deploy with this update must store, or `None` if the stored one is current.

@@ -7,7 +7,7 @@ use orca_cluster::apply::put::find_undefined_variable;
 use orca_cluster::apply::secret_warning::url_encoding_warnings;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::put::{PutOutcome, PutSecrets, PutServices};
+use orca_model::command::put::{PutSecrets, PutServices};
 use orca_model::project::DeployInputs;
 use orca_model::project::inputs::{RecordedSecret, SecretInput, SecretInputs, SecretUpdate, SecretValue};
 use orca_model::secret::{Scope, SecretName};
@@ -26,9 +26,9 @@ use crate::refusal::invalid_request;
 /// What a plan reports about the secrets of its files.
 #[derive(Debug, Default)]
 pub struct SecretReport {
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The secrets that changed in the files and keep their stored values.
-    changed: SortedSet<String>,
+    pub changed: SortedSet<String>,
 }
 
 /// The secrets of one deploy in one state.
@@ -90,11 +90,6 @@ pub fn add_to_command(
 }
 
 impl SecretReport {
-    pub fn add_to(self, outcome: &mut PutOutcome) {
-        outcome.warnings.extend(self.warnings);
-        outcome.changed_secrets = self.changed;
-    }
-
     fn warn(&mut self, name: &SecretName, origin: &str, warning: Warning) {
         const UPDATE_HINT: &str = "`orca deploy --update-secrets` replaces it and restarts the services that use it";
 

@@ -9,7 +9,7 @@ use orca_cluster::guard::{self, Hazard, Intent, UnrecordedVolume};
 use orca_model::command::Command;
 use orca_model::volume::scan::Content;
 use orca_wire::cause::error_chain;
-use orca_wire::message::client::{Deploy, Refused};
+use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -26,20 +26,6 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long pending scans are awaited and failed measurements are repeated. Together with a last measurement, it is
 /// shorter than a client's default timeout.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What the user asked of a deploy beyond its command: whether empty volumes are accepted, and which services of the
-/// configuration files were left out.
-pub fn deploy_intent(deploy: &Deploy) -> Intent {
-    let services = deploy.project.services.iter();
-    let unselected = services.filter(|(label, _)| !deploy.only.is_empty() && !deploy.only.contains(label));
-
-    Intent {
-        allow_empty_volumes: deploy.allow_empty_volumes,
-        unselected: unselected.map(|(label, spec)| (label.clone(), spec.clone())).collect(),
-        omitted: deploy.omitted.clone().unwrap_or_default(),
-        is_partial: false,
-    }
-}
 
 /// Checks a planned command, and returns its warnings.
 pub async fn check_dry_run(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {

@@ -1,0 +1,192 @@
+//! The stage that decides whether a command may be applied. Most checks examine the outcome of a dry run, which applies
+//! the command to a copy of the state.
+
+use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
+use orca_cluster::host_inputs::Restriction;
+use orca_cluster::network;
+use orca_diagnose::unplaced::unplaced;
+use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
+use orca_model::command::{Command, Refusal};
+use orca_model::id::ServiceName;
+use orca_model::spec::{Service, Settings};
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
+use orca_wire::message::client::{Deploy, Refused};
+
+use super::ownership;
+use super::parse::{Deployment, Mode};
+use super::resolve::Resolved;
+use super::settings::network_refusal;
+use super::warnings::{Topic, configuration_warnings};
+use crate::api::volume::guard;
+use crate::api::{build, certificate, host_access};
+use crate::auth::Caller;
+use crate::clock::monotonic_now;
+use crate::core::{Core, version};
+use crate::refusal::refusal_to_error;
+
+/// A command that has passed its checks in one state.
+pub struct Checked {
+    pub put: PutServices,
+    /// The outcome of the dry run, with the warnings of all stages.
+    pub outcome: PutOutcome,
+    /// A service of the command has host access, or can influence a service that has.
+    pub has_host_access: bool,
+}
+
+pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolved) -> Result<Checked, Refused> {
+    let Deployment { core, caller, .. } = deployment;
+    let Resolved { put, mut warnings, changed_secrets } = resolved;
+
+    let dry_run_result = dry_run(state, &put, &caller.rights());
+    let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
+    certificate::check_services(core, state, &put.project, &put.services)?;
+
+    // The services are moved instead of copied, because a plan has all services of its project.
+    let command = Command::PutServices(put);
+    warnings.add(Topic::DataLoss, check_volumes(deployment, &command).await?);
+    let Command::PutServices(put) = command else { unreachable!("the command was created above") };
+
+    warnings.add(Topic::DryRun, outcome.warnings.clone());
+    warnings.add(Topic::Configuration, configuration_warnings(deployment, state, &put, &outcome).await?);
+    outcome.warnings = warnings.into_list();
+    outcome.changed_secrets = changed_secrets;
+    Ok(Checked { put, outcome, has_host_access })
+}
+
+/// Returns the warnings about data that a service would start without.
+async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result<Vec<String>, Refused> {
+    let Deployment { core, intent, .. } = deployment;
+    match deployment.mode {
+        Mode::Plan => guard::check_dry_run(core, command, intent).await,
+        // A deploy is refused only if it changes something, so its commit makes this check under a lock. Only the
+        // warnings are needed here, and only a loss that the user has accepted causes one.
+        Mode::Apply if intent.allow_empty_volumes => {
+            Ok(guard::check_dry_run(core, command, intent).await.unwrap_or_default())
+        }
+        Mode::Apply => Ok(Vec::new()),
+    }
+}
+
+/// Refuses a plan that uses a key of a newer cluster version. For a deploy, the proposal makes this check.
+pub async fn check_cluster_version(core: &Core, request: &Deploy) -> Result<(), Refused> {
+    // Computing the requirement takes a pass over all services, which an upgraded cluster does not need.
+    if core.raft.state().version < ClusterVersion::NEWEST {
+        version::require(core, request.requirement()).await?;
+    }
+    Ok(())
+}
+
+/// Predicts what a deploy would find out only later: the replicas for which no node has room, and whether the command
+/// exceeds the limits of the cluster.
+pub async fn check_capacity(
+    deployment: &Deployment<'_>,
+    state: &State,
+    checked: Checked,
+) -> Result<PutOutcome, Refused> {
+    let Checked { mut put, mut outcome, .. } = checked;
+
+    let overview = deployment.core.overview().await?;
+    let view = overview.view(monotonic_now());
+    if view.has_initial_reports() {
+        outcome.unplaced = unplaced(view, &put, &outcome);
+    }
+
+    // A service that is unchanged and fully rolled out adds no usage, so it is left out of this check. With `--prune`,
+    // leaving it out would count as its removal.
+    if !put.prune {
+        for (name, service_outcome) in &outcome.services {
+            if service_outcome.is_settled() {
+                put.services.remove(&name.service);
+            }
+        }
+    }
+    deployment.core.check_limits(state, &Command::PutServices(put)).map_err(refusal_to_error)?;
+    Ok(outcome)
+}
+
+/// Returns the outcome of the dry run if the caller may apply the command, and whether the command involves host
+/// access. The conflicts of the dry run are reported together with forbidden host access and ports, so that the user
+/// can correct all of them at once.
+pub fn authorize_put(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    put: &PutServices,
+    dry_run_result: Result<PutOutcome, Refusal>,
+) -> Result<(PutOutcome, bool), Refused> {
+    let has_host_access = authorize_host_access(core, caller, state, put, dry_run_result.as_ref().ok())?;
+
+    build::check_images(caller, state, put)?;
+    for service in put.services.values() {
+        build::authorize_settings(core, caller, state, &put.project, service)?;
+    }
+    network::check_aliases(state, put).map_err(network_refusal)?;
+
+    let mut conflicts = forbidden_host_access(state, put);
+    conflicts.extend(ownership::refused_ports(core, &caller.rights(), state, put));
+    match dry_run_result {
+        Ok(outcome) if conflicts.is_empty() => Ok((outcome, has_host_access)),
+        Ok(_) => Err(refusal_to_error(combine_refusals(conflicts))),
+        Err(refusal) if conflicts_of(&refusal).is_empty() => Err(refusal_to_error(refusal)),
+        Err(refusal) => {
+            conflicts.extend(conflicts_of(&refusal).iter().cloned());
+            Err(refusal_to_error(combine_refusals(conflicts)))
+        }
+    }
+}
+
+/// Returns whether any service of the command, changed or not, has host access or can influence a service that has.
+/// `outcome` is `None` if the dry run has failed.
+fn authorize_host_access(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    put: &PutServices,
+    outcome: Option<&PutOutcome>,
+) -> Result<bool, Refused> {
+    let mut has_host_access = false;
+    for (label, service) in &put.services {
+        if service.requested_host_access().is_empty() {
+            continue;
+        }
+
+        // An unchanged service counts too. It needs no permission only because it is already deployed, so if it changed
+        // before the proposal, it would be restored without authorization.
+        has_host_access = true;
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        let service_outcome = outcome.and_then(|outcome| outcome.services.get(&name));
+        if !matches!(service_outcome, Some(ServiceOutcome::Unchanged { .. })) {
+            host_access::authorize(core, caller, Some(Restriction::RequestedHostAccess(name)))?;
+        }
+    }
+
+    if let Some(outcome) = outcome {
+        has_host_access |= host_access::authorize_deploy(core, caller, state, put, outcome)?;
+    }
+    Ok(has_host_access)
+}
+
+fn combine_refusals(mut refusals: Vec<Refusal>) -> Refusal {
+    if refusals.len() == 1 { refusals.remove(0) } else { Refusal::Several(refusals) }
+}
+
+/// Checks that the host access that a service requests is allowed.
+pub fn check_service(
+    core: &Core,
+    caller: &Caller,
+    settings: &Settings,
+    name: &ServiceName,
+    service: &Service,
+) -> Result<(), Refused> {
+    if service.requested_host_access().is_empty() {
+        return Ok(());
+    }
+    host_access::authorize(core, caller, Some(Restriction::RequestedHostAccess(name.clone())))?;
+    match settings.forbidden_access(service).into_iter().next() {
+        None => Ok(()),
+        Some(access) => {
+            Err(refusal_to_error(Refusal::HostForbidden { service: name.clone(), required_access: access.into() }))
+        }
+    }
+}

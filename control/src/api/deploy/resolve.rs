@@ -1,0 +1,107 @@
+//! The stage that completes a command for the current state. Every server must get the same result when it applies the
+//! command, so everything that the leader looks up elsewhere, such as the images on the nodes, is written into it.
+
+use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::command::Refusal;
+use orca_model::command::put::PutServices;
+use orca_model::id::Label;
+use orca_model::spec::{Settings, Source};
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
+use orca_wire::message::client::Refused;
+
+use super::ownership;
+use super::parse::{Deployment, Draft};
+use super::settings::changed_settings;
+use super::warnings::{Topic, Warnings};
+use crate::api::{image, secret_inputs};
+use crate::core::Core;
+use crate::refusal::refusal_to_error;
+
+/// A complete command.
+pub struct Resolved {
+    pub put: PutServices,
+    pub warnings: Warnings,
+    /// The secrets that changed in the files, but keep their stored values.
+    pub changed_secrets: SortedSet<String>,
+}
+
+pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -> Result<Resolved, Refused> {
+    let Deployment { core, caller, inputs, .. } = deployment;
+    let Draft { mut put, mut warnings } = draft;
+    if let Err(error) = state.check_not_preview(&put.project, caller.project.is_some()) {
+        return Err(refusal_to_error(Refusal::Preview(error)));
+    }
+
+    let settings = changed_settings(core, caller, state, desired_settings(deployment, state))?;
+    put.settings = settings.map(Box::new);
+
+    let secrets = secret_inputs::add_to_command(core, caller, state, inputs.as_ref(), &mut put)?;
+    warnings.add(Topic::Secrets, secrets.warnings);
+
+    let omitted = ownership::omit_unavailable(core, &caller.rights(), state, &mut put, inputs.as_ref());
+    warnings.add(Topic::PortsAndDomains, omitted);
+
+    warnings.add(Topic::Images, resolve_node_images(core, state, &mut put, None).await?);
+    Ok(Resolved { put, warnings, changed_secrets: secrets.changed })
+}
+
+/// The requested settings, or else the current ones, with the request's additions to `[policy] allow_host`.
+fn desired_settings(deployment: &Deployment<'_>, state: &State) -> Option<Settings> {
+    let requested = deployment.settings.clone();
+    if deployment.allow_host.is_empty() {
+        return requested;
+    }
+
+    let mut settings = requested.unwrap_or_else(|| state.settings.clone());
+    settings.allow_host.extend(deployment.allow_host.iter().cloned());
+    Some(settings)
+}
+
+/// Records in the command which image each image name stands for, and returns the warnings. The nodes are queried,
+/// because another image may have been built or pulled under the same name since the last deploy. Nothing is assumed
+/// about a node that does not respond. For a preview, `original` is the project that it copies.
+pub async fn resolve_node_images(
+    core: &Core,
+    state: &State,
+    put: &mut PutServices,
+    original: Option<&Label>,
+) -> Result<Vec<String>, Refused> {
+    put.images.clear();
+    if state.version < ClusterVersion::V3 {
+        record_images_before_v3(core, state, put).await;
+        return Ok(Vec::new());
+    }
+
+    let original = original.unwrap_or(&put.project).clone();
+    Box::pin(image::selection::select_for_deploy(core, state, put, &original)).await
+}
+
+/// Until every server is upgraded, the command must have the form that the older servers can apply.
+async fn record_images_before_v3(core: &Core, state: &State, put: &mut PutServices) {
+    let mut names: SortedSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
+    let copies_images = state.version >= ClusterVersion::V2;
+    if copies_images || core.sessions.workers().await.len() > 1 {
+        // Any of these images may exist only on nodes, and in no registry.
+        for service in put.services.values() {
+            if let Source::Image(image) = &service.source {
+                names.insert(image.clone());
+            }
+        }
+    }
+    if names.is_empty() {
+        return;
+    }
+
+    put.images = image::look_up(core, state, &names).await;
+    // The images become part of the log entry.
+    for image in put.images.values_mut().flat_map(SortedMap::values_mut) {
+        *image = std::mem::take(image).into_stored();
+    }
+
+    put.record_built_images();
+    if copies_images {
+        put.resolve_images(state);
+    }
+    put.retain_changed_images(state);
+}
