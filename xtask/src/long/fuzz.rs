@@ -1,5 +1,5 @@
-//! Runs the fuzz targets in `fuzz/` under the system's libFuzzer, with a stable compiler. The corpus and the inputs that
-//! fail are kept in `target/fuzz`.
+//! Runs the fuzz targets in `tests/fuzz` under the system's libFuzzer, with a stable compiler. The corpus and the
+//! inputs that fail are kept in `target/fuzz`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
         command.args(["-c", &format!("ulimit -d {MEMORY_KIB_MAX} && exec \"$@\""), "sh"]).arg(&fuzzer);
         command.current_dir(&directory).env("ORCA_FUZZ_TARGET", name);
         command.args([format!("-max_total_time={seconds}"), format!("-artifact_prefix={name}-")]);
-        command.arg("-timeout=10").arg(corpus).arg(root.join("fuzz/seeds").join(name));
+        command.arg("-timeout=10").arg(corpus).arg(root.join("tests/fuzz/seeds").join(name));
         run(&mut command).with_context(|| {
             let inputs = directory.display();
             let fuzzer = fuzzer.display();

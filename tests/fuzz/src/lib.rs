@@ -23,7 +23,7 @@ use std::{env, slice};
 /// Panics if the input reveals a bug. Otherwise returns whether the input is valid.
 type Check = fn(&[u8]) -> bool;
 
-/// Each name is also a directory in `fuzz/seeds`.
+/// Each name is also a directory in `tests/fuzz/seeds`.
 const TARGETS: [(&str, Check); 4] = [
     ("expansion", expansion::check),
     ("http_framing", http_framing::check),
@@ -34,7 +34,7 @@ const TARGETS: [(&str, Check); 4] = [
 static SELECTED_CHECK: LazyLock<Check> = LazyLock::new(|| {
     let name = env::var("ORCA_FUZZ_TARGET").unwrap_or_default();
     let target = TARGETS.iter().find(|(known, _)| *known == name);
-    target.expect("ORCA_FUZZ_TARGET must be the name of a directory in fuzz/seeds").1
+    target.expect("ORCA_FUZZ_TARGET must be the name of a directory in tests/fuzz/seeds").1
 });
 
 /// The entry point that libFuzzer calls for each input. A panic aborts the process, and libFuzzer saves the input.

@@ -3,7 +3,7 @@
 //! datagram; its first byte is the length of the first frame.
 
 #[allow(dead_code, reason = "only the parser is used, not the functions that modify packets")]
-#[path = "../../ebpf/src/kernel/packet.rs"]
+#[path = "../../../ebpf/src/kernel/packet.rs"]
 mod parser;
 
 use orca_ebpf::fragment::Part;
