@@ -46,3 +46,6 @@ pub mod floating_claim;
 pub mod reconciler;
 pub mod update;
 pub mod verdict;
+
+#[cfg(test)]
+mod testing;

@@ -59,6 +59,7 @@ mod tests {
     use super::*;
     use crate::apply::Apply as _;
     use crate::inventory::Inventory;
+    use crate::testing;
 
     const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -84,13 +85,7 @@ mod tests {
             inventory.record(NodeId(number), report, NOW);
         }
 
-        check(View {
-            state: &state,
-            inventory: &inventory,
-            sent_versions: &SortedMap::new(),
-            recent_traffic: &SortedMap::new(),
-            now: NOW,
-        });
+        check(testing::view(&state, &inventory, NOW));
     }
 
     fn peers_of(view: View<'_>, node: u64) -> SortedMap<NodeId, NatPeer> {

@@ -146,8 +146,7 @@ fn names(service: &Service) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use orca_config::toml::{self, SourceFile};
-    use orca_model::command::{Command, CommandResult, Entry, NewNode};
-    use orca_model::event::Actor;
+    use orca_model::command::{Command, NewNode};
     use orca_model::id::NodeId;
     use orca_model::report::network::HostRoute;
     use orca_model::report::replica::NodeReport;
@@ -155,17 +154,15 @@ mod tests {
     use orca_model::time::Timestamp;
 
     use super::*;
-    use crate::apply::Apply as _;
     use crate::apply::node::bootstrap_restored_cluster;
     use crate::apply::put::tests::put;
+    use crate::testing;
 
     const NOW: Timestamp = Timestamp(1_000);
     const DB: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"sql\"]\nexpose = [\"5353/udp\"]\n";
 
     fn apply(state: &mut State, command: Command) {
-        let entry = Entry { at: NOW, actor: Actor::Orca, source: None, command };
-        let applied = state.apply(state.generation.0 + 1, entry);
-        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
+        testing::apply_change(state, NOW, command);
     }
 
     fn node(name: &str) -> NewNode {

@@ -315,6 +315,7 @@ mod tests {
     use orca_model::report::traffic::ServiceTraffic;
 
     use super::*;
+    use crate::testing;
 
     const N1: NodeId = NodeId(1);
     const N2: NodeId = NodeId(2);
@@ -358,15 +359,7 @@ mod tests {
 
         fn with_view<R>(&self, query: impl FnOnce(View<'_>) -> R) -> R {
             let state = State::default();
-            let sent = SortedMap::new();
-            let recent = SortedMap::new();
-            query(View {
-                state: &state,
-                inventory: &self.inventory,
-                sent_versions: &sent,
-                recent_traffic: &recent,
-                now: self.now,
-            })
+            query(testing::view(&state, &self.inventory, self.now))
         }
 
         fn proxy_counters(&self) -> (TrafficBaseline, Timestamp) {

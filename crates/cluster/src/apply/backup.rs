@@ -184,8 +184,8 @@ mod tests {
 
     use orca_model::backup::state::StateBackup;
     use orca_model::backup::{BackupUpdate, Backups, CopyConsistency, Snapshot};
-    use orca_model::command::{Command, CommandResult, Entry};
-    use orca_model::event::{Actor, EventKind};
+    use orca_model::command::Command;
+    use orca_model::event::EventKind;
     use orca_model::id::{NodeId, ServiceName};
     use orca_model::spec::backup::Repository;
     use orca_model::spec::{BackupSettings, Settings};
@@ -193,21 +193,15 @@ mod tests {
     use orca_model::time::Timestamp;
 
     use super::*;
-    use crate::apply::Apply as _;
     use crate::apply::service::tests::{deploy, deployed, web};
+    use crate::testing::apply_change;
 
     const HOUR: Duration = Duration::from_secs(3600);
     /// 2026-01-01T00:00:00Z.
     const START: Timestamp = Timestamp(1_767_225_600_000);
 
-    fn apply(state: &mut State, at: Timestamp, command: Command) {
-        let entry = Entry { at, actor: Actor::Orca, source: None, command };
-        let index = state.generation.0 + 1;
-        assert!(matches!(state.apply(index, entry), CommandResult::Done { .. }));
-    }
-
     fn update(state: &mut State, at: Timestamp, update: BackupUpdate) {
-        apply(state, at, Command::Backup(Box::new(update)));
+        apply_change(state, at, Command::Backup(Box::new(update)));
     }
 
     fn settings(schedule: &str) -> Settings {
@@ -231,7 +225,7 @@ mod tests {
     fn a_backup_is_due_once_and_a_missed_one_runs_late() {
         let mut state = State::default();
         assert_eq!((state.due_backup(START), state.next_backup(START)), (None, None));
-        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         assert_eq!(state.due_backup(START + 2 * HOUR), None);
         assert_eq!(state.next_backup(START), Some(START + 3 * HOUR));
 
@@ -244,7 +238,7 @@ mod tests {
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
 
         // A new schedule starts over, and setting the clock back does not suspend it.
-        apply(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
+        apply_change(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert_eq!(state.next_backup(late), Some(START + 100 * HOUR));
         assert_eq!(state.next_backup(START), Some(START + 4 * HOUR));
     }
@@ -252,7 +246,7 @@ mod tests {
     #[test]
     fn a_failed_scheduled_run_is_retried_at_growing_intervals_until_it_succeeds() {
         let mut state = State::default();
-        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let run = START + 3 * HOUR;
         update(&mut state, run, BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
@@ -271,14 +265,14 @@ mod tests {
     #[test]
     fn a_retry_tolerates_clock_drift_and_needs_a_schedule() {
         let mut state = State::default();
-        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let failed = START + 3 * HOUR;
         let mark_handled =
             BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: failed + Duration::from_secs(2) };
         update(&mut state, failed, BackupUpdate::StateFailed { reason: "connection refused".to_owned() });
         update(&mut state, failed, mark_handled.clone());
         assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
-        apply(&mut state, failed, Command::SetSettings(Box::default()));
+        apply_change(&mut state, failed, Command::SetSettings(Box::default()));
         update(&mut state, failed, mark_handled);
         assert_eq!(state.backup_retry(), None);
     }
@@ -288,7 +282,7 @@ mod tests {
         let mut state = State::default();
         let mut with_drill = settings("0 * * * *");
         with_drill.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
-        apply(&mut state, START, Command::SetSettings(Box::new(with_drill)));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(with_drill)));
         assert_eq!(state.due_backup(START + 2 * HOUR), Some(ScheduledOperation::Backup));
         // The backup ran for so long that both the drill and the next backup are overdue.
         update(
@@ -304,16 +298,16 @@ mod tests {
         let mut state = State::default();
         let disk: Repository = "/mnt/backups".parse().unwrap();
         let bucket: Repository = "s3:https://s3.example.com/orca".parse().unwrap();
-        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         assert!(!state.backups.expects_repository(NodeId(1), &disk));
 
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: disk.clone() });
         assert!(state.backups.expects_repository(NodeId(1), &disk));
         assert!(!state.backups.expects_repository(NodeId(2), &disk), "each node has its own directory");
 
-        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
+        apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert!(state.backups.expects_repository(NodeId(1), &disk));
-        apply(&mut state, START, Command::SetSettings(Box::default()));
+        apply_change(&mut state, START, Command::SetSettings(Box::default()));
         assert!(!state.backups.expects_repository(NodeId(1), &disk));
 
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: bucket.clone() });
@@ -326,7 +320,7 @@ mod tests {
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let removed_service: ServiceName = "shop/gone".parse().unwrap();
         update(&mut state, START, BackupUpdate::Stopping([web(), removed_service].into()));
-        apply(&mut state, START, Command::Stop { service: web() });
+        apply_change(&mut state, START, Command::Stop { service: web() });
         update(&mut state, START, BackupUpdate::Resume);
         assert!(!deployed(&mut state).stopped && state.backups.stopped.is_empty());
         let texts: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
@@ -335,7 +329,7 @@ mod tests {
         // After the restore has finished, a stop of the service is intentional.
         update(&mut state, START, BackupUpdate::Stopping([web()].into()));
         update(&mut state, START, BackupUpdate::Stopping(Default::default()));
-        apply(&mut state, START, Command::Stop { service: web() });
+        apply_change(&mut state, START, Command::Stop { service: web() });
         update(&mut state, START, BackupUpdate::Resume);
         assert!(deployed(&mut state).stopped);
     }

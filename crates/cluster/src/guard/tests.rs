@@ -16,6 +16,7 @@ use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
 use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory};
 use crate::plan::backup::restore::recreated_volume_warning;
+use crate::testing;
 
 const DATA: &str = "{ name = 'data', path = '/data' }";
 const HOST: &str = "{ host = '/srv/db', path = '/data' }";
@@ -121,13 +122,7 @@ fn an_unreachable_node_must_have_reported_a_scan() {
         if let Some(report) = report {
             inventory.record(node, report, start);
         }
-        let view = View {
-            state: &state,
-            inventory: &inventory,
-            sent_versions: &SortedMap::new(),
-            recent_traffic: &SortedMap::new(),
-            now: start + FIRST_REPORT_TIMEOUT,
-        };
+        let view = testing::view(&state, &inventory, start + FIRST_REPORT_TIMEOUT);
 
         let refusal = check_scans(view, &scale, &Intent::default()).err();
         assert_eq!(refusal.map(|hazard| hazard.message.contains("is unreachable")), is_refused.then_some(true));

@@ -1,7 +1,6 @@
 use std::sync::Arc;
 
-use orca_model::command::{Command, Entry, NewNode};
-use orca_model::event::Actor;
+use orca_model::command::{Command, NewNode};
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::report::load::{NodeLoad, Pressure};
 use orca_model::report::replica::{NodeReport, ReplicaUsage};
@@ -15,9 +14,9 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
 use crate::inventory::Inventory;
+use crate::testing;
 
 const START: Timestamp = Timestamp(1_000_000_000);
 const N1: NodeId = NodeId(1);
@@ -56,8 +55,7 @@ impl Fixture {
     }
 
     fn apply(&mut self, command: Command) {
-        self.state
-            .apply(self.state.generation.0 + 1, Entry { at: self.now, actor: Actor::Orca, source: None, command });
+        testing::apply(&mut self.state, self.now, command);
     }
 
     fn traffic(&mut self, node: NodeId) -> &mut Traffic {
@@ -82,28 +80,12 @@ impl Fixture {
     fn step(&mut self, nodes: &[NodeId]) {
         self.now = MetricRecorder::next_sample(self.now);
         nodes.iter().for_each(|node| self.report(*node));
-        let sent = SortedMap::new();
-        let recent = SortedMap::new();
-        let view = View {
-            state: &self.state,
-            inventory: &self.inventory,
-            sent_versions: &sent,
-            recent_traffic: &recent,
-            now: self.now,
-        };
+        let view = testing::view(&self.state, &self.inventory, self.now);
         self.recorder.record(view);
     }
 
     fn query<T>(&self, query: impl FnOnce(&MetricRecorder, View<'_>) -> T) -> T {
-        let sent = SortedMap::new();
-        let recent = SortedMap::new();
-        let view = View {
-            state: &self.state,
-            inventory: &self.inventory,
-            sent_versions: &sent,
-            recent_traffic: &recent,
-            now: self.now,
-        };
+        let view = testing::view(&self.state, &self.inventory, self.now);
         query(&self.recorder, view)
     }
 

@@ -1,5 +1,5 @@
-use orca_model::command::{Command, Entry, NewNode};
-use orca_model::event::{Actor, EventKind};
+use orca_model::command::{Command, NewNode};
+use orca_model::event::EventKind;
 use orca_model::floating_address::FloatingSettings;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
@@ -12,9 +12,8 @@ use proptest::prelude::*;
 
 use super::report::{Attempt, command, list};
 use super::*;
-use crate::apply::Apply as _;
 use crate::inventory::Inventory;
-use crate::view::View;
+use crate::testing;
 
 const NAME: &str = "example.test";
 const NODES: [u8; 3] = [1, 2, 3];
@@ -75,8 +74,7 @@ impl Cluster {
     }
 
     fn apply(&mut self, command: Command) {
-        let index = self.state.generation.0 + 1;
-        self.state.apply(index, Entry { at: self.now, actor: Actor::Orca, source: None, command });
+        testing::apply(&mut self.state, self.now, command);
     }
 
     fn inject(&mut self, fault: Fault) {
@@ -115,14 +113,7 @@ impl Cluster {
     }
 
     fn synchronize(&mut self) {
-        let sent_versions = SortedMap::new();
-        let view = View {
-            state: &self.state,
-            inventory: &self.inventory,
-            sent_versions: &sent_versions,
-            recent_traffic: &SortedMap::new(),
-            now: self.now,
-        };
+        let view = testing::view(&self.state, &self.inventory, self.now);
         let nodes = NodeAddresses::new(view, self.state.active_public_dns().unwrap());
         self.controller.observe(nodes.clone(), self.now);
         if !self.controller.is_due(self.now) {

@@ -1,7 +1,6 @@
 use orca_model::command::step::Step;
 use orca_model::command::volume::Deletion;
-use orca_model::command::{Command, CommandResult, Entry, NewNode};
-use orca_model::event::Actor;
+use orca_model::command::{Command, CommandResult, NewNode};
 use orca_model::id::ServiceName;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::State;
@@ -10,8 +9,8 @@ use orca_model::version::ClusterVersion;
 use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord};
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::apply::service::tests::deploy;
+use crate::testing;
 
 const FILE: &str = r#"
 [[service]]
@@ -41,8 +40,7 @@ fn db() -> ServiceName {
 }
 
 fn apply(state: &mut State, command: Command) -> Result<(), Refusal> {
-    let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command };
-    match state.apply(state.generation.0 + 1, entry) {
+    match testing::apply(state, Timestamp(1), command) {
         CommandResult::Refused(refusal) => Err(refusal),
         CommandResult::Done { .. } | CommandResult::Unchanged { .. } => Ok(()),
     }

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use orca_model::backup::incarnation::RestoreKind;
 use orca_model::collections::SortedMap;
-use orca_model::command::{Command, CommandResult, Entry, NewNode};
-use orca_model::event::{Actor, EventKind};
+use orca_model::command::{Command, NewNode};
+use orca_model::event::EventKind;
 use orca_model::floating_address::FloatingRole;
 use orca_model::report::replica::NodeReport;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
@@ -14,9 +14,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::inventory::Inventory;
 use crate::plan::{cause, plan, route};
+use crate::testing;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -68,9 +68,7 @@ impl TestCluster {
     }
 
     fn apply(&mut self, command: Command) {
-        let entry = Entry { at: self.now, actor: Actor::Orca, source: None, command };
-        let applied = self.state.apply(self.state.generation.0 + 1, entry);
-        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
+        testing::apply_change(&mut self.state, self.now, command);
     }
 
     fn apply_steps(&mut self, steps: Vec<Step>) {
@@ -120,15 +118,7 @@ impl TestCluster {
                 }
             }
 
-            let recent_traffic = SortedMap::new();
-            let sent_versions = SortedMap::new();
-            let view = View {
-                state: &self.state,
-                inventory: &self.inventory,
-                sent_versions: &sent_versions,
-                recent_traffic: &recent_traffic,
-                now: self.now,
-            };
+            let view = testing::view(&self.state, &self.inventory, self.now);
             let steps = plan(view, &route::tables(view), cause::debug_explanation, Duration::ZERO).steps;
             self.apply_steps(steps);
         }

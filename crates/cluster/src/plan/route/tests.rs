@@ -2,8 +2,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::command::{Command, CommandResult, Entry, NewNode};
-use orca_model::event::Actor;
+use orca_model::command::{Command, NewNode};
 use orca_model::id::{Generation, ReplicaId, Revision};
 use orca_model::network::overlay::WireguardKey;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
@@ -14,10 +13,10 @@ use orca_model::state::{Placement, PlacementState};
 use orca_model::time::Timestamp;
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
 use crate::inventory::Inventory;
 use crate::plan::changes::ChangeTracker;
+use crate::testing;
 
 const NODE: NodeId = NodeId(1);
 const OTHER_NODE: NodeId = NodeId(2);
@@ -39,9 +38,7 @@ impl TestCluster {
     }
 
     fn apply(&mut self, command: Command) {
-        let entry = Entry { at: NOW, actor: Actor::Orca, source: None, command };
-        let applied = self.state.apply(self.state.generation.0 + 1, entry);
-        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
+        testing::apply_change(&mut self.state, NOW, command);
     }
 
     /// Deploys a project with one service, `web`, which has these additional TOML settings.
@@ -85,15 +82,7 @@ impl TestCluster {
         let mut report = NodeReport { at: NOW, replicas: self.ready.clone().into(), ..NodeReport::default() };
         report.facts.network.key = self.key;
         inventory.record(NODE, report, NOW);
-        let sent = SortedMap::new();
-        let recent = SortedMap::new();
-        read(View {
-            state: &self.state,
-            inventory: &inventory,
-            sent_versions: &sent,
-            recent_traffic: &recent,
-            now: NOW,
-        })
+        read(testing::view(&self.state, &inventory, NOW))
     }
 
     /// A cluster of version 2 with a second node, which has no replicas.

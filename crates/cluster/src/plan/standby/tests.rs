@@ -2,9 +2,9 @@ use std::sync::Arc;
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
-use orca_model::command::{Announcement, Command, CommandResult, Entry, NewNode};
+use orca_model::command::{Announcement, Command, CommandResult, NewNode};
 use orca_model::desired::labels_on;
-use orca_model::event::{Actor, EventKind};
+use orca_model::event::EventKind;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::standby::report::Lsn;
@@ -16,12 +16,12 @@ use orca_model::volume::step::VolumeStep;
 use orca_model::volume::{Location, REPLACED_VOLUME_RETENTION, RetainedReason};
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::apply::node::bootstrap_restored_cluster;
 use crate::apply::service::tests::deploy;
 use crate::copy_selection::alternative_copies;
 use crate::inventory::Inventory;
 use crate::plan::volume;
+use crate::testing;
 
 const DB: &str = "[[service]]\nname = \"db\"\nimage = \"postgres:18\"\nport = 5432\n\
                   volume = { name = \"data\", path = \"/var/lib/postgresql\" }\n";
@@ -100,8 +100,7 @@ impl Fixture {
     }
 
     fn try_apply(&mut self, command: Command) -> bool {
-        let entry = Entry { at: self.now, actor: Actor::Orca, source: None, command };
-        matches!(self.state.apply(self.state.generation.0 + 1, entry), CommandResult::Done { .. })
+        matches!(testing::apply(&mut self.state, self.now, command), CommandResult::Done { .. })
     }
 
     fn apply(&mut self, command: Command) {
@@ -156,15 +155,7 @@ impl Fixture {
             inventory.record(*node, NodeReport { at: now, ..report.clone() }, now);
         }
 
-        let sent_versions = SortedMap::new();
-        let recent_traffic = SortedMap::new();
-        query(View {
-            state: &self.state,
-            inventory: &inventory,
-            sent_versions: &sent_versions,
-            recent_traffic: &recent_traffic,
-            now,
-        })
+        query(testing::view(&self.state, &inventory, now))
     }
 
     /// Applies the steps for the standby and the volume until there are none.

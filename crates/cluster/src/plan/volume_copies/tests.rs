@@ -21,6 +21,7 @@ use crate::apply::node::bootstrap_restored_cluster;
 use crate::apply::service::tests::deploy;
 use crate::copy_selection::{SelectionError, select};
 use crate::inventory::Inventory;
+use crate::testing;
 
 const DB: &str = "[[service]]\nname = \"db\"\nimage = \"db:1\"\nvolume = { name = \"data\", path = \"/data\" }\n";
 const MACHINES: [&str; 3] = ["a", "b", "c"];
@@ -165,15 +166,7 @@ impl Fixture {
             }
         }
 
-        let sent_versions = SortedMap::new();
-        let recent_traffic = SortedMap::new();
-        read(View {
-            state: &self.state,
-            inventory: &inventory,
-            sent_versions: &sent_versions,
-            recent_traffic: &recent_traffic,
-            now: self.now,
-        })
+        read(testing::view(&self.state, &inventory, self.now))
     }
 
     fn settle(&mut self) {

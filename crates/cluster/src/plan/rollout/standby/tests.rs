@@ -3,9 +3,9 @@ use std::sync::Arc;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
-use orca_model::command::{Announcement, Command, CommandResult, Entry, NewNode};
+use orca_model::command::{Announcement, Command, NewNode};
 use orca_model::desired::{ShutdownStep, copies_on, labels_on};
-use orca_model::event::{Actor, EventKind};
+use orca_model::event::EventKind;
 use orca_model::id::{DesiredStateVersion, ReplicaId};
 use orca_model::report::replica::{NodeReport, ReplicaReport};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
@@ -20,7 +20,6 @@ use orca_model::volume::scan::Presence;
 use orca_model::volume::{Location, RetainedReason, VolumeKind, VolumeStatus};
 
 use super::*;
-use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
 use crate::guard::{self, Intent};
 use crate::inventory::Inventory;
@@ -29,6 +28,7 @@ use crate::plan::rollout::shutdown;
 use crate::plan::standby::check_forced_promotion;
 use crate::plan::volume_move::{self, VolumeMoveBlocker};
 use crate::plan::{plan, route};
+use crate::testing;
 
 const WITNESS: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -97,9 +97,7 @@ impl Fixture {
     }
 
     fn apply(&mut self, command: Command) {
-        let entry = Entry { at: self.now, actor: Actor::Orca, source: None, command };
-        let result = self.state.apply(self.state.generation.0 + 1, entry);
-        assert!(matches!(result, CommandResult::Done { .. }), "{result:?}");
+        testing::apply_change(&mut self.state, self.now, command);
         self.state.assert_invariants();
     }
 
