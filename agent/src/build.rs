@@ -23,10 +23,10 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use bytes::Bytes;
-use orca_model::build::policy::{self, DOCKERFILE_BYTES_MAX};
 use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
 use orca_model::time::Timestamp;
+use orca_rules::build_policy::{self, DOCKERFILE_BYTES_MAX};
 use orca_task::spawn_blocking;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -115,7 +115,7 @@ impl Builds {
     ) -> Result<Option<Vec<u8>>, BuildError> {
         let job = Arc::new(stream.next_with_timeout::<Job>(TRANSFER_PAUSE_MAX).await?);
         // The specification is validated, because its names become parts of command-line arguments.
-        job.spec.check().map_err(|error| BuildError::InvalidSpec(error.to_string()))?;
+        orca_rules::check::build(&job.spec).map_err(|error| BuildError::InvalidSpec(error.to_string()))?;
 
         let lock = self.lock_of(&job.service);
         let guard = match Arc::clone(&lock).try_lock_owned() {
@@ -144,7 +144,7 @@ impl Builds {
         let build = async {
             let bytes = synchronize_context(&workspace, &job, stream).await?;
             let dockerfile = read_dockerfile(&workspace, &job).await?;
-            policy::check(&dockerfile, &job.spec.args, job.may_reach_host)?;
+            build_policy::check(&dockerfile, &job.spec.args, job.may_reach_host)?;
             check_base_images(docker, &job, dockerfile).await?;
             let config = ClientConfig::prepare(docker, &job, stream).await?;
             let _recording = self.history.record();

@@ -6,6 +6,7 @@
 //! files, so the last second may be delivered twice.
 
 mod follow;
+mod outbox;
 mod position;
 
 use std::path::PathBuf;
@@ -17,9 +18,7 @@ use orca_logs::Logs;
 use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
-use orca_model::report::log_export::{
-    ExportBatch, ExportPosition, ExportResult, ExportStatus, Line, LogStream, Loss, Outbox,
-};
+use orca_model::report::log_export::{ExportPosition, ExportResult, ExportStatus, LogStream, Loss};
 use orca_model::spec::observability::Collector as Protocol;
 use orca_model::spec::template::ResolveError;
 use orca_model::time::Timestamp;
@@ -33,6 +32,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use self::follow::Follower;
+use self::outbox::{ExportBatch, Line, Outbox};
 use self::position::{Progress, Store};
 use crate::clock::{monotonic_now, now, sleep_until_deadline};
 use crate::docker::Docker;

@@ -10,12 +10,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_cluster::error_lines::{ErrorLineHistory, ReplicaOutput};
 use orca_dataplane::DataPlane;
+use orca_dataplane::symptoms::{Observation, Observations, Window};
 use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
-use orca_model::report::error_lines::{ErrorLineHistory, LineCounts, ReplicaOutput};
+use orca_model::report::error_lines::LineCounts;
 use orca_model::report::replica::NodeReport;
-use orca_model::report::symptoms::{NodeCertificate, Observation, Observations, Symptoms, Window};
+use orca_model::report::symptoms::{NodeCertificate, Symptoms};
 use orca_model::report::traffic::Traffic;
 use orca_model::shared::changed_keys;
 use orca_model::time::Timestamp;

@@ -3,6 +3,7 @@
 
 pub mod forward;
 mod send;
+pub(crate) mod validation;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use orca_wire::{Connection, Peer, Stream};
 use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::send::send_reply;
+use self::validation::ValidRequest;
 use crate::api::node;
 use crate::auth::{self, Caller};
 use crate::clock::now;
@@ -41,7 +43,7 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let handler_core = core.clone();
     let handler_token = token.clone();
     let handler_connection = connection.clone();
-    let serving = connection.serve(move |request: Request, stream| {
+    let serving = connection.serve(move |ValidRequest(request), stream| {
         let core = handler_core.clone();
         let token = handler_token.clone();
         let admitted = version::check_join_version(&core, &handler_connection, &request);

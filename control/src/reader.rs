@@ -17,6 +17,7 @@ use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::{DeployInputs, DeployedProject};
 use orca_model::spec::{BuildSpec, Project, Settings};
+use orca_rules::check::ValidProject;
 use orca_source::Context;
 use orca_source::process_limits::{Termination, limit_cpu_time, limit_memory, lower_priority};
 use orca_task::spawn_blocking;
@@ -147,7 +148,7 @@ impl CheckoutReader {
 
         let ConfigSummary { projects, service_files, settings, compose_project_name, .. } = summary;
         Ok(RepositoryConfig {
-            projects,
+            projects: projects.into_iter().map(|ValidProject(project)| project).collect(),
             service_files,
             settings,
             modules,
@@ -166,7 +167,8 @@ impl CheckoutReader {
     ) -> Result<RepositoryConfig, ReadError> {
         let job = Job::Compose { root: checkout.root(), path, deployed: Box::new(deployed) };
         let output = self.run(job, Arc::clone(&checkout)).await?;
-        let ComposeSummary { project, directory, inputs, seeds } = decode_result(output.line).await?;
+        let ComposeSummary { project: ValidProject(project), directory, inputs, seeds } =
+            decode_result(output.line).await?;
 
         Ok(RepositoryConfig {
             projects: vec![project],

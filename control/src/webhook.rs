@@ -5,6 +5,9 @@ pub(crate) mod confirmation;
 pub(crate) mod delivery;
 pub(crate) mod edit;
 mod manage;
+pub(crate) mod payload;
+pub(crate) mod pull_request;
+pub(crate) mod selection;
 pub(crate) mod status;
 pub(crate) mod sync;
 

@@ -8,7 +8,6 @@ use std::{fmt, io};
 
 use orca_model::id::ServiceName;
 use orca_model::report::requests::{SampleSource, SampledRequests};
-use orca_model::report::symptoms::Observations;
 use orca_model::report::traffic::{HandoverCounters, Traffic};
 use orca_model::route::Tables;
 use orca_model::time::Timestamp;
@@ -37,6 +36,7 @@ use crate::proxy::transport::window::WindowBudget;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
+use crate::symptoms::Observations;
 
 /// File descriptors that each worker needs besides its connections: two per pipe, its ring's, its listeners and its runtime's own.
 pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + RING_FILES_MAX as u64 + 8;

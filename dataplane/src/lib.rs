@@ -23,6 +23,7 @@ mod proxy;
 mod request_log;
 mod services;
 pub mod splice;
+pub mod symptoms;
 pub mod tproxy;
 pub mod tunnel;
 

@@ -16,7 +16,6 @@ use ipnet::Ipv4Net;
 use orca_model::collections::SortedMap;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{RequestSample, SampleSource, SampledRequests};
-use orca_model::report::symptoms::{Observation, Observations};
 use orca_model::route::Tables;
 use orca_model::spec::Protocol;
 use orca_model::time::Timestamp;
@@ -42,6 +41,7 @@ use crate::proxy::telemetry::trace::{RequestEnd, RequestTrace};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
+use crate::symptoms::{Observation, Observations};
 
 mod measure;
 mod module;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use orca_model::build::policy::{DOCKERFILE_BYTES_MAX, PolicyError};
 use orca_model::image_access::foreign_image_message;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::replica::Cause;
+use orca_rules::build_policy::{DOCKERFILE_BYTES_MAX, PolicyError};
 use orca_wire::stream::StreamError;
 
 use crate::docker::cause_message;

@@ -6,6 +6,7 @@ pub(super) mod events;
 pub(super) mod exec;
 mod gpu;
 mod healthcheck;
+mod init;
 mod interruption;
 mod lifecycle;
 pub mod listening;

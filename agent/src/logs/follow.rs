@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt as _};
 use orca_logs::{LogName, Logs, Query};
 use orca_model::id::ReplicaId;
-use orca_model::report::log_export::{BATCH_BYTES, ExportPosition, Line, LogStream};
+use orca_model::report::log_export::{ExportPosition, LogStream};
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::outbox::{BATCH_BYTES, Line};
 use super::{LogExporter, Source};
 use crate::docker::{self, Docker, LogEntry, LogRequest};
 

@@ -32,9 +32,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use orca_dataplane::mesh::{Channel, Duplex};
+use orca_dataplane::symptoms::Observation;
 use orca_dataplane::{ReplicaStream, SelectedReplica, Services};
 use orca_model::id::{ReplicaId, ServiceName};
-use orca_model::report::symptoms::{ConnectResult, Observation};
+use orca_model::report::symptoms::ConnectResult;
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::route::{BackendLocation, Exposed, Tables};
 use orca_model::spec::{ExposedPort, Transport};

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use orca_cluster::error_lines::count_line;
 use orca_logs::{Observer, Source};
 use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
@@ -39,7 +40,7 @@ impl Observer for LineCounter {
         }
 
         let mut line = LineCounts::default();
-        line.count(text);
+        count_line(&mut line, text);
         self.counts.lock().entry(replica).or_default().add(line);
     }
 }

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use orca_dataplane::symptoms::{Observation, Observations};
 use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
-use orca_model::report::symptoms::{Observation, Observations, ReplicaSymptoms};
+use orca_model::report::symptoms::ReplicaSymptoms;
 use tokio::time::{Instant, timeout_at};
 
 use crate::docker::Docker;

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_cluster::request_history::RequestHistory;
 use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
-use orca_model::report::requests::{RequestHistory, ServiceRequests};
+use orca_model::report::requests::ServiceRequests;
 use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
 use orca_task::{BlockingTask, spawn_blocking};

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use orca_cluster::request_history::RequestHistory;
 use orca_dataplane::DataPlane;
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
-use orca_model::report::requests::{RequestHistory, ServiceRequests};
+use orca_model::report::requests::ServiceRequests;
 use orca_model::report::traffic::Traffic;
 use orca_model::shared::{CowMap, changed_keys};
 use orca_model::time::Timestamp;

@@ -7,7 +7,7 @@ use clap::Args;
 use ipnet::IpNet;
 use orca_model::report::module_memory::MODULE_MEMORY_MIN;
 use orca_model::resource::{Memory, MemoryError};
-use orca_model::spec::check::node_label;
+use orca_rules::check::node_label;
 
 use crate::options::LogFormat;
 

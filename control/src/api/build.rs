@@ -240,7 +240,8 @@ impl<'a> Build<'a> {
         let requirement = if request.module.is_some() { MODULE_BUILDS } else { BUILDS };
         version::require(core, requirement).await?;
 
-        request.spec.check().map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
+        orca_rules::check::build(&request.spec)
+            .map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
         Ok(Build { core, caller, request, client })
     }
 

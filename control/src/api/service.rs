@@ -13,7 +13,8 @@ use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
 use orca_model::id::ServiceName;
 use orca_model::input::InputMode;
-use orca_model::spec::{Settings, change};
+use orca_model::spec::Settings;
+use orca_rules::settings_change;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::timeout;
 
@@ -37,7 +38,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
 
     let mut outcome = match &changed_settings {
         Some(settings) => PutOutcome {
-            settings: change::settings(&state.settings, settings),
+            settings: settings_change::describe(&state.settings, settings),
             revoked_host_access: revoked_host_access(&state, settings, None),
             untrusted: find_untrusted_hosts(&state, Some(settings), None),
             warnings: warning::settings_warnings(&state.settings, settings),

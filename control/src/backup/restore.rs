@@ -15,7 +15,6 @@ use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_el
 use orca_cluster::plan::backup::restore::recovery::History;
 use orca_cluster::plan::backup::restore::selection::{self as selecting, SelectionError, changed_secrets_warning};
 use orca_cluster::plan::backup::restore::{self as planning, Restore};
-use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
 use orca_model::backup::{BackupUpdate, Snapshot};
 use orca_model::collections::SortedSet;
 use orca_model::command::Command;
@@ -23,6 +22,7 @@ use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
+use orca_rules::backup_set::{Selection, SnapshotQuery, Unavailable};
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask, StagedCopyRequest};
 use orca_wire::message::client::Refused;

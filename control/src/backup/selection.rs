@@ -2,8 +2,8 @@
 
 use orca_cluster::plan::backup::restore::selection::{self, SelectionError};
 use orca_model::backup::Snapshot;
-use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
 use orca_model::state::State;
+use orca_rules::backup_set::{Selection, SnapshotQuery, Unavailable};
 use orca_wire::message::client::Refused;
 
 use crate::auth::{Action, Caller, Object};

@@ -14,8 +14,8 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use orca_model::command::requirement::spec;
-use orca_model::spec::Project;
 use orca_model::version::{ClusterVersion, Requirement};
+use orca_rules::check::ValidProject;
 use orca_wire::Pipe;
 use orca_wire::cause::error_chain;
 use orca_wire::message::peer::PeerRequest;
@@ -103,8 +103,8 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     let BufferedBody(bytes) = BufferedBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
     let requirement = match is_settings {
         true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
-        false => serde_json::from_slice::<Project>(&bytes)
-            .map(|project| Requirement::all(project.services.values().map(spec::service))),
+        false => serde_json::from_slice::<ValidProject>(&bytes)
+            .map(|ValidProject(project)| Requirement::all(project.services.values().map(spec::service))),
     };
 
     // The leader reports a body that cannot be decoded.

@@ -12,9 +12,6 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use orca_model::secret::TokenId;
-use orca_model::webhook::delivery;
-use orca_model::webhook::delivery::{BODY_BYTES_MAX, NotAPush, Notification, SMALL_BODY_BYTES_MAX};
-use orca_model::webhook::pull_request::payload::{self, PayloadError};
 use orca_wire::message::client::{Reason, Refused};
 use serde_json::json;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -28,6 +25,9 @@ use crate::refusal::{invalid_request, not_found};
 use crate::webhook::delivery::{
     creates_previews, deliver_image, deliver_pull_request, deliver_push, deliver_workflow, verify_signature,
 };
+use crate::webhook::payload::{BODY_BYTES_MAX, NotAPush, Notification, SMALL_BODY_BYTES_MAX};
+use crate::webhook::pull_request::PayloadError;
+use crate::webhook::{payload, pull_request};
 
 /// Permits for buffering bodies longer than [`SMALL_BODY_BYTES_MAX`], 100 MiB in total. Further deliveries wait, because a
 /// Git host does not resend them.
@@ -59,7 +59,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
     let header_value = |name: &str| header(&parts.headers, name);
 
     // Reject a request without a signature before reading its body.
-    delivery::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
+    payload::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
 
     // A request for an unknown webhook has a small body limit, and gets the same error as the others.
     let id = name.parse::<TokenId>().ok().filter(|id| core.raft.state().webhooks.hooks.contains_key(id));
@@ -81,7 +81,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
 
     let Some(id) = id else { return Err(reject_unsigned(core, source)) };
     let body = body?;
-    let signature = delivery::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
+    let signature = payload::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
     if !verify_signature(core, &id, signature, &body)? {
         return Err(reject_unsigned(core, source));
     }
@@ -123,7 +123,7 @@ pub async fn deliver(
     let header_value = |name: &str| header(&parts.headers, name);
 
     if creates_previews(&core, &id).await? {
-        let accepted = match payload::parse(header_value, &body) {
+        let accepted = match pull_request::parse(header_value, &body) {
             Ok(delivery) => deliver_pull_request(&core, source, &id, delivery).await?,
             Err(PayloadError::Ignored(reason)) => Err(reason),
             Err(PayloadError::Invalid(reason)) => return Err(invalid_request(reason.to_string(), None).into()),
@@ -131,12 +131,12 @@ pub async fn deliver(
         return Ok(delivery_response(accepted));
     }
 
-    let notification = match delivery::parse(header_value, &body) {
+    let notification = match payload::parse(header_value, &body) {
         Ok(notification) => notification,
         Err(error @ NotAPush::Malformed(_)) => return Err(invalid_request(error.to_string(), None).into()),
         Err(other) => return Ok(delivery_response(Err(other))),
     };
-    let delivery = delivery::id(header_value);
+    let delivery = payload::id(header_value);
     let accepted = match notification {
         Notification::Push(push) => deliver_push(&core, source, &id, delivery, push).await?,
         Notification::Workflow(push, workflow) => {

@@ -10,7 +10,8 @@ use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions, summarize_p
 use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::{DeployInputs, DeployedProject};
-use orca_model::spec::{BuildSpec, Project, Settings};
+use orca_model::spec::{BuildSpec, Settings};
+use orca_rules::check::ValidProject;
 use serde::{Deserialize, Serialize};
 
 /// Maximum file errors to report. `orca plan` shows all.
@@ -29,7 +30,7 @@ pub(super) enum Job {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ConfigSummary {
-    pub projects: Vec<Project>,
+    pub projects: Vec<ValidProject>,
     pub service_files: Vec<PathBuf>,
     pub settings: Option<Settings>,
     /// The digest and size of each module that follows.
@@ -39,7 +40,7 @@ pub(super) struct ConfigSummary {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ComposeSummary {
-    pub project: Project,
+    pub project: ValidProject,
     /// The directory to which the paths of its builds are relative.
     pub directory: PathBuf,
     pub inputs: DeployInputs,
@@ -88,7 +89,7 @@ fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
     let FoundConfig { config, compose_project_name } = found;
     let LoadedConfig { projects, settings, modules, sources, referenced_files: _ } = config;
     let summary = ConfigSummary {
-        projects,
+        projects: projects.into_iter().map(ValidProject).collect(),
         service_files: sources.into_iter().map(|source| PathBuf::from(source.name)).collect(),
         settings,
         modules: modules.iter().map(|(digest, bytes)| (digest.clone(), bytes.len())).collect(),
@@ -150,7 +151,12 @@ fn convert_compose(
     let found = find_compose(root, path)?;
     let directory = found.directory().to_owned();
     let ConvertedCheckout { project, imported } = found.convert(deployed.clone()).map_err(compose_load_error)?;
-    Ok(ComposeSummary { project, directory, inputs: imported.deploy_inputs(), seeds: imported.seeds })
+    Ok(ComposeSummary {
+        project: ValidProject(project),
+        directory,
+        inputs: imported.deploy_inputs(),
+        seeds: imported.seeds,
+    })
 }
 
 fn compose_load_error(error: CheckoutError) -> ConfigLoadError {

@@ -10,6 +10,7 @@ use tracing::debug;
 
 use crate::api::deploy::replication;
 use crate::client_plane::forward;
+use crate::client_plane::validation::ValidPeerRequest;
 use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};
 use crate::session::{NODE_REMOVED_MESSAGE, send_module};
@@ -38,7 +39,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
         }
     };
 
-    let serving = connection.serve(move |request: PeerRequest, stream: Stream| {
+    let serving = connection.serve(move |ValidPeerRequest(request), stream: Stream| {
         let raft = raft.clone();
         let api = api.clone();
         let connection = shared_connection.clone();

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
-use orca_model::backup::set::protected_snapshot_ids;
 use orca_model::collections::StableSort as _;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
+use orca_rules::backup_set::protected_snapshot_ids;
 use rustic_core::jiff::{Span, Timestamp, Zoned};
 use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId};
 use rustic_core::{Credentials, Id, KeepOptions, PruneOptions, Repository, RepositoryBackends, RusticError};

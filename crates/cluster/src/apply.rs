@@ -40,9 +40,10 @@ use orca_model::event;
 use orca_model::event::text::ChangeText;
 use orca_model::event::{Actor, DeliveryCursors, Event, EventKind};
 use orca_model::id::{ReplicaId, ServiceName};
-use orca_model::spec::{Settings, change};
+use orca_model::spec::Settings;
 use orca_model::state::{Cluster, DataKey, Removal, State};
 use orca_model::time::Timestamp;
+use orca_rules::settings_change;
 
 use crate::notify;
 
@@ -168,7 +169,7 @@ impl StateChange<'_> {
             return Ok(None);
         }
 
-        let differences = change::settings(&self.state.settings, &settings);
+        let differences = settings_change::describe(&self.state.settings, &settings);
         let before = std::mem::replace(&mut self.state.settings, settings);
 
         self.retry_certificates_after_settings_change(&before);

@@ -27,6 +27,7 @@ pub mod network;
 pub mod notify;
 pub mod operation;
 pub mod preview;
+pub mod tagged_image;
 
 pub mod inventory;
 pub mod merge_conflicts;
@@ -42,8 +43,11 @@ pub mod plan;
 pub mod public_dns;
 
 pub mod desired;
+pub mod error_lines;
+pub mod excerpt;
 pub mod floating_claim;
 pub mod reconciler;
+pub mod request_history;
 pub mod update;
 pub mod verdict;
 

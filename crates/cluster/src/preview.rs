@@ -14,10 +14,11 @@ pub mod database;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::edge::{Edge, RedirectFrom, Tls};
-use orca_model::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport, check};
+use orca_model::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport};
 pub use orca_model::state::preview::Preview;
 use orca_model::state::preview::{LIFETIME_MAX, PREVIEWS_MAX, PreviewError, PreviewParams};
 use orca_model::state::{DeployedService, State};
+use orca_rules::check;
 
 use self::address::Addresses;
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use orca_config::toml::{Kind, SourceFile};
 use orca_model::collections::SortedMap;
 use orca_model::expansion::Budget;
-use orca_model::spec::check::SERVICES_MAX;
+use orca_rules::check::SERVICES_MAX;
 
 use crate::budget::limit_error;
 use crate::merge::{merge, normalize_service, remove_resets};

@@ -2,8 +2,7 @@
 //! and a hint. Keys reserved for later versions are rejected by name, never silently accepted.
 //!
 //! There are three passes: the `toml` crate builds a tree with spans ([`parse`]), [`service`] and [`settings`] convert
-//! it to values, and [`check`](orca_model::spec::check) validates those values. The caller reads the files; this module does no
-//! I/O.
+//! it to values, and [`check`] validates those values. The caller reads the files; this module does no I/O.
 
 mod acme;
 mod ai;
@@ -40,9 +39,9 @@ use ::toml::de::{DeTable, DeValue};
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::expansion::Budget;
 use orca_model::id::{Label, ServiceName};
-use orca_model::spec::check::{KeyPath, KeySegment, ValidationError};
-pub use orca_model::spec::suggest::suggestion;
-use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings, check};
+use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings};
+use orca_rules::check::{self, KeyPath, KeySegment, ValidationError};
+pub use orca_rules::suggest::suggestion;
 use toml_parser::lexer::TokenKind;
 
 pub use self::budget::EXPANDED_BYTES_MAX;

@@ -9,9 +9,7 @@ pub mod image;
 pub mod incarnation;
 pub mod path;
 pub mod repository;
-pub mod set;
 pub mod state;
-pub mod state_selection;
 pub mod wal;
 
 use std::fmt;

@@ -1,7 +1,5 @@
 //! The list of the files in a build context, and the names of the images that Orca builds.
 
-pub mod policy;
-
 use serde::{Deserialize, Serialize};
 
 use crate::collections::SortedMap;

@@ -61,13 +61,13 @@ pub fn container_range(text: &str) -> Result<Ipv4Net, &'static str> {
 }
 
 /// Why the range is unusable for service addresses, if it is.
-pub(crate) fn service_range_problem(range: Ipv4Net) -> Option<&'static str> {
+pub fn service_range_problem(range: Ipv4Net) -> Option<&'static str> {
     let size = "the prefix must have 8 to 20 bits, so that there is an address for every service";
     range_problem(range, PREFIX_MAX, size)
 }
 
 /// Why the range is unusable for container addresses, if it is.
-pub(crate) fn container_range_problem(range: Ipv4Net) -> Option<&'static str> {
+pub fn container_range_problem(range: Ipv4Net) -> Option<&'static str> {
     range_problem(range, overlay::BLOCK_PREFIX, "the prefix must have 8 to 16 bits, because each node needs a /16")
 }
 

@@ -1,7 +1,6 @@
 //! The observations that nodes report to the leader, and the reasons for which a service waits.
 
 pub mod error_lines;
-pub mod excerpt;
 pub mod host_network;
 pub mod load;
 pub mod log_export;

@@ -121,7 +121,6 @@ described_as!(String:
     crate::report::network::PortPathKind,
     crate::report::port_traffic::DropReason,
     crate::secret::SecretName,
-    crate::spec::check::Kind,
     crate::spec::expose::ExposedPort,
     crate::spec::host::Allowance,
     crate::spec::repo::Branch,

@@ -1,7 +1,7 @@
-//! Specifications of projects, services and cluster settings. A [`Project`] is valid by construction: whether
-//! `orca_config` reads it from TOML or it is decoded from an API request, it passes the same checks, and it is the only
-//! way to submit a [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has
-//! become stricter must not prevent a control node from starting. Only [`change`] compares two services.
+//! Specifications of projects, services and cluster settings. A [`Project`] is the only way to submit a [`Service`].
+//! Whether `orca_config` reads it from TOML or a server decodes it from a request, it passes the same checks, which are
+//! in `orca_rules`. Values read from the log or a snapshot are not validated again, because a rule that has become
+//! stricter must not prevent a control node from starting. Only [`change`] compares two services.
 
 pub mod acme;
 pub mod ai;
@@ -9,7 +9,6 @@ pub mod alias;
 pub mod backup;
 pub mod build;
 pub mod change;
-pub mod check;
 pub mod container;
 pub mod cron;
 pub mod device;
@@ -20,7 +19,6 @@ pub mod grant;
 pub mod host;
 pub mod host_limits;
 pub mod image;
-pub mod init;
 pub mod job;
 pub mod merge;
 pub mod module;
@@ -28,7 +26,7 @@ pub mod nfs;
 pub mod notify;
 pub mod observability;
 pub mod outbound;
-mod paths;
+pub mod paths;
 pub mod proxy;
 pub mod public_dns;
 pub mod registry;
@@ -38,13 +36,12 @@ pub mod restart;
 mod route;
 mod settings;
 pub mod size;
-pub mod suggest;
 pub mod template;
 pub mod update;
 
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 pub use self::alias::DottedAlias;
 pub use self::backup::{BackupSettings, ServiceBackup};
@@ -61,8 +58,9 @@ pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
 pub use self::proxy::ProxySettings;
 pub use self::release::Release;
-pub(crate) use self::route::host_name;
-pub use self::route::{HOST_LENGTH_MAX, Host, HostError, PATH_LENGTH_MAX, PathError, Route, exact_path, path_prefix};
+pub use self::route::{
+    HOST_LENGTH_MAX, Host, HostError, PATH_LENGTH_MAX, PathError, Route, exact_path, host_name, path_prefix,
+};
 pub use self::settings::Settings;
 use self::template::{Template, argument_secrets};
 pub use self::update::Update;
@@ -668,21 +666,11 @@ impl Service {
     }
 }
 
-// `remote = "Self"` turns the derived code into inherent functions, which these implementations wrap.
+// `remote = "Self"` turns the derived code into inherent functions, and only `Serialize` is implemented
+// with them. Without `Deserialize`, no project is decoded without validation by accident.
 impl Serialize for Project {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Project::serialize(self, serializer)
-    }
-}
-
-/// Decoding validates, so that no value that the TOML reader would reject reaches the state or a node.
-impl<'de> Deserialize<'de> for Project {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Project, D::Error> {
-        let project = Project::deserialize(deserializer)?;
-        match check::project(&project).first() {
-            None => Ok(project),
-            Some(error) => Err(serde::de::Error::custom(error)),
-        }
     }
 }
 

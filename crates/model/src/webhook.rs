@@ -14,7 +14,6 @@
 
 pub mod delivery;
 pub mod filter;
-pub mod image;
 pub mod pull_request;
 mod rights;
 pub mod settings;

@@ -1,6 +1,8 @@
 //! Performs a step of `orca backup recover` on this machine. The request is read from standard input, because it contains
 //! keys, and the result is printed as JSON. Every step can be repeated.
 
+mod state_selection;
+
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
@@ -22,13 +24,13 @@ use orca_control::bootstrap::restore::{self as restoring, RestoreInput, original
 use orca_model::backup::Snapshot;
 use orca_model::backup::incarnation::{RestoreKind, cluster_name};
 use orca_model::backup::state::StateBackup;
-use orca_model::backup::state_selection::{StateSelectionError, select_state};
 use orca_model::spec::BackupSettings;
 use orca_model::time::Timestamp;
 use orca_wire::message::recovery::{KeyText, RecoveryFile};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
+use self::state_selection::{StateSelectionError, select_state};
 use super::restore::create_server;
 use crate::daemon::{block_on, control_config, data_dir, general_failure, isolation};
 

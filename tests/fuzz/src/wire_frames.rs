@@ -1,6 +1,7 @@
 //! The decoder must find the same frames however the network divides the bytes, and must account for every byte. No
 //! message may cause a panic. The first byte of an input is the size of the chunks.
 
+use orca_rules::check;
 use orca_wire::codec::{Decoder, Frame, FrameError, decode};
 use orca_wire::message::agent::{FromAgent, ToAgent};
 use orca_wire::message::client::Request;
@@ -42,9 +43,15 @@ fn encoded_length(frame: &Frame) -> usize {
     HEADER_LENGTH + body.len()
 }
 
+/// A server validates a project as soon as it has decoded the request.
+fn is_valid(request: &Request) -> bool {
+    let (Request::Plan(deploy) | Request::Deploy(deploy)) = request else { return true };
+    check::project(&deploy.project).is_empty()
+}
+
 fn is_message(body: &[u8]) -> bool {
     let results = [
-        decode::<Request>(body).is_ok(),
+        decode::<Request>(body).is_ok_and(|request| is_valid(&request)),
         decode::<ToAgent>(body).is_ok(),
         decode::<FromAgent>(body).is_ok(),
         decode::<Connect>(body).is_ok(),

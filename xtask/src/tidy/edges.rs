@@ -18,16 +18,26 @@ struct Allowlist {
     dev_dependencies: &'static [&'static str],
 }
 
-const ALLOWLISTS: [Allowlist; 28] = [
+const ALLOWLISTS: [Allowlist; 29] = [
     Allowlist { package: "orca-model", dependencies: &[], dev_dependencies: &[] },
-    Allowlist { package: "orca-config", dependencies: &["orca-model"], dev_dependencies: &[] },
-    Allowlist { package: "orca-cluster", dependencies: &["orca-model"], dev_dependencies: &["orca-config"] },
+    // `wire`, `logs`, `transfer`, `dataplane` and `wasm` may not depend on `rules`, or a changed rule rebuilds them.
+    Allowlist { package: "orca-rules", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-config", dependencies: &["orca-model", "orca-rules"], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-cluster",
+        dependencies: &["orca-model", "orca-rules"],
+        dev_dependencies: &["orca-config"],
+    },
     Allowlist {
         package: "orca-diagnose",
         dependencies: &["orca-cluster", "orca-model"],
         dev_dependencies: &["orca-config"],
     },
-    Allowlist { package: "orca-compose", dependencies: &["orca-config", "orca-model"], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-compose",
+        dependencies: &["orca-config", "orca-model", "orca-rules"],
+        dev_dependencies: &[],
+    },
     Allowlist { package: "orca-source", dependencies: &["orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-files", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-task", dependencies: &[], dev_dependencies: &[] },
@@ -51,10 +61,10 @@ const ALLOWLISTS: [Allowlist; 28] = [
     Allowlist { package: "orca-outbound", dependencies: &[], dev_dependencies: &[] },
     Allowlist {
         package: "orca-backup",
-        dependencies: &["orca-files", "orca-model", "orca-outbound", "orca-transfer"],
+        dependencies: &["orca-files", "orca-model", "orca-outbound", "orca-rules", "orca-transfer"],
         dev_dependencies: &[],
     },
-    Allowlist { package: "orca-tui", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-tui", dependencies: &["orca-model", "orca-rules"], dev_dependencies: &[] },
     Allowlist { package: "orca-ebpf", dependencies: &[], dev_dependencies: &[] },
     // `control` and `agent` are independent of each other. The types that they share belong in `model` or `wire`.
     Allowlist {
@@ -68,6 +78,7 @@ const ALLOWLISTS: [Allowlist; 28] = [
             "orca-logs",
             "orca-model",
             "orca-outbound",
+            "orca-rules",
             "orca-source",
             "orca-task",
             "orca-transfer",
@@ -85,6 +96,7 @@ const ALLOWLISTS: [Allowlist; 28] = [
             "orca-logs",
             "orca-model",
             "orca-outbound",
+            "orca-rules",
             "orca-task",
             "orca-transfer",
             "orca-wasm",
@@ -103,6 +115,7 @@ const ALLOWLISTS: [Allowlist; 28] = [
             "orca-files",
             "orca-model",
             "orca-outbound",
+            "orca-rules",
             "orca-source",
             "orca-task",
             "orca-transfer",
@@ -151,7 +164,15 @@ const ALLOWLISTS: [Allowlist; 28] = [
     },
     Allowlist {
         package: "orca-fuzz",
-        dependencies: &["orca-compose", "orca-config", "orca-dataplane", "orca-ebpf", "orca-model", "orca-wire"],
+        dependencies: &[
+            "orca-compose",
+            "orca-config",
+            "orca-dataplane",
+            "orca-ebpf",
+            "orca-model",
+            "orca-rules",
+            "orca-wire",
+        ],
         dev_dependencies: &[],
     },
     Allowlist { package: "orca-test-app", dependencies: &[], dev_dependencies: &[] },

@@ -18,8 +18,8 @@ use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::container::Ulimit;
 use orca_model::spec::device::Device;
-use orca_model::spec::init::is_init;
 
+use super::init::is_init;
 use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
 use crate::docker::network::{egress, ipv6, resolv_conf};

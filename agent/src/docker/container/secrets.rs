@@ -19,8 +19,9 @@ use orca_model::report::replica::Cause;
 use orca_model::secret::SecretName;
 use orca_model::spec::SecretsAs;
 use orca_model::spec::container::{File, Owner};
-use orca_model::spec::size::{OversizedPart, REPLICA_SECRET_BYTES_MAX, TooLong, first_too_long};
+use orca_model::spec::size::{OversizedPart, TooLong};
 use orca_model::spec::template::{ResolveError, Template, url_encoded};
+use orca_rules::size::{REPLICA_SECRET_BYTES_MAX, first_too_long};
 use zeroize::Zeroizing;
 
 use super::Containers;

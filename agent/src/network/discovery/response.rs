@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
-use orca_model::report::symptoms::Observation;
+use orca_dataplane::symptoms::Observation;
 use orca_model::route::Tables;
 
 use super::external::Transport;

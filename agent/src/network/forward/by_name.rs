@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use orca_dataplane::Services;
+use orca_dataplane::symptoms::Observation;
 use orca_model::id::{Label, ReplicaId, ServiceName};
-use orca_model::report::symptoms::Observation;
 use orca_model::route::{Tables, Upstream};
 use orca_wasm::{ConnectionHandler, ServicePorts};
 use tokio::sync::watch;

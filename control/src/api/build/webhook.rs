@@ -4,10 +4,10 @@
 use std::io::Read as _;
 use std::sync::Arc;
 
-use orca_model::build::policy::{self, DOCKERFILE_BYTES_MAX};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::Service;
 use orca_model::state::State;
+use orca_rules::build_policy::{self, DOCKERFILE_BYTES_MAX};
 use orca_source::Context;
 use orca_task::spawn_blocking;
 use orca_wire::message::client::Refused;
@@ -31,7 +31,7 @@ impl Build<'_> {
         let dockerfile =
             reading.await.map_err(|error| operation_failed(format!("reading the Dockerfile failed: {error}")))??;
 
-        policy::check(&dockerfile, &self.request.spec.args, self.may_reach_host())
+        build_policy::check(&dockerfile, &self.request.spec.args, self.may_reach_host())
             .map_err(|error| invalid_request(format!("{}: {error}", self.request.service), None))
     }
 }

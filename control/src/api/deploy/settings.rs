@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use orca_cluster::network;
-use orca_model::spec::{Host, Settings, change, check};
+use orca_model::spec::{Host, Settings};
 use orca_model::state::State;
+use orca_rules::check;
+use orca_rules::settings_change;
 use orca_wire::message::client::Refused;
 
 use crate::auth::{Caller, Object, Verb};
@@ -41,7 +43,7 @@ fn authorize_change(core: &Core, caller: &Caller, state: &State, settings: &Sett
     let differences = if caller.rights().is_limited() {
         String::new()
     } else {
-        format!(" ({})", change::settings(&state.settings, settings).join(", "))
+        format!(" ({})", settings_change::describe(&state.settings, settings).join(", "))
     };
     let message = format!("cluster.toml differs from the current settings{differences}, and {}", refused.message);
     let hint = "deploy without cluster.toml, or ask an administrator to deploy it";

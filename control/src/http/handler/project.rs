@@ -11,6 +11,7 @@ use orca_model::id::{Generation, Label};
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
 use orca_model::spec::Project;
 use orca_model::state::preview::{LIFETIME, PreviewParams};
+use orca_rules::check::ValidProject;
 use orca_wire::message::client::{Deploy, DeployContext, PreviewRequest, Request, Response, SetSecret};
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -88,8 +89,9 @@ pub async fn deploy(input: Input, BufferedBody(body): BufferedBody) -> HttpResul
 
 /// Also returns the file if the body is TOML, so that an error can name its line.
 fn parse_project(headers: &HeaderMap, label: &Label, body: &[u8]) -> Result<(Project, Option<SourceFile>), Problem> {
-    let (project, file): (Project, _) = if is_json(headers) {
-        (json(body)?, None)
+    let (project, file) = if is_json(headers) {
+        let ValidProject(project) = json(body)?;
+        (project, None)
     } else {
         let file = source_file("service.toml", body)?;
         (toml::project(&file, label).map_err(Problem::invalid_file)?, Some(file))

@@ -12,10 +12,11 @@ use orca_model::command::{Announcement, Command, CommandResult};
 use orca_model::event::{Actor, EventKind};
 use orca_model::limit::Limits;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
-use orca_model::spec::{Project, Settings, Source, check};
+use orca_model::spec::{Project, Settings, Source};
 use orca_model::time::Timestamp;
 use orca_model::webhook::WebhookUpdate;
 use orca_model::webhook::delivery::{Commit, Push};
+use orca_rules::check;
 use proptest::prelude::*;
 
 use super::*;
@@ -226,7 +227,10 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
 
     let project = Project { name: name.clone(), services: services.clone() };
     let sent = serde_json::to_string(&project).unwrap();
-    assert!(serde_json::from_str::<Project>(&sent).is_err(), "the same project is rejected as client input");
+    assert!(
+        serde_json::from_str::<check::ValidProject>(&sent).is_err(),
+        "the same project is rejected as client input"
+    );
     let settings = Settings { domain: Some("NOT a domain".to_owned()), ..Settings::default() };
     assert!(!check::settings(&settings).is_empty());
 

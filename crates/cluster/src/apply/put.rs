@@ -23,9 +23,10 @@ use orca_model::limit::Limits;
 use orca_model::rights::Rights;
 use orca_model::spec::change::{Change, Effect, change};
 use orca_model::spec::image::short_digest;
-use orca_model::spec::{ExposedPort, Service, change};
+use orca_model::spec::{ExposedPort, Service};
 use orca_model::state::{Direction, Removal, State};
 use orca_model::version::ClusterVersion;
+use orca_rules::settings_change;
 
 pub use self::certificates::find_untrusted_hosts;
 pub use self::conflict::conflicts_of;
@@ -78,7 +79,7 @@ fn dry_run_with_rules(
         _ => return Err(Refusal::Several(conflicts)),
     }
 
-    let settings = put.settings.as_ref().map(|settings| change::settings(&state.settings, settings));
+    let settings = put.settings.as_ref().map(|settings| settings_change::describe(&state.settings, settings));
     let mut outcome = PutOutcome { settings: settings.unwrap_or_default(), ..PutOutcome::default() };
     if let Some(settings) = &put.settings {
         outcome.revoked_host_access = revoked_host_access(state, settings, Some(put));

@@ -7,11 +7,12 @@ use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Generation, Revision, ServiceName};
-use orca_model::spec::{Service, Strategy, VolumeSource, check};
+use orca_model::spec::{Service, Strategy, VolumeSource};
 use orca_model::state::{
     DeployedService, Direction, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, RolloutFailure, State,
 };
 use orca_model::version::ClusterVersion;
+use orca_rules::check;
 
 use super::StateChange;
 

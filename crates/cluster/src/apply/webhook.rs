@@ -6,7 +6,6 @@ use orca_model::secret::TokenId;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
-use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::status::StatusReporting;
 use orca_model::webhook::{
@@ -15,6 +14,7 @@ use orca_model::webhook::{
 };
 
 use super::StateChange;
+use crate::tagged_image::TaggedImage;
 
 impl StateChange<'_> {
     pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<CommandDetail>, Refusal> {

@@ -8,8 +8,8 @@
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::limit::{Limit, LimitExcess};
-use orca_model::spec::size::{ExpandedExcess, REPLICA_SECRET_BYTES_MAX, find_expanded_excesses};
 use orca_model::state::{DeployedService, State};
+use orca_rules::size::{ExpandedExcess, REPLICA_SECRET_BYTES_MAX, find_expanded_excesses};
 
 pub fn check_expanded_sizes(before: &State, after: &State) -> Result<(), LimitExcess> {
     let resized_secrets = find_resized_secrets(before, after);

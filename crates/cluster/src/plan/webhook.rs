@@ -4,7 +4,8 @@
 use orca_model::id::Revision;
 use orca_model::spec::Project;
 use orca_model::state::{DeployedService, Direction, State};
-use orca_model::webhook::image::TaggedImage;
+
+use crate::tagged_image::TaggedImage;
 
 /// The result of resolving a service's image again.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,8 +4,8 @@
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::ports::ServicePorts;
 use orca_model::spec::ExposedPort;
-use orca_model::spec::check::EXPOSED_MAX;
 use orca_model::spec::expose::PortMapping;
+use orca_rules::check::EXPOSED_MAX;
 
 use super::declared::{DeclaredPorts, node_port};
 use crate::overrides;

@@ -5,8 +5,8 @@ use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord};
-use orca_model::spec::check::{FILES_MAX, VOLUMES_MAX};
 use orca_model::spec::{Service, VolumeSource};
+use orca_rules::check::{FILES_MAX, VOLUMES_MAX};
 
 use super::Mounts;
 use super::content::{

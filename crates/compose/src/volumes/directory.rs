@@ -1,8 +1,8 @@
 //! Names the volumes of mounted paths, and finds the directories that are small enough to be part of a specification.
 
 use orca_model::collections::StableSort as _;
-use orca_model::spec::check::FILES_MAX;
-use orca_model::spec::size::FILE_CONTENT_BYTES_MAX;
+use orca_rules::check::FILES_MAX;
+use orca_rules::size::FILE_CONTENT_BYTES_MAX;
 
 use super::content::{DIRECTORIES_MAX, PLACEHOLDERS};
 use crate::load::join;

@@ -5,8 +5,8 @@
 //! The lists of paths are bounded. One that is too long has the parent directories instead, so it protects more files.
 
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::spec::check::is_relative_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, ROOT_PATH};
+use orca_rules::check::is_relative_path;
 
 use super::content::has_content;
 use super::version::LocalVersion;

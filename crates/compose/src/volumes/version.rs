@@ -9,8 +9,8 @@ use std::rc::Rc;
 use aws_lc_rs::digest::{Context, SHA256};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::MountFingerprint;
-use orca_model::spec::check::is_relative_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, VERSION_DIGITS};
+use orca_rules::check::is_relative_path;
 
 use super::content::{
     extension, file_name, has_content, has_data_name, is_data_file, is_database_directory, is_source_file,

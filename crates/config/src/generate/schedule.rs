@@ -2,7 +2,7 @@
 //! phrase is parsed separately, and the results are combined into the five cron fields.
 
 use orca_model::collections::SortedSet;
-use orca_model::spec::check;
+use orca_model::spec::cron;
 
 use super::number::number;
 
@@ -97,7 +97,7 @@ pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
 /// Whether the text is a cron expression. A schedule that is always due must be written in words, because its cron form
 /// is ambiguous.
 pub fn is_cron(text: &str) -> bool {
-    text.contains(' ') && text.contains('*') && check::cron(text).is_ok()
+    text.contains(' ') && text.contains('*') && cron::check(text).is_ok()
 }
 
 /// Parses "every 15 minutes", "hourly" or "3 times a day". Returns the minutes and the number of words consumed.

@@ -1,7 +1,7 @@
 //! `[backup]` of `cluster.toml`, and `[service.backup]`.
 
 use orca_model::spec::backup::{BackupSettings, Repository, RetentionPeriod, RetentionPolicy, ServiceBackup};
-use orca_model::spec::check;
+use orca_model::spec::cron;
 use orca_model::spec::template::Template;
 
 use super::table::{Item, Table};
@@ -66,7 +66,7 @@ fn retention_policy(keep: &mut Table<'_>) -> RetentionPolicy {
 
 fn cron_expression(table: &mut Table<'_>, key: &'static str) -> Option<String> {
     table.get(key)?.parse(
-        |text| check::cron(text.trim()).map(|()| text.trim().to_owned()),
+        |text| cron::check(text.trim()).map(|()| text.trim().to_owned()),
         Some("for example \"0 3 * * *\": every day at 3:00 UTC"),
     )
 }

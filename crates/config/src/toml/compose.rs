@@ -1,7 +1,7 @@
 //! Finds Compose keys that were written into a service.toml in the [table of Compose keys](crate::compose_keys). Their
 //! hints take precedence over spelling suggestions, because an Orca key with a similar name may mean something else.
 
-use orca_model::spec::check::KeySegment;
+use orca_rules::check::KeySegment;
 
 use crate::compose_keys::{EXTENSION, Key, LEGACY_SERVICE, Section, UPDATE_CONFIG};
 

@@ -2,10 +2,10 @@
 
 use ::toml::de::DeValue;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::spec::check::KeyPath;
 use orca_model::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
 use orca_model::spec::merge::Merge;
 use orca_model::spec::restart::RestartPolicy;
+use orca_rules::check::KeyPath;
 
 use super::table::{Item, Table};
 use super::value::memory_size;

@@ -3,7 +3,8 @@
 use ::toml::de::DeValue;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
-use orca_model::spec::{Condition, check};
+use orca_model::spec::Condition;
+use orca_rules::check;
 
 use super::table::{Item, Table};
 

@@ -7,12 +7,12 @@ use ipnet::IpNet;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, LabelError};
 use orca_model::resource::Memory;
-use orca_model::spec::check::KeyPath;
 use orca_model::spec::edge::{
     ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls,
 };
 use orca_model::spec::template::Template;
 use orca_model::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
+use orca_rules::check::KeyPath;
 
 use super::table::{Item, Table};
 use super::value::memory_size;
@@ -133,7 +133,7 @@ fn sticky(table: &mut Table<'_>) -> Sticky {
 fn choice(item: &Item<'_>, words: &[&'static str], word_for_true: &str) -> Option<&'static str> {
     if let DeValue::Boolean(flag) = item.value {
         let word = if *flag { word_for_true } else { "off" };
-        item.report_wrong_type(&orca_model::spec::check::one_of(words), Some(format!("write \"{word}\"")));
+        item.report_wrong_type(&orca_rules::check::one_of(words), Some(format!("write \"{word}\"")));
         return None;
     }
     item.word(words)

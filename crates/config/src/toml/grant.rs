@@ -4,7 +4,8 @@ use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::spec::expose::PortMapping;
 use orca_model::spec::grant::Grant;
-use orca_model::spec::{ExposedPort, Host, check};
+use orca_model::spec::{ExposedPort, Host};
+use orca_rules::check;
 
 use super::table::{Item, Table};
 
@@ -56,8 +57,9 @@ fn read_ports(item: &Item<'_>) -> Vec<ExposedPort> {
 #[cfg(test)]
 mod tests {
     use orca_model::command::requirement;
-    use orca_model::spec::{Settings, change};
+    use orca_model::spec::Settings;
     use orca_model::version::ClusterVersion;
+    use orca_rules::settings_change;
 
     use crate::toml::{SourceFile, settings};
 
@@ -72,7 +74,7 @@ mod tests {
         let granted = settings(&file(text)).unwrap();
 
         assert_eq!(
-            change::settings(&Settings::default(), &granted),
+            settings_change::describe(&Settings::default(), &granted),
             [
                 "[project.blog] domain *.blog.test added",
                 "[project.blog] domain blog.test added",

@@ -2,7 +2,8 @@
 //! specific to jobs and rejects those that do not apply.
 
 use orca_model::collections::SortedSet;
-use orca_model::spec::{Job, Schedule, check};
+use orca_model::spec::cron;
+use orca_model::spec::{Job, Schedule};
 
 use super::release::timeout;
 use super::service::ServiceDraft;
@@ -43,7 +44,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
 
     let mut schedule = table.get("schedule").and_then(|item| {
         item.parse(
-            |text| check::cron(text.trim()).map(|()| text.trim().to_owned()),
+            |text| cron::check(text.trim()).map(|()| text.trim().to_owned()),
             Some("for example \"0 3 * * *\": every day at 3:00 UTC"),
         )
     });

@@ -3,7 +3,7 @@
 use std::fmt::{self, Write};
 use std::ops::Range;
 
-pub use orca_model::spec::check::Kind;
+pub use orca_rules::check::Kind;
 use serde::{Deserialize, Serialize};
 use unicode_width::UnicodeWidthChar;
 
@@ -20,6 +20,7 @@ pub struct Problem {
     pub line: usize,
     /// The column in characters, starting at 1.
     pub column: usize,
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
     pub kind: Kind,
     pub message: String,
     /// A suggested correction.

@@ -1,6 +1,7 @@
 //! Reads `[service.release]`, and the timeout that release commands and jobs have in common.
 
-use orca_model::spec::{Job, Release, check};
+use orca_model::spec::{Job, Release};
+use orca_rules::check;
 
 use super::table::Table;
 use super::value::arguments;

@@ -8,14 +8,16 @@ use orca_model::expansion::ENTRY_BYTES;
 use orca_model::id::Label;
 use orca_model::resource::{Cpu, Resources};
 use orca_model::spec::build::PLACEHOLDER_IMAGE;
-use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
+use orca_model::spec::cron;
 use orca_model::spec::expose::{PortError, PortMapping};
+use orca_model::spec::paths::request_path;
 use orca_model::spec::template::Template;
 use orca_model::spec::{
     AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HttpRequest, ModuleLimits,
     NfsExport, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service,
-    Source, Strategy, Transport, Volume, VolumeSource, check, path_prefix,
+    Source, Strategy, Transport, Volume, VolumeSource, path_prefix,
 };
+use orca_rules::check::{self, KeyPath, KeySegment, Kind, ValidationError};
 
 use super::budget::ROUTE_BYTES;
 use super::module;
@@ -478,7 +480,7 @@ fn read_probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
             item.report_wrong_type("a string", Some(hint.to_owned()));
             return None;
         };
-        item.parse(check::request_path, Some("for example \"/healthz\""));
+        item.parse(request_path, Some("for example \"/healthz\""));
         Some(path)
     });
 
@@ -713,7 +715,7 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
                 has_paths = true;
                 add_path(&mut paths, item, path, "for example \"http:/api/*\"");
             }
-            Some(("cron", cron)) => match check::cron(cron.trim()) {
+            Some(("cron", cron)) => match cron::check(cron.trim()) {
                 Ok(()) => schedules.push(Schedule { cron: cron.trim().to_owned() }),
                 Err(error) => item
                     .report_invalid(error, Some("for example \"cron:0 9 * * 1-5\": at 9:00 UTC from Monday to Friday")),

@@ -5,7 +5,8 @@ use orca_model::network;
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use orca_model::network::xdp::XdpMode;
 use orca_model::spec::gitops::GitOps;
-use orca_model::spec::{Host, ProxySettings, Settings, Update, check, gitops};
+use orca_model::spec::{Host, ProxySettings, Settings, Update, gitops};
+use orca_rules::check;
 
 use super::table::{Item, Table};
 use super::{edge, observability};

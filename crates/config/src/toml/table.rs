@@ -9,8 +9,8 @@ use std::time::Duration;
 use ::toml::de::{DeTable, DeValue};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::expansion::Budget;
-use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
+use orca_rules::check::{KeyPath, KeySegment, Kind, ValidationError};
 
 use super::alternative::hint;
 use super::budget::new_budget;
@@ -733,14 +733,14 @@ impl<'r> Item<'r> {
     /// A string that must be one of `words`.
     pub fn word(&self, words: &[&'static str]) -> Option<&'static str> {
         let Some(text) = self.value.as_str() else {
-            self.report_wrong_type(&orca_model::spec::check::one_of(words), None);
+            self.report_wrong_type(&orca_rules::check::one_of(words), None);
             return None;
         };
         if let Some(word) = words.iter().find(|word| **word == text) {
             return Some(word);
         }
 
-        let choices = orca_model::spec::check::one_of(words);
+        let choices = orca_rules::check::one_of(words);
         let hint = suggestion(text, words.iter().copied());
         self.report_invalid(format!("`{text}` is not {choices}"), hint.as_deref());
         None

@@ -308,7 +308,7 @@ fn wasm_host_limits_are_validated_count_as_a_change_and_need_cluster_version_2()
 fn allow_outbound_lists_networks_and_needs_a_newer_cluster() {
     let settings = settings_allowing_outbound("10.0.0.5").expect("it is valid");
     assert_eq!(
-        orca_model::spec::change::settings(&Default::default(), &settings),
+        orca_rules::settings_change::describe(&Default::default(), &settings),
         ["allow_outbound 10.0.0.5/32 added"]
     );
     let required = orca_model::command::requirement::spec::settings(&settings);

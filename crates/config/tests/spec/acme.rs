@@ -2,8 +2,8 @@
 
 use orca_config::toml;
 use orca_model::command::requirement::spec as required;
-use orca_model::spec::change;
 use orca_model::version::ClusterVersion;
+use orca_rules::settings_change;
 
 use crate::file;
 
@@ -38,7 +38,7 @@ fn every_provider_is_read() {
     assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
     let expected = "[acme] none -> external account customer-1, DNS-01 for example.com (cloudflare), DNS-01 for \
                     example.org (rfc2136), DNS-01 for example.net (exec)";
-    assert_eq!(change::settings(&Default::default(), &settings), [expected]);
+    assert_eq!(settings_change::describe(&Default::default(), &settings), [expected]);
 }
 
 #[test]

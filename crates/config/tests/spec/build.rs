@@ -5,6 +5,7 @@ use std::time::Duration;
 use orca_model::spec::build::{BuildSpec, PLACEHOLDER_IMAGE};
 use orca_model::spec::change::change;
 use orca_model::spec::{Project, Service, Source};
+use orca_rules::check::ValidProject;
 
 use crate::{project, rendered};
 
@@ -46,8 +47,8 @@ fn every_build_key_of_a_job_is_read_and_survives_a_json_round_trip() {
     assert_eq!(Vec::from_iter(job.build_secrets()), ["NPMRC", "TOKEN"]);
     assert!(job.secrets().is_empty(), "replicas must not receive the secrets of the build");
     let json = serde_json::to_string(&project).unwrap();
-    assert_eq!(serde_json::from_str::<Project>(&json).unwrap(), project);
-    assert!(serde_json::from_str::<Project>(&json.replace("\"release\"", "\"--push\"")).is_err());
+    assert_eq!(serde_json::from_str::<ValidProject>(&json).unwrap().0, project);
+    assert!(serde_json::from_str::<ValidProject>(&json.replace("\"release\"", "\"--push\"")).is_err());
 }
 
 #[test]

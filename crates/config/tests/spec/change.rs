@@ -3,7 +3,8 @@
 use expect_test::{Expect, expect};
 use orca_config::toml;
 use orca_model::spec::Service;
-use orca_model::spec::change::{change, settings};
+use orca_model::spec::change::change;
+use orca_rules::settings_change;
 
 use crate::{file, project, rendered};
 
@@ -15,7 +16,7 @@ fn service(text: &str) -> Service {
 
 fn describe_settings_change(old: &str, new: &str) -> String {
     let [old, new] = [old, new].map(|text| toml::settings(&file(&format!("[cluster]\n{text}"))).expect(text));
-    settings(&old, &new).join("; ")
+    settings_change::describe(&old, &new).join("; ")
 }
 
 /// A module whose digest is the given hex digit, repeated.

@@ -2,7 +2,8 @@
 
 use expect_test::{Expect, expect};
 use orca_model::spec::edge::{RateLimit, Tls};
-use orca_model::spec::{Edge, Project, Service};
+use orca_model::spec::{Edge, Service};
+use orca_rules::check::ValidProject;
 
 use crate::{project, rendered};
 
@@ -465,7 +466,7 @@ fn invalid_proxy_settings_in_json_are_refused() {
     ] {
         let mut json = valid.clone();
         *json.pointer_mut(&format!("/services/web/edge/{pointer}")).expect(pointer) = value;
-        let error = serde_json::from_value::<Project>(json).expect_err(pointer).to_string();
+        let error = serde_json::from_value::<ValidProject>(json).expect_err(pointer).to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{pointer}: {error}");
     }
 }

@@ -33,7 +33,7 @@ fn only_values_other_than_the_defaults_are_stored_and_need_a_newer_cluster() {
     {
         let settings = settings(keys).expect("it is valid");
         assert_eq!(requirement::spec::settings(&settings).version, ClusterVersion::V2, "{keys}");
-        let changes = orca_model::spec::change::settings(&Settings::default(), &settings);
+        let changes = orca_rules::settings_change::describe(&Settings::default(), &settings);
         assert_eq!(changes[0].split(' ').next(), keys.split(' ').next());
     }
 }

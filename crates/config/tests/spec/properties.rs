@@ -3,6 +3,7 @@
 use orca_config::toml;
 use orca_config::toml::{FILE_BYTES_MAX, NESTING_MAX, PROBLEMS_MAX};
 use orca_model::spec::{Project, Service};
+use orca_rules::check::ValidProject;
 use proptest::prelude::*;
 
 use crate::{file, label, project};
@@ -38,7 +39,7 @@ fn check_parsers(text: &str) {
 
 fn assert_json_round_trip(project: &Project) {
     let json = serde_json::to_string(project).expect("a project is JSON");
-    assert_eq!(serde_json::from_str::<Project>(&json).expect("the JSON can be read back"), *project);
+    assert_eq!(serde_json::from_str::<ValidProject>(&json).expect("the JSON can be read back").0, *project);
     for service in project.services.values() {
         let json = serde_json::to_string(service).expect("a service is JSON");
         assert_eq!(serde_json::from_str::<Service>(&json).expect("the JSON can be read back"), *service);
@@ -309,7 +310,7 @@ fn an_invalid_project_in_json_is_refused() {
     for (pointer, expected, value) in refusals {
         let mut json = json.clone();
         *json.pointer_mut(pointer).expect(pointer) = value;
-        let error = serde_json::from_value::<Project>(json).expect_err(pointer).to_string();
+        let error = serde_json::from_value::<ValidProject>(json).expect_err(pointer).to_string();
         assert!(error.contains(expected), "{pointer}: {error}");
     }
 }

@@ -2,8 +2,9 @@
 
 use orca_config::toml;
 use orca_model::command::requirement::spec as required;
-use orca_model::spec::{Settings, change};
+use orca_model::spec::Settings;
 use orca_model::version::ClusterVersion;
+use orca_rules::settings_change;
 
 use crate::{file, rendered};
 
@@ -34,7 +35,7 @@ fn a_plan_announces_that_records_are_replaced() {
         "public address of home added",
         "public address of web1 added",
     ];
-    assert_eq!(change::settings(&without, &settings), expected);
+    assert_eq!(settings_change::describe(&without, &settings), expected);
 }
 
 #[test]

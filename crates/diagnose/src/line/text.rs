@@ -1,7 +1,7 @@
 //! Prepares a log line for matching and quoting, and rates how likely it is to state an error.
 
+use orca_cluster::excerpt::is_frame;
 use orca_model::collections::StableSort as _;
-use orca_model::report::excerpt::is_frame;
 
 /// The lowest [`error_score`] of a line that reports an error.
 pub const ERROR_SCORE_MIN: u8 = 2;

@@ -4,11 +4,11 @@
 #[cfg(test)]
 mod tests;
 
+use orca_cluster::excerpt::is_frame;
 use orca_cluster::view::View;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
-use orca_model::report::excerpt::is_frame;
 use orca_model::report::replica::Phase;
 use orca_model::spec::{Service, Source};
 use orca_model::state::Evidence;

@@ -2,19 +2,16 @@
 //! three visits an hour, so the latest requests of each replica are kept individually, next to the counts of the last
 //! minute.
 //!
-//! A worker records requests in a [`RequestSample`], and the node's [`RequestHistory`] collects the samples. Times are
+//! A worker records requests in a [`RequestSample`], and the node's `RequestHistory` collects the samples. Times are
 //! on the node's monotonic clock, like [`NodeReport::at`](crate::report::replica::NodeReport::at).
 
-mod history;
 mod path;
-mod path_history;
 mod sample;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::history::RequestHistory;
 pub use self::path::RequestPath;
 pub use self::sample::{RequestSample, SampleSource, SampledRequests};
 use crate::collections::SortedMap;
@@ -28,10 +25,6 @@ pub const LATEST_REQUESTS_MAX: usize = 20;
 pub const QUICK_WAIT_MAX: Duration = Duration::from_millis(500);
 /// A response that starts after this time is slow.
 pub const SLOW_WAIT_MIN: Duration = Duration::from_secs(2);
-
-const MINUTE: Duration = Duration::from_secs(60);
-/// Long enough to span the night of a quiet site.
-const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The requests for one service that entered the cluster at one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -3,13 +3,10 @@
 //! Counts cover sliding windows, so they return to zero when a fault stops, and an idle node reports the same value every
 //! time. The windows start empty when the node's process starts; only the latest requests are restored.
 
-mod window;
-
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::window::{Observation, Observations, Window};
 use crate::collections::SortedMap;
 use crate::id::{Label, ReplicaId, ServiceName};
 use crate::report::error_lines::ErrorLines;

@@ -187,7 +187,7 @@ impl Service {
 
     /// The named volume that has PostgreSQL's data directory. The image's `PGDATA` is unknown here, so the paths of the
     /// official images are tried, and then the only volume.
-    pub(super) fn data_directory_volume(&self) -> Option<&Volume> {
+    pub fn data_directory_volume(&self) -> Option<&Volume> {
         let writable = Vec::from_iter(self.volumes.iter().filter(|volume| !volume.read_only));
         let volume = match (self.env.get("PGDATA").map(ToString::to_string), writable.as_slice()) {
             (Some(data), _) => {

@@ -1,20 +1,18 @@
 //! Compares two specifications of a service and classifies the effect of each difference. Templates are compared
 //! unexpanded, so rotating a secret is not a change. Specifications are destructured without `..`, so a new field does
 //! not compile until its effect is defined here.
+//!
+//! Queries on the [state](crate::state) use the comparison to find revisions with the same configuration.
 
 mod backup;
 mod container;
 mod edge;
-mod proxy;
-mod public_dns;
-mod settings;
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::settings::settings;
 use super::{
     AutoPromote, BuildSpec, Check, Deploy, HostAccess, HttpRequest, Job, Module, ModuleLimits, Placement, Probe,
     Registry, Release, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Volume, VolumeSource,
@@ -81,14 +79,14 @@ impl Change {
     }
 
     /// Records `name old -> new` if the values differ.
-    fn compare<T: PartialEq>(&mut self, effect: Effect, name: &str, old: &T, new: &T, show: impl Fn(&T) -> String) {
+    pub fn compare<T: PartialEq>(&mut self, effect: Effect, name: &str, old: &T, new: &T, show: impl Fn(&T) -> String) {
         if old != new {
             self.note(effect, format!("{name} {} -> {}", show(old), show(new)));
         }
     }
 
     /// Records each key that was added, removed or changed.
-    fn compare_maps<K: Ord + Display, V: PartialEq>(
+    pub fn compare_maps<K: Ord + Display, V: PartialEq>(
         &mut self,
         effect: Effect,
         name: &str,
@@ -106,7 +104,13 @@ impl Change {
         }
     }
 
-    fn compare_sets<T: Ord + Display>(&mut self, effect: Effect, name: &str, old: &SortedSet<T>, new: &SortedSet<T>) {
+    pub fn compare_sets<T: Ord + Display>(
+        &mut self,
+        effect: Effect,
+        name: &str,
+        old: &SortedSet<T>,
+        new: &SortedSet<T>,
+    ) {
         self.compare_maps(effect, name, &set_as_map(old), &set_as_map(new));
     }
 }
@@ -511,7 +515,13 @@ fn duration_text(duration: &Duration) -> String {
 }
 
 /// Formats an optional value, as `none` if it is absent.
-fn or_none<T: Display>(value: &Option<T>) -> String {
+/// Formats a timeout that may be unset.
+pub fn or_default(duration: &Option<Duration>) -> String {
+    duration.map_or_else(|| "the default".to_owned(), |duration| format!("{duration:?}"))
+}
+
+/// Formats a value that may be unset.
+pub fn or_none<T: Display>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
 }
 

@@ -34,7 +34,7 @@ pub enum HostAccessRequest<'a> {
     Nfs(&'a str),
 }
 
-/// One entry of `[policy] allow_host`. It is validated by [`check::settings`](super::check::settings), not when it is
+/// One entry of `[policy] allow_host`. It is validated by `orca_rules::check::settings`, not when it is
 /// decoded, so that stored values can always be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
@@ -60,9 +60,9 @@ pub enum Allowance {
 
 /// The prefix of a capability allowance.
 const CAPABILITY_PREFIX: &str = "cap:";
-pub(super) const DEVICE_PREFIX: &str = "device:";
-pub(super) const NFS_PREFIX: &str = "nfs:";
-pub(super) const SYSCTL_PREFIX: &str = "sysctl:";
+pub const DEVICE_PREFIX: &str = "device:";
+pub const NFS_PREFIX: &str = "nfs:";
+pub const SYSCTL_PREFIX: &str = "sysctl:";
 
 impl Service {
     /// The host access that this service requests. Empty for nearly all services.

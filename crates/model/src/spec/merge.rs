@@ -67,6 +67,6 @@ pub fn version_stem(volume: &Label) -> Option<&str> {
     (is_hexadecimal(version, VERSION_DIGITS) && is_hexadecimal(checksum, CHECKSUM_DIGITS)).then_some(stem)
 }
 
-pub(super) fn is_hexadecimal(text: &str, length: usize) -> bool {
+pub fn is_hexadecimal(text: &str, length: usize) -> bool {
     text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -68,7 +68,7 @@ impl FromStr for Host {
 }
 
 /// Validates a host name for use in a `Host` header, and returns it in lower case.
-pub(crate) fn host_name(text: &str) -> Result<String, HostError> {
+pub fn host_name(text: &str) -> Result<String, HostError> {
     if text.is_empty() {
         return Err(HostError::Empty);
     }

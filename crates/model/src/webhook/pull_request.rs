@@ -4,9 +4,6 @@
 //! the Git host's own time. The record outlives the preview: a late or replayed event must not create it again. The leader
 //! brings one pending preview at a time in line with its record.
 
-pub mod payload;
-pub mod selection;
-
 use serde::{Deserialize, Serialize};
 
 use super::IgnoreReason;

@@ -167,7 +167,7 @@ impl Model {
     }
 
     fn unknown_command(&self, name: &str) -> ActionError {
-        let hint = orca_model::spec::suggest::suggestion(name, self.permitted_commands());
+        let hint = orca_rules::suggest::suggestion(name, self.permitted_commands());
         ActionError(format!("unknown command `{name}`: {}", hint.unwrap_or_else(|| "press ? for help".to_owned())))
     }
 

@@ -18,6 +18,8 @@ use super::agent::{ExecEnvironment, Size};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deploy {
+    /// Not validated here: a server validates it when it decodes the whole request.
+    #[serde(deserialize_with = "Project::deserialize")]
     pub project: Project,
     /// The services to deploy. An empty list selects all.
     pub only: Vec<Label>,

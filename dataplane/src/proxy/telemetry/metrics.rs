@@ -13,7 +13,7 @@ use std::time::Duration;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{RequestRecord, RequestSample, SampleSource, SampledRequests};
-use orca_model::report::symptoms::{Observation, Observations, Rejection};
+use orca_model::report::symptoms::Rejection;
 use orca_model::report::traffic::{
     Counters, HISTOGRAM_BUCKETS, HOLD_LIMIT, Histogram, InFlight, ResponseDefect, ResponseDefects, ServiceTraffic,
     Traffic, bucket_of,
@@ -23,6 +23,7 @@ use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 
 use crate::drain::Activity;
+use crate::symptoms::{Observation, Observations};
 
 /// How many revisions without replicas in the tables keep separate counters, newest first. A canary revision may be
 /// absent briefly.

@@ -4,7 +4,8 @@
 
 use std::io;
 
-use orca_model::spec::{Settings, check};
+use orca_model::spec::Settings;
+use orca_rules::check;
 
 use super::arguments::NodeAddArgs;
 use super::cluster::Cluster;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use ipnet::IpNet;
-use orca_model::spec::check::node_label;
+use orca_rules::check::node_label;
 
 use crate::host::parse_network;
 use crate::ssh::{Destination, SshOptions};

@@ -63,7 +63,7 @@ fn with_references(project: &Project, services: &[Label]) -> SortedSet<Label> {
 mod tests {
     use orca_config::toml::{self, SourceFile};
     use orca_model::id::Revision;
-    use orca_model::spec::check;
+    use orca_rules::check;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::rights::Rights;
 use orca_model::secret::SealedValue;
-use orca_model::spec::size;
 use orca_model::state::State;
+use orca_rules::size;
 
 use super::certificates::uncertified_wildcards;
 use super::passthrough::find_shared_hosts;

@@ -3,11 +3,11 @@
 use orca_model::command::claim::SharedName;
 use orca_model::command::{Refusal, WILDCARD_HINT};
 use orca_model::id::{Label, ServiceName};
-use orca_model::spec::check::{KeyPath, Kind, ValidationError};
 use orca_model::spec::edge::Tls;
 use orca_model::spec::size::TooLong;
 use orca_model::spec::template::{Template, argument_secrets};
 use orca_model::spec::{Allowance, Check, Exposure, Host, Project, Service, VolumeSource};
+use orca_rules::check::{KeyPath, Kind, ValidationError, oversized_key};
 
 /// Converts refusals to validation errors of their services, so that they can be located in the files.
 pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Label, ValidationError)> {
@@ -103,7 +103,13 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
                 add_error(service, Kind::Value, at, message, WILDCARD_HINT.to_owned());
             }
             Refusal::TooLong { service, too_long } => {
-                add_error(service, Kind::Value, too_long.key_path(), too_long.to_string(), TooLong::HINT.to_owned());
+                add_error(
+                    service,
+                    Kind::Value,
+                    oversized_key(too_long),
+                    too_long.to_string(),
+                    TooLong::HINT.to_owned(),
+                );
             }
             Refusal::SecretsMissing { missing } => {
                 for (service, secret) in missing {

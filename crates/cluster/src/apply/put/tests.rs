@@ -4,10 +4,10 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandDetail, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
-use orca_model::spec::check::Kind;
 use orca_model::spec::image::LocalImage;
 use orca_model::spec::{Allowance, Project, Settings};
 use orca_model::time::Timestamp;
+use orca_rules::check::Kind;
 
 use super::*;
 use crate::apply::Apply as _;

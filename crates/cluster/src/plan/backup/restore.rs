@@ -12,8 +12,7 @@ pub mod volume;
 
 use std::time::Duration;
 
-use orca_model::backup::set::{SnapshotQuery, Unavailable};
-use orca_model::backup::{Snapshot, VolumeName, set};
+use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::Workload;
 use orca_model::desired::drill::Check;
@@ -22,6 +21,7 @@ use orca_model::spec::{Service, ServiceBackup};
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::volume::VolumeStatus;
+use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 
 use super::{BackupBlocker, services_using_any, volume_node};
 use crate::desired::workload;
@@ -289,7 +289,7 @@ pub fn drill_snapshots(
     let backed_up = snapshots.iter().map(|snapshot| &snapshot.volume);
     let required: SortedSet<_> = backed_up.filter(|volume| volumes.contains(*volume)).cloned().collect();
 
-    let selection = set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
+    let selection = backup_set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
     Ok(selection.snapshots.into_iter().map(|snapshot| (snapshot.volume, snapshot.id)).collect())
 }
 

@@ -1,7 +1,7 @@
 //! Names Orca's equivalent of each key that was not rewritten.
 
 use ::toml::de::DeValue;
-use orca_model::spec::check::{KeyPath, KeySegment};
+use orca_rules::check::{KeyPath, KeySegment};
 
 /// The hints by key path, without the indexes of arrays.
 const HINTS: [(&str, &str); 32] = [

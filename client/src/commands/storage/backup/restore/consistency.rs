@@ -1,9 +1,9 @@
 //! Warns before the confirmation prompt if a restore would use a backup that is inconsistent or incomplete. The leader
 //! reports the same, but only after the restore has started.
 
-use orca_model::backup::set::{self, SnapshotQuery};
 use orca_model::collections::SortedSet;
 use orca_model::status::backup::VolumeBackups;
+use orca_rules::backup_set::{self, SnapshotQuery};
 use orca_wire::message::call;
 
 use crate::output::Output;
@@ -40,7 +40,7 @@ fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<Stri
     let cluster = origin.map_or("", |origin| &origin.cluster);
 
     let query = SnapshotQuery { volumes: &names, required: &SortedSet::new(), id, cluster };
-    let Ok(selection) = set::select(&snapshots, query) else { return Vec::new() };
+    let Ok(selection) = backup_set::select(&snapshots, query) else { return Vec::new() };
     if selection.snapshots.iter().all(|snapshot| snapshot.warning().is_none()) {
         return Vec::new();
     }

@@ -1,6 +1,5 @@
 //! Restores after a project or a volume has been removed.
 
-use orca_model::backup::set::SnapshotQuery;
 use orca_model::backup::{Lineage, Origin, Snapshot};
 use orca_model::collections::SortedSet;
 use orca_model::command::volume::VolumeUpdate;
@@ -10,6 +9,7 @@ use orca_model::rights::Rights;
 use orca_model::state::{Role, State};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeStatus};
+use orca_rules::backup_set::SnapshotQuery;
 
 use super::selection::{SelectionError, select};
 use super::tests::{FILE, db, snapshot, two_nodes, volume};

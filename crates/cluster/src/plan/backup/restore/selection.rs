@@ -1,11 +1,11 @@
 //! Selects the backups that a caller may restore. A backup belongs to the project that created it, so only a cluster
 //! admin can use that of a removed project, even if a new project has its name.
 
-use orca_model::backup::set::{self, Selection, SnapshotQuery, Unavailable};
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::SortedSet;
 use orca_model::rights::Rights;
 use orca_model::state::State;
+use orca_rules::backup_set::{self, Selection, SnapshotQuery, Unavailable};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectionError {
@@ -15,7 +15,7 @@ pub enum SelectionError {
     RemovedProject(Box<Snapshot>),
 }
 
-/// As [`set::select`], among the backups that the caller may read.
+/// As [`backup_set::select`], among the backups that the caller may read.
 pub fn select(
     state: &State,
     all: &[Snapshot],
@@ -30,12 +30,12 @@ pub fn select(
         .cloned()
         .collect();
 
-    let unavailable = match set::select(&permitted, query) {
+    let unavailable = match backup_set::select(&permitted, query) {
         Ok(selection) => return Ok(selection),
         Err(unavailable) => unavailable,
     };
 
-    let admin_selection = set::select(&visible, query).map(|selection| selection.snapshots).unwrap_or_default();
+    let admin_selection = backup_set::select(&visible, query).map(|selection| selection.snapshots).unwrap_or_default();
     match admin_selection.into_iter().find(|snapshot| state.is_backup_of_removed_project(snapshot)) {
         Some(snapshot) => Err(SelectionError::RemovedProject(Box::new(snapshot))),
         None => Err(SelectionError::Unavailable(unavailable)),

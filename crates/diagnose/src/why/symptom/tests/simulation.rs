@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::apply::Apply as _;
+use orca_cluster::error_lines::{ErrorLineHistory, ReplicaOutput, count_line};
 use orca_cluster::inventory::Inventory;
+use orca_cluster::request_history::RequestHistory;
 use orca_cluster::view::View;
 use orca_config::toml::{self, SourceFile};
 use orca_model::collections::SortedMap;
@@ -20,11 +22,9 @@ use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
-use orca_model::report::error_lines::{ErrorLineHistory, LineCounts, ReplicaOutput};
+use orca_model::report::error_lines::LineCounts;
 use orca_model::report::replica::{Exit, NodeReport, Phase, ReplicaReport};
-use orca_model::report::requests::{
-    RedirectTarget, RequestHistory, RequestPath, RequestRecord, RequestSample, SampleSource,
-};
+use orca_model::report::requests::{RedirectTarget, RequestPath, RequestRecord, RequestSample, SampleSource};
 use orca_model::report::symptoms::Symptoms;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
@@ -125,7 +125,7 @@ impl Simulation {
             ["log", count, "every", millis] => {
                 for line in items.split(" | ").cycle().take(count.parse().unwrap()) {
                     self.advance(Duration::from_millis(millis.parse().unwrap()));
-                    self.nodes[0].lines.count(line.as_bytes());
+                    count_line(&mut self.nodes[0].lines, line.as_bytes());
                 }
             }
             [count, "every", millis] => {

@@ -1,0 +1,342 @@
+//! A set is the snapshots that one run took of a service's volumes. They have the same cluster and time. This module decides
+//! which set a restore uses, and which snapshots retention must keep.
+//!
+//! One volume name can refer to different data over time. A snapshot's *lineage* distinguishes them: the volume's *identity*,
+//! which changes when the volume is created again, and its *generation*, which counts the times that its data was replaced.
+
+use orca_model::backup::{Snapshot, VolumeName, incarnation};
+use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::time::Timestamp;
+
+/// Which snapshots a restore or a test restore needs.
+#[derive(Debug, Clone, Copy)]
+pub struct SnapshotQuery<'a> {
+    /// The volumes of the service.
+    pub volumes: &'a SortedSet<VolumeName>,
+    /// The subset of `volumes` that has no data on the target node, and so must be restored.
+    pub required: &'a SortedSet<VolumeName>,
+    /// A prefix of the ID of any snapshot in the set. The default is the newest set.
+    pub id: Option<&'a str>,
+    /// The cluster's [restic host name](incarnation).
+    pub cluster: &'a str,
+}
+
+/// The snapshots to restore, and the warnings for the user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Selection {
+    pub snapshots: Vec<Snapshot>,
+    pub warnings: Vec<String>,
+}
+
+/// Why no snapshots can be selected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    #[error("there is no backup of {0}")]
+    NoBackup(VolumeName),
+    #[error("there is no backup {0}")]
+    UnknownId(String),
+    #[error("more than one backup ID starts with {0}")]
+    AmbiguousId(String),
+    #[error("backup {id} belongs to {volume}, which is not a volume of this service")]
+    OtherVolume { id: String, volume: VolumeName },
+}
+
+/// Identifies a set by its cluster and time.
+type SetKey<'a> = (Option<&'a str>, Timestamp);
+
+fn set_key(snapshot: &Snapshot) -> SetKey<'_> {
+    (snapshot.origin.as_ref().map(|origin| origin.cluster.as_str()), snapshot.at)
+}
+
+/// The number of snapshots in this snapshot's set. Absent for a snapshot of an earlier release, which copied each
+/// volume at its own time.
+fn set_size(snapshot: &Snapshot) -> Option<usize> {
+    snapshot.origin.as_ref()?.volumes
+}
+
+/// The volumes in each set.
+struct Sets<'a>(SortedMap<SetKey<'a>, SortedSet<&'a VolumeName>>);
+
+impl<'a> Sets<'a> {
+    fn from_snapshots(snapshots: &'a [Snapshot]) -> Sets<'a> {
+        let mut sets = SortedMap::<_, SortedSet<_>>::new();
+        for snapshot in snapshots {
+            sets.entry(set_key(snapshot)).or_default().insert(&snapshot.volume);
+        }
+        Sets(sets)
+    }
+
+    /// False if the run was interrupted between two volumes.
+    fn is_complete(&self, snapshot: &'a Snapshot) -> bool {
+        set_size(snapshot).is_none_or(|size| self.0[&set_key(snapshot)].len() >= size)
+    }
+
+    fn has_all(&self, snapshot: &'a Snapshot, volumes: &SortedSet<VolumeName>) -> bool {
+        volumes.iter().all(|volume| self.0[&set_key(snapshot)].contains(volume))
+    }
+}
+
+/// Chooses the snapshots to restore from all that the repository has.
+pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
+    let sets = Sets::from_snapshots(all);
+    let candidates: Vec<&Snapshot> = all.iter().filter(|snapshot| query.volumes.contains(&snapshot.volume)).collect();
+    // The anchor is the snapshot whose set is restored.
+    let anchor = match query.id {
+        Some(id) => find_by_id(all, id, query.volumes)?,
+        None => {
+            let newest = candidates.iter().copied().max_by_key(|snapshot| rank(snapshot, &sets, query));
+            match (newest, query.required.first().or(query.volumes.first())) {
+                (Some(newest), _) => newest,
+                (None, Some(volume)) => return Err(Unavailable::NoBackup(volume.clone())),
+                (None, None) => return Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
+            }
+        }
+    };
+
+    let mut snapshots = Vec::new();
+    let mut warnings = Vec::new();
+    for volume in query.volumes {
+        let volume_snapshots = candidates.iter().copied().filter(|snapshot| snapshot.volume == *volume);
+        let mut in_set = volume_snapshots.clone().filter(|snapshot| set_key(snapshot) == set_key(anchor));
+        let in_set = if anchor.volume == *volume { Some(anchor) } else { in_set.next() };
+
+        let is_required = query.required.contains(volume);
+        let takes_newest = is_required || (query.id.is_none() && set_size(anchor).is_none());
+        let newest = volume_snapshots
+            .clone()
+            .max_by_key(|snapshot| (host_preference(snapshot, query.cluster), snapshot.at))
+            .filter(|_| takes_newest);
+
+        let chosen = match (in_set, newest) {
+            (Some(snapshot), _) => snapshot,
+            (None, Some(newest)) => {
+                warnings.push(format!("the backups of {volume} and {} were taken at different times", anchor.volume));
+                newest
+            }
+            (None, None) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
+            (None, None) => {
+                warnings.push(format!("{volume} is not in this backup and is not restored"));
+                continue;
+            }
+        };
+
+        if let Some(warning) = chosen.warning() {
+            let point_in_time =
+                volume_snapshots.filter(|other| other.warning().is_none() && set_key(other).0 == set_key(chosen).0);
+            let advice = point_in_time.max_by_key(|other| other.at).map(|other| {
+                format!(
+                    "; the newest point-in-time copy is `--snapshot {}`, taken {}",
+                    other.short_id(),
+                    other.at.format_utc_minute()
+                )
+            });
+            warnings.push(format!(
+                "backup {} of {volume} is {warning}{}",
+                chosen.short_id(),
+                advice.unwrap_or_default()
+            ));
+        }
+        snapshots.push(chosen.clone());
+    }
+
+    Ok(Selection { snapshots, warnings })
+}
+
+/// Orders snapshots by how suitable their set is for a restore. The greatest is the best.
+fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, Timestamp) {
+    let has_required = set_size(snapshot).is_none() || sets.has_all(snapshot, query.required);
+    (host_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
+}
+
+/// Greatest if this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
+/// backups of a volume that only has the same name.
+fn host_preference(snapshot: &Snapshot, cluster: &str) -> u32 {
+    incarnation::preference(snapshot.origin.as_ref().map_or(cluster, |origin| &origin.cluster), cluster)
+}
+
+fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &SortedSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
+    let mut found = all.iter().filter(|snapshot| snapshot.id.starts_with(id));
+    match (found.next(), found.next()) {
+        (None, _) => Err(Unavailable::UnknownId(id.to_owned())),
+        (Some(_), Some(_)) => Err(Unavailable::AmbiguousId(id.to_owned())),
+        (Some(snapshot), None) if volumes.contains(&snapshot.volume) => Ok(snapshot),
+        (Some(snapshot), None) => Err(Unavailable::OtherVolume { id: id.to_owned(), volume: snapshot.volume.clone() }),
+    }
+}
+
+/// The IDs that retention keeps regardless of the `keep` setting: the newest snapshot, the newest good one and the
+/// newest base for archived WAL of each volume, identity and generation, with the rest of their sets. The snapshots of a
+/// volume that have no identity count as one generation.
+///
+/// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
+/// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
+pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
+    let sets = Sets::from_snapshots(all);
+    let mut generations = SortedMap::<_, Vec<&Snapshot>>::new();
+    for snapshot in all {
+        let lineage = snapshot.origin.as_ref().and_then(|origin| origin.lineage);
+        generations.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
+    }
+
+    let mut protected_sets = SortedSet::new();
+    for snapshots in generations.values() {
+        let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
+        let good = snapshots.iter().max_by_key(|snapshot| {
+            let is_point_in_time = snapshot.consistency.is_point_in_time();
+            (
+                snapshot.bytes > 0,
+                sets.is_complete(snapshot),
+                snapshot.warning().is_none(),
+                is_point_in_time,
+                snapshot.at,
+            )
+        });
+        let base = snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
+        protected_sets.extend(newest.into_iter().chain(good).chain(base).map(|snapshot| set_key(snapshot)));
+    }
+
+    all.iter()
+        .filter(|snapshot| protected_sets.contains(&set_key(snapshot)))
+        .map(|snapshot| snapshot.id.clone())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::backup::{CopyConsistency, Lineage, Origin};
+    use orca_model::id::VolumeId;
+
+    use super::*;
+
+    /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
+    fn set(at: u64, letters: &str) -> Vec<Snapshot> {
+        let lineage = Some(Lineage { id: VolumeId(1), generation: 1 });
+        let snapshots = letters.chars().map(|letter| Snapshot {
+            id: format!("{letter}{at}"),
+            volume: format!("shop/{letter}").parse().unwrap(),
+            at: Timestamp(at),
+            bytes: 1,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::Frozen,
+            reason: None,
+            origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()), wal: None }),
+        });
+        snapshots.collect()
+    }
+
+    fn with_origin(mut set: Vec<Snapshot>, change: impl Fn(&mut Origin)) -> Vec<Snapshot> {
+        set.iter_mut().for_each(|snapshot| change(snapshot.origin.as_mut().unwrap()));
+        set
+    }
+
+    fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
+        with_origin(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
+    }
+
+    fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
+        set.into_iter().map(|snapshot| Snapshot { consistency: CopyConsistency::InUse, ..snapshot }).collect()
+    }
+
+    fn volume_names(letters: &str) -> SortedSet<VolumeName> {
+        set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect()
+    }
+
+    fn empty_set(at: u64) -> Vec<Snapshot> {
+        set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }).collect()
+    }
+
+    fn lineage_set(at: u64, id: u64, generation: u32) -> Vec<Snapshot> {
+        with_origin(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
+    }
+
+    /// The IDs and warnings for a service with the volumes `a` and `b`.
+    fn selected(sets: &[Vec<Snapshot>], required: &str, id: Option<&str>) -> String {
+        let query =
+            SnapshotQuery { volumes: &volume_names("ab"), required: &volume_names(required), id, cluster: "prod" };
+        match select(&sets.concat(), query) {
+            Ok(Selection { snapshots, warnings }) => {
+                Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings)).join(", ")
+            }
+            Err(error) => error.to_string(),
+        }
+    }
+
+    fn protected_ids(sets: &[Vec<Snapshot>]) -> String {
+        Vec::from_iter(protected_snapshot_ids(&sets.concat())).join(" ")
+    }
+
+    #[test]
+    fn a_restore_takes_all_volumes_from_one_set() {
+        let sets = [set(1, "ab"), set(2, "ab"), set(3, "c")];
+        assert_eq!(selected(&sets, "", None), "a2, b2");
+        assert_eq!(selected(&sets, "", Some("b1")), "a1, b1");
+        assert_eq!(selected(&sets, "", Some("a")), "more than one backup ID starts with a");
+        assert_eq!(selected(&sets, "", Some("f")), "there is no backup f");
+        assert_eq!(selected(&sets, "", Some("c")), "backup c belongs to shop/c, which is not a volume of this service");
+        assert_eq!(selected(&[], "", None), "there is no backup of shop/a");
+    }
+
+    #[test]
+    fn an_excluded_volume_is_left_alone_unless_its_data_is_gone() {
+        let sets = [set(1, "ab"), set(2, "a")];
+        assert_eq!(selected(&sets, "", None), "a2, shop/b is not in this backup and is not restored");
+        assert_eq!(selected(&sets, "b", None), "a1, b1");
+        assert_eq!(selected(&sets[1..], "b", None), "there is no backup of shop/b");
+    }
+
+    #[test]
+    fn interrupted_runs_and_other_clusters_are_used_only_if_there_is_nothing_else() {
+        let interrupted = set(2, "ab")[..1].to_vec();
+        let foreign = with_origin(set(3, "ab"), |origin| origin.cluster = "test".to_owned());
+        assert_eq!(selected(&[set(1, "ab"), interrupted, foreign.clone()], "", None), "a1, b1");
+        assert_eq!(selected(&[foreign], "ab", None), "a3, b3");
+    }
+
+    #[test]
+    fn backups_of_earlier_releases_and_inexact_copies_are_restored_with_a_warning() {
+        let earlier = [untagged(1, "a"), untagged(2, "b"), untagged(3, "a"), untagged(4, "b")];
+        assert_eq!(
+            selected(&earlier, "", None),
+            "a3, b4, the backups of shop/a and shop/b were taken at different times"
+        );
+        let warned = selected(&[set(1, "ab"), in_use(set(2, "ab"))], "", None);
+        assert!(warned.starts_with("a2, b2, backup a2 of shop/a is not a point-in-time copy"), "{warned}");
+        assert!(warned.contains("`--snapshot a1`"), "{warned}");
+    }
+
+    #[test]
+    fn an_incomplete_backup_is_not_recommended_and_does_not_displace_the_last_good_one() {
+        let mut incomplete = set(2, "a");
+        incomplete[0].reason = Some("its pre-backup command failed".to_owned());
+        let sets = [set(1, "a"), incomplete];
+
+        let warned = selected(&sets, "", None);
+        assert!(warned.contains("backup a2 of shop/a is incomplete: its pre-backup command failed"), "{warned}");
+        assert!(warned.contains("`--snapshot a1`"), "{warned}");
+        assert_eq!(protected_ids(&sets), "a1 a2");
+    }
+
+    #[test]
+    fn retention_keeps_the_last_backup_with_data_of_a_volume_that_became_empty() {
+        assert_eq!(protected_ids(&[set(1, "a"), set(2, "a"), empty_set(3), empty_set(4)]), "a2 a4");
+        assert_eq!(protected_ids(&[empty_set(1), empty_set(2)]), "a2");
+    }
+
+    #[test]
+    fn retention_keeps_the_last_good_set_of_every_identity_and_generation() {
+        let history = [
+            untagged(1, "a"),
+            untagged(2, "a"),
+            lineage_set(3, 1, 1),
+            lineage_set(4, 1, 1),
+            lineage_set(5, 1, 2),
+            lineage_set(6, 2, 1),
+            lineage_set(7, 2, 1),
+        ];
+        assert_eq!(protected_ids(&history), "a2 a4 a5 a7");
+        assert_eq!(protected_ids(&[set(1, "a"), set(2, "a"), in_use(set(3, "a")), in_use(set(4, "a"))]), "a2 a4");
+        assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab"), set(3, "a"), set(4, "a")]), "a2 a4 b2");
+        assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab")[..1].to_vec()]), "a1 a2 b1");
+    }
+}

@@ -1,0 +1,122 @@
+//! Validation of backup settings.
+//!
+//! A *drill* is a test restore of the newest backup.
+
+use std::time::Duration;
+
+use orca_model::spec::backup::{BackupSettings, Repository, ServiceBackup};
+use orca_model::spec::template::argument_secrets;
+use orca_model::spec::{Service, cron};
+
+use super::{KeyPath, LABELS_MAX, SpecValidator};
+
+/// The maximum length of file system names and restic paths.
+const VALUE_LENGTH_MAX: usize = 4_096;
+
+impl SpecValidator {
+    pub(super) fn check_backup_settings(&mut self, backup: &BackupSettings) {
+        let BackupSettings {
+            repository,
+            region,
+            access_key,
+            secret_key,
+            schedule,
+            drill,
+            keep: _,
+            exclude,
+            pause,
+            allow_local: _,
+            skips_images: _,
+        } = backup;
+        self.check_backup_pause(*pause);
+        match repository {
+            Repository::Directory(_) => {
+                let keys = [("access_key", access_key.is_some()), ("secret_key", secret_key.is_some())];
+                for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
+                    self.add_at(
+                        KeyPath::of("backup").key(key),
+                        "a directory repository does not use access keys".to_owned(),
+                    )
+                    .with_hint("remove it, or set `repository` to a URL that starts with `s3:`");
+                }
+            }
+            Repository::S3 { .. } => {
+                let keys = [("access_key", access_key.is_none()), ("secret_key", secret_key.is_none())];
+                for (key, _) in keys.into_iter().filter(|(_, is_absent)| *is_absent) {
+                    self.add_at(KeyPath::of("backup").key(key), format!("an S3 repository needs `{key}`"))
+                        .with_hint("use a secret reference: \"${secrets.NAME}\"");
+                }
+            }
+        }
+
+        for (key, text) in [("schedule", schedule), ("drill", drill)] {
+            if let Some(Err(problem)) = text.as_deref().map(cron::check) {
+                self.add_at(KeyPath::of("backup").key(key), problem.to_string());
+            }
+        }
+
+        self.check_count("backup.exclude", exclude.len(), LABELS_MAX, "patterns");
+        let lengths = exclude.iter().map(String::len).chain([repository.to_string().len()]);
+        if lengths.chain(region.iter().map(String::len)).any(|length| length > VALUE_LENGTH_MAX) {
+            self.push("backup", format!("a value is longer than {VALUE_LENGTH_MAX} bytes"));
+        }
+
+        for (index, pattern) in exclude.iter().enumerate().filter(|(_, pattern)| pattern.starts_with('!')) {
+            self.add_at(
+                KeyPath::of("backup.exclude").index(index),
+                format!("`{pattern}` is a negated pattern, which is not supported"),
+            )
+            .with_hint("list only the paths to exclude");
+        }
+    }
+
+    fn check_backup_pause(&mut self, pause: Option<Duration>) {
+        if pause.is_some_and(|pause| pause > BackupSettings::PAUSE_MAX) {
+            let message = format!("the limit is {} seconds", BackupSettings::PAUSE_MAX.as_secs());
+            self.add_at(KeyPath::of("backup").key("pause_secs"), message)
+                .with_hint("to back up without a limit, stop the service first");
+        }
+    }
+
+    /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
+    pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
+        let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
+            service_backup;
+        if service.is_module() {
+            self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
+        }
+        let mentions_wal = *archives_wal || wal_spool_max.is_some();
+        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() && !is_disabled && !mentions_wal {
+            self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
+                .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
+        }
+
+        if *is_disabled && service.volumes.iter().any(|volume| volume.backup == Some(true)) {
+            self.add_at(KeyPath::of("backup").key("enabled"), "a volume has `backup = true`".to_owned())
+                .with_hint("remove this key, and set `backup = false` on the other volumes");
+        }
+
+        self.check_backup_pause(*pause);
+        self.check_wal_archiving(service, service_backup);
+
+        let timeout_key = KeyPath::of("backup").key("check_timeout_secs");
+        if check_timeout.is_some() && check.is_empty() {
+            self.add_at(timeout_key, "there is no `check` command".to_owned())
+                .with_hint("add `check`, or remove this key");
+        } else if check_timeout.is_some_and(|limit| limit.is_zero() || limit > ServiceBackup::CHECK_TIMEOUT_MAX) {
+            let max = ServiceBackup::CHECK_TIMEOUT_MAX.as_secs();
+            self.add_at(timeout_key, format!("the value must be greater than 0 and at most {max} seconds"));
+        }
+
+        let commands = [
+            ("backup.before", pre_backup_command, "put it in `env`: the command inherits the service's environment"),
+            ("backup.check", check, "the check runs without secrets: read the restored files directly"),
+        ];
+        for (key, command, hint) in commands {
+            self.check_arguments(key, command, service.secrets_as);
+            if let Some(index) = command.iter().position(|argument| argument_secrets(argument).next().is_some()) {
+                self.add_at(KeyPath::of(key).index(index), "a secret cannot be used here".to_owned()).with_hint(hint);
+            }
+        }
+    }
+}
