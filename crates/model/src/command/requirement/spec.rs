@@ -23,8 +23,8 @@ use crate::spec::notify::Email;
 use crate::spec::public_dns::PublicDns;
 use crate::spec::template::Template;
 use crate::spec::{
-    Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
-    Host, HostAccess, HostLimits, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement,
+    Allowance, AutoPromote, BackupSettings, BuildSpec, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort,
+    Exposure, Host, HostAccess, HostLimits, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement,
     PlacementStrategy, PortLimits, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs,
     Service, ServiceBackup, Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
 };
@@ -341,9 +341,6 @@ pub fn service(value: &Service) -> Requirement {
         standby,
     } = value;
 
-    let has_inline_dockerfile = build.as_ref().is_some_and(|build| build.dockerfile_inline.is_some());
-    let build_repo = build.as_ref().and_then(|build| build.repo.as_ref());
-
     Requirement::all([
         self::source(source),
         Requirement::all(autoscale.as_deref().map(self::autoscale)),
@@ -370,10 +367,18 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::all(job.iter().map(self::job)),
         Requirement::all(conditions.values().map(condition)),
         Requirement::all(backup.iter().map(service_backup)),
-        Requirement::when(build.is_some(), ClusterVersion::V2, "`build`"),
-        Requirement::when(has_inline_dockerfile, ClusterVersion::V3, "`dockerfile_inline`"),
-        Requirement::all(build_repo.map(|repo| repo.branch.requirement())),
+        Requirement::all(build.as_deref().map(self::build)),
         Requirement::when(*standby, ClusterVersion::V3, "`standby`"),
+    ])
+}
+
+fn build(value: &BuildSpec) -> Requirement {
+    let BuildSpec { path: _, repo, dockerfile: _, dockerfile_inline, target: _, args: _, secrets: _, timeout: _ } =
+        value;
+    Requirement::all([
+        Requirement::new(ClusterVersion::V2, "`build`"),
+        Requirement::when(dockerfile_inline.is_some(), ClusterVersion::V3, "`dockerfile_inline`"),
+        Requirement::all(repo.iter().map(|repo| repo.branch.requirement())),
     ])
 }
 

@@ -1,0 +1,149 @@
+//! The parser, the export and the comparison each list the keys of a service. The compiler checks that they name every
+//! field, and this test that they use it. Validation and version requirements rely on the compiler alone.
+
+use ::toml::{Table, Value};
+use orca_config::export::Export;
+use orca_config::toml::{Problem, projects};
+use orca_model::collections::SortedSet;
+use orca_model::spec::Project;
+use orca_model::spec::change::change;
+
+use crate::{file, label, rendered};
+
+const SAMPLES: [&str; 3] = [
+    include_str!("../../../../docs/reference/service.toml"),
+    include_str!("../fixtures/all.toml"),
+    include_str!("../fixtures/remaining.toml"),
+];
+
+/// The modules of the parser that read a service or a job. `backup.rs` also reads cluster settings.
+const PARSERS: [&str; 10] = [
+    include_str!("../../src/toml/build.rs"),
+    include_str!("../../src/toml/container.rs"),
+    include_str!("../../src/toml/depends_on.rs"),
+    include_str!("../../src/toml/edge.rs"),
+    include_str!("../../src/toml/job.rs"),
+    include_str!("../../src/toml/module.rs"),
+    include_str!("../../src/toml/release.rs"),
+    include_str!("../../src/toml/scheduling.rs"),
+    include_str!("../../src/toml/service.rs"),
+    include_str!("../../src/toml/timezone.rs"),
+];
+
+#[test]
+fn every_key_is_parsed_exported_and_compared() {
+    let mut keys = SortedSet::new();
+    // A name identifies a project or a service, so it is never a difference.
+    let mut effective_keys = SortedSet::from(["project", "service.name", "job.name"].map(str::to_owned));
+
+    for text in SAMPLES {
+        let original = parse(text).unwrap_or_else(|problems| panic!("{}", rendered(text, &problems)));
+        assert!(is_exported(&original), "{}", Export::new(&original, "").text);
+
+        for (key, variant) in table_variants(&text.parse().unwrap()) {
+            // A job has the keys of a service, which need to be tested only once.
+            let key = if key == "job.name" { key } else { key.replacen("job.", "service.", 1) };
+            keys.insert(key.clone());
+            if effective_keys.contains(&key) {
+                continue;
+            }
+
+            let Ok(changed) = parse(&variant.to_string()) else { continue };
+            if has_differences(&original, &changed) && is_exported(&changed) {
+                effective_keys.insert(key);
+            }
+        }
+    }
+
+    let lost: Vec<&String> = keys.iter().filter(|key| !effective_keys.contains(*key)).collect();
+    assert!(lost.is_empty(), "no valid change of these keys is both compared and exported: {lost:?}");
+
+    // The parser knows the `size` of a volume only to refuse it.
+    let names: SortedSet<&str> = keys.iter().flat_map(|key| key.split('.')).chain(["size"]).collect();
+    let missing: Vec<&str> = parser_keys().into_iter().filter(|name| !names.contains(name)).collect();
+    assert!(missing.is_empty(), "no sample has these keys: {missing:?}");
+}
+
+fn parse(text: &str) -> Result<Project, Vec<Problem>> {
+    let mut parsed = projects(&[(file(text), label("p"))], &|_, path| Ok(format!("FILE={path}")))?;
+    Ok(parsed.remove(0))
+}
+
+/// An export reads itself back, and starts with a warning if the result differs.
+fn is_exported(project: &Project) -> bool {
+    !Export::new(project, "").text.starts_with("# Warning")
+}
+
+fn has_differences(old: &Project, new: &Project) -> bool {
+    old.services.iter().any(|(name, old)| new.services.get(name).is_some_and(|new| !change(old, new).is_empty()))
+}
+
+/// Copies of a table in which one key, at any depth, is removed or changed, each with the path of that key.
+fn table_variants(table: &Table) -> Vec<(String, Table)> {
+    let mut variants = Vec::new();
+    for (key, value) in table {
+        if !value.get(0).unwrap_or(value).is_table() {
+            let mut without_key = table.clone();
+            without_key.remove(key);
+            variants.push((key.clone(), without_key));
+        }
+
+        for (path, changed) in value_variants(value) {
+            let mut variant = table.clone();
+            variant.insert(key.clone(), changed);
+            variants.push((format!("{key}{path}"), variant));
+        }
+    }
+    variants
+}
+
+/// Similar values, each with the path of the change inside the value. They need not be valid.
+fn value_variants(value: &Value) -> Vec<(String, Value)> {
+    let changed = |value| (String::new(), value);
+    match value {
+        Value::Boolean(flag) => vec![changed(Value::Boolean(!flag))],
+        Value::Integer(number) => vec![changed(Value::Integer(number + 1))],
+        Value::Float(_) | Value::Datetime(_) => Vec::new(),
+        // "64Ki" becomes "164Ki", and "${secrets.KEY}" becomes "${secrets.KEYY}".
+        Value::String(text) => {
+            let last = text.rfind(|character: char| character.is_ascii_alphanumeric()).unwrap_or(0);
+            let texts = [format!("1{text}"), format!("{}{}", &text[..=last], &text[last..])];
+            texts.map(|text| changed(Value::String(text))).into()
+        }
+        Value::Table(table) => {
+            table_variants(table).into_iter().map(|(path, table)| (format!(".{path}"), Value::Table(table))).collect()
+        }
+        Value::Array(items) => {
+            let mut variants = Vec::new();
+            if !items[0].is_table() {
+                variants.push(changed(Value::Array(items[..items.len() - 1].to_vec())));
+            }
+
+            for (index, item) in items.iter().enumerate() {
+                for (path, item) in value_variants(item) {
+                    let mut items = items.clone();
+                    items[index] = item;
+                    variants.push((path, Value::Array(items)));
+                }
+            }
+            variants
+        }
+    }
+}
+
+/// The keys that the parser requests by a literal name, as in `table.flag("init")`.
+fn parser_keys() -> SortedSet<&'static str> {
+    let (_, backup) =
+        include_str!("../../src/toml/backup.rs").split_once("fn service_backup").expect("the function exists");
+
+    let mut keys = SortedSet::new();
+    for source in PARSERS.into_iter().chain([backup]) {
+        for call in [".get(", ".string(", ".flag(", ".count(", ".seconds(", ".table(", ".tables(", "(table, "] {
+            for arguments in source.split(call).skip(1) {
+                let Some(literal) = arguments.strip_prefix('"') else { continue };
+                keys.extend(literal.split('"').next());
+            }
+        }
+    }
+    keys
+}
