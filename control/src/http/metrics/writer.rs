@@ -84,7 +84,7 @@ impl MetricsWriter {
         value: impl fmt::Display,
     ) {
         let name = metric.name;
-        debug_assert!(
+        assert!(
             labels.iter().map(|(label, _)| label).filter(|label| **label != "le").eq(metric.labels),
             "the labels {labels:?} differ from the declaration of {name}"
         );

@@ -115,9 +115,8 @@ impl Change {
     }
 }
 
-/// The change from `old` to `new`, which must be the same service.
+/// The change from `old` to `new`, which are versions of one service. Their names are not compared.
 pub fn change(old: &Service, new: &Service) -> Change {
-    debug_assert_eq!(old.name, new.name, "only versions of the same service can be compared");
     let Service {
         name: _,
         source,
