@@ -137,21 +137,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     // The authorization below depends on the state, so the command must be refused if the state changes before it is
     // applied. A cluster admin is authorized in any state.
     let if_generation = if caller.rights().is_cluster_admin() { None } else { Some(state.generation) };
-    let mut put = PutServices {
-        project: project.name,
-        services: project.services,
-        prune: true,
-        replace: true,
-        if_generation,
-        settings: None,
-        cancels_removal: true,
-        allocates_addresses: true,
-        record: None,
-        secrets: None,
-        images: SortedMap::new(),
-        built_images: SortedMap::new(),
-        resolved_images: SortedMap::new(),
-    };
+    let mut put = PutServices { prune: true, if_generation, ..PutServices::replacing_project(project) };
     notes.extend(resolve_node_images(core, &state, &mut put, Some(&params.from)).await?);
 
     // A preview has the permissions of its original project and may have secrets of its own. The checks below must see

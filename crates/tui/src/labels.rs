@@ -1,4 +1,4 @@
-//! The labels of services, replicas and nodes, with the styles that show their severity. The CLI, `orca tui` and
+//! The labels of services, replicas, nodes and events, with the styles that show their severity. The CLI, `orca tui` and
 //! `orca web` all take them from here, so that a state has the same name everywhere.
 //!
 //! A witness is a server that votes in Raft but runs no services.
@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use orca_model::diagnosis::phase_label;
+use orca_model::event::EventKind;
 use orca_model::human::age;
 use orca_model::report::replica::{Phase, PullProgress};
 use orca_model::resource::Memory;
@@ -152,6 +153,90 @@ pub fn role(node: &NodeStatus) -> &'static str {
         NodeRole::Server if node.is_leader => "server, leads",
         NodeRole::Server if node.votes => "server",
         NodeRole::Server => "server, no vote",
+    }
+}
+
+pub fn event(kind: EventKind) -> TextStyle {
+    match kind {
+        EventKind::NodeDead
+        | EventKind::RolloutFailed
+        | EventKind::ServiceDown
+        | EventKind::ReplicaExited
+        | EventKind::ScheduleFailed
+        | EventKind::RunFailed
+        | EventKind::BackupFailed
+        | EventKind::VolumeMoveFailed
+        | EventKind::VolumeMissing
+        | EventKind::NodeCloned
+        | EventKind::ClusterRecovered
+        | EventKind::ProblemFound
+        | EventKind::Refused => TextStyle::Red,
+        EventKind::NodeAlive
+        | EventKind::RolloutDone
+        | EventKind::ServiceRecovered
+        | EventKind::ReplicaRecovered
+        | EventKind::ProblemCleared
+        | EventKind::StandbyProtected
+        | EventKind::RunDone => TextStyle::Green,
+        EventKind::ClusterBootstrapped
+        | EventKind::NodeAdmitted
+        | EventKind::NodeDrained
+        | EventKind::NodeRemoved
+        | EventKind::Rebalanced
+        | EventKind::StandbyChanged
+        | EventKind::VolumeMoved
+        | EventKind::VolumePinned
+        | EventKind::VolumeAdopted
+        | EventKind::VolumeRetained
+        | EventKind::VolumeRemoved
+        | EventKind::SettingsChanged
+        | EventKind::Deployed
+        | EventKind::Scaled
+        | EventKind::Stopped
+        | EventKind::Started
+        | EventKind::Restarted
+        | EventKind::Promoted
+        | EventKind::RolloutStarted
+        | EventKind::RolloutStep
+        | EventKind::ScheduleRan
+        | EventKind::RunRequested
+        | EventKind::RunStarted
+        | EventKind::Executed
+        | EventKind::PortForwarded
+        | EventKind::BackupRequested
+        | EventKind::OperationCancelled
+        | EventKind::SecretSet
+        | EventKind::SecretRemoved
+        | EventKind::SecretsRotated
+        | EventKind::DataKeyCreated
+        | EventKind::TokenCreated
+        | EventKind::TokenRevoked
+        | EventKind::WebhookCreated
+        | EventKind::WebhookRemoved
+        | EventKind::Pushed
+        | EventKind::CertificateIssued
+        | EventKind::PreviewCreated
+        | EventKind::PreviewRemoved
+        | EventKind::BackupCreated
+        | EventKind::BackupDrilled
+        | EventKind::BackupRestored
+        | EventKind::BackupDeleted
+        | EventKind::BackupRepaired
+        | EventKind::BackupKeyUsed => TextStyle::Plain,
+        EventKind::RolledBack
+        | EventKind::ServiceRemoved
+        | EventKind::ScheduleSkipped
+        | EventKind::PushFailed
+        | EventKind::ClockSet
+        | EventKind::CertificateFailed
+        | EventKind::PreviewEnds
+        | EventKind::NotifyFailed
+        | EventKind::BackupWarning
+        | EventKind::HostRepaired
+        | EventKind::PublicAddressChanged
+        | EventKind::StandbyLost
+        | EventKind::PrimaryChanged
+        | EventKind::LogsLost => TextStyle::Yellow,
     }
 }
 

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use orca_model::id::ServiceName;
-use orca_model::spec::Project;
 use orca_wire::message::call;
 use orca_wire::message::client::Deploy;
 use tokio::time::timeout;
@@ -27,19 +26,7 @@ async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<Stri
     let spec = session.call(call::Spec { service: name.clone() }).await.ok()?.spec;
     spec.data_mounts().next()?;
 
-    let deploy = Deploy {
-        project: Project { name: name.project.clone(), services: [(name.service.clone(), *spec)].into() },
-        only: vec![name.service.clone()],
-        prune: false,
-        replace: false,
-        if_generation: None,
-        settings: None,
-        allow_host: Default::default(),
-        allow_empty_volumes: false,
-        context: Box::default(),
-        omitted: None,
-        inputs: None,
-    };
+    let deploy = Deploy::of_service(name, *spec);
     let planned = session.call(call::Plan(deploy)).await.ok()?;
 
     Some(planned.outcome.warnings)

@@ -2,7 +2,7 @@
 //! options, which they only read. Each service was already validated when it was decoded.
 
 use orca_cluster::guard::Intent;
-use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices};
 use orca_model::id::Label;
 use orca_model::project::DeployInputs;
@@ -109,21 +109,8 @@ pub fn parse<'a>(
         warnings.add(Topic::Files, inputs.warnings.clone());
     }
 
-    let put = PutServices {
-        project: project.name,
-        services,
-        prune,
-        replace,
-        if_generation,
-        settings: None,
-        cancels_removal: true,
-        allocates_addresses: true,
-        record: None,
-        secrets: None,
-        images: SortedMap::new(),
-        built_images: SortedMap::new(),
-        resolved_images: SortedMap::new(),
-    };
+    let selected = Project { name: project.name, services };
+    let put = PutServices { prune, replace, if_generation, ..PutServices::new(selected) };
     let deployment = Deployment { core, caller, mode, has_selection, settings, allow_host, intent, inputs, context };
     Ok((deployment, Draft { put, warnings }))
 }

@@ -63,16 +63,13 @@ pub async fn deploy(input: Input, BufferedBody(body): BufferedBody) -> HttpResul
     let commit = query.commit.map(|id| SourceCommit { id, is_dirty: query.dirty });
     let deploy = Deploy {
         context: Box::new(DeployContext { origin: DeployOrigin::Http, commit, planned_warnings: Vec::new() }),
-        project: project.clone(),
         only,
         prune: query.prune,
         replace: query.replace,
         if_generation: query.if_generation,
-        settings: None,
-        allow_host: Default::default(),
         allow_empty_volumes: query.allow_empty_volumes,
         omitted: Some(Default::default()),
-        inputs: None,
+        ..Deploy::new(project.clone())
     };
 
     let request = if query.dry_run { Request::Plan(deploy) } else { Request::Deploy(deploy) };

@@ -285,21 +285,16 @@ impl InfraSource {
         let mut errors = Vec::new();
         for project in &config.projects {
             let deploy = Deploy {
-                project: project.clone(),
-                only: Vec::new(),
                 prune: may_prune_now(core, project).unwrap_or(false),
                 // A later push supersedes an earlier one.
                 replace: true,
-                if_generation: None,
-                allow_host: Default::default(),
-                allow_empty_volumes: false,
                 context: Box::new(DeployContext {
                     planned_warnings: config.build_warnings.get(&project.name).cloned().unwrap_or_default(),
                     ..DeployContext::default()
                 }),
-                omitted: None,
                 inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
                 settings: config.settings.clone().filter(|_| is_admin),
+                ..Deploy::new(project.clone())
             };
 
             match retry_while_unavailable(|| deploy::plan(core, caller, deploy.clone())).await {

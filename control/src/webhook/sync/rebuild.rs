@@ -2,7 +2,7 @@
 
 use orca_model::id::ServiceName;
 use orca_model::secret::TokenId;
-use orca_model::spec::{Project, Service};
+use orca_model::spec::Service;
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::{PushOutcome, PushResult, Webhook};
@@ -155,19 +155,7 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
 
 /// The deploy of one service, which is valid only for this generation of the state.
 fn deploy_request(name: &ServiceName, service: Service, state: &State) -> Deploy {
-    Deploy {
-        project: Project { name: name.project.clone(), services: [(name.service.clone(), service)].into() },
-        only: vec![name.service.clone()],
-        prune: false,
-        replace: true,
-        if_generation: Some(state.generation),
-        settings: None,
-        allow_host: Default::default(),
-        allow_empty_volumes: false,
-        context: Box::default(),
-        omitted: None,
-        inputs: None,
-    }
+    Deploy { replace: true, if_generation: Some(state.generation), ..Deploy::of_service(name, service) }
 }
 
 fn current_spec(state: &State, name: &ServiceName) -> Result<Service, Refused> {

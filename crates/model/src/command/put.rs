@@ -70,13 +70,13 @@ pub struct PutSecrets {
 }
 
 impl PutServices {
-    /// The command of `orca deploy --replace` for this project, without settings or image lookups.
-    pub fn replacing_project(project: Project) -> PutServices {
+    /// The command of `orca deploy` for this project, without options, settings or image lookups.
+    pub fn new(project: Project) -> PutServices {
         PutServices {
             project: project.name,
             services: project.services,
             prune: false,
-            replace: true,
+            replace: false,
             if_generation: None,
             settings: None,
             cancels_removal: true,
@@ -87,6 +87,11 @@ impl PutServices {
             record: None,
             secrets: None,
         }
+    }
+
+    /// The command of `orca deploy --replace`.
+    pub fn replacing_project(project: Project) -> PutServices {
+        PutServices { replace: true, ..PutServices::new(project) }
     }
 
     /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
-use orca_model::event::{Actor, Event, EventKind};
+use orca_model::event::{Actor, Event};
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::report::replica::{Engine, HostFacts, Phase};
 use orca_model::resource::Memory;
@@ -436,50 +436,10 @@ fn event_cells(event: &Event, now: Timestamp) -> Vec<Line<'static>> {
 
     vec![
         text(DIM, age(now.since(event.at))),
-        text(event_style(event.kind), event.kind.to_string()),
+        text(labels::event(event.kind).into(), event.kind.to_string()),
         event.service.as_ref().map(|service| text(BOLD, service.to_string())).unwrap_or_default(),
         Line::from(vec![Span::raw(sanitize(&event.text)), Span::styled(sanitize(&actor), DIM)]),
     ]
-}
-
-fn event_style(kind: EventKind) -> Style {
-    match kind {
-        EventKind::NodeDead
-        | EventKind::RolloutFailed
-        | EventKind::ServiceDown
-        | EventKind::ReplicaExited
-        | EventKind::ScheduleFailed
-        | EventKind::RunFailed
-        | EventKind::BackupFailed
-        | EventKind::PushFailed
-        | EventKind::VolumeMoveFailed
-        | EventKind::VolumeMissing
-        | EventKind::NodeCloned
-        | EventKind::ClusterRecovered
-        | EventKind::ProblemFound
-        | EventKind::Refused => RED,
-        EventKind::RolledBack
-        | EventKind::ServiceRemoved
-        | EventKind::ScheduleSkipped
-        | EventKind::ClockSet
-        | EventKind::CertificateFailed
-        | EventKind::PreviewEnds
-        | EventKind::NotifyFailed
-        | EventKind::BackupWarning
-        | EventKind::HostRepaired
-        | EventKind::PublicAddressChanged
-        | EventKind::StandbyLost
-        | EventKind::PrimaryChanged
-        | EventKind::LogsLost => YELLOW,
-        EventKind::NodeAlive
-        | EventKind::RolloutDone
-        | EventKind::ServiceRecovered
-        | EventKind::ReplicaRecovered
-        | EventKind::ProblemCleared
-        | EventKind::StandbyProtected
-        | EventKind::RunDone => GREEN,
-        _ => PLAIN,
-    }
 }
 
 fn secret_cells(secret: &SecretRow, now: Timestamp) -> Vec<Line<'static>> {

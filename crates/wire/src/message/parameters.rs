@@ -1,11 +1,12 @@
 //! The structs that [client requests](super::call) contain. The HTTP API accepts some of them as request bodies, so
 //! their comments appear in the OpenAPI document. Other crates import them from [`client`](super::client).
 
+use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::AskResult;
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
-use orca_model::spec::{Project, Settings};
+use orca_model::spec::{Allowance, Project, Service, Settings};
 use orca_model::state::preview::PreviewParams;
 use orca_model::state::{NodeRole, Role};
 use orca_model::time::Timestamp;
@@ -32,21 +33,46 @@ pub struct Deploy {
     pub settings: Option<Settings>,
     /// Entries to add to `[policy] allow_host`, which requires permission to change the settings. An older server
     /// ignores them, and refuses the services that need them.
-    #[serde(default, skip_serializing_if = "orca_model::collections::SortedSet::is_empty")]
-    pub allow_host: orca_model::collections::SortedSet<orca_model::spec::Allowance>,
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub allow_host: SortedSet<Allowance>,
     /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
     /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits
     /// any unchanged service without listing it here, after a plan of all services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub omitted: Option<orca_model::collections::SortedSet<Label>>,
+    pub omitted: Option<SortedSet<Label>>,
     /// Describes the files of a converted project. It needs cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Box<orca_model::project::DeployInputs>>,
     /// An older server ignores it.
     #[serde(default)]
     pub context: Box<DeployContext>,
+}
+
+impl Deploy {
+    /// A deploy of all services of the project, without options.
+    pub fn new(project: Project) -> Deploy {
+        Deploy {
+            project,
+            only: Vec::new(),
+            prune: false,
+            replace: false,
+            if_generation: None,
+            settings: None,
+            allow_host: SortedSet::new(),
+            allow_empty_volumes: false,
+            omitted: None,
+            inputs: None,
+            context: Box::default(),
+        }
+    }
+
+    /// A deploy that leaves the other services of the project unchanged.
+    pub fn of_service(name: &ServiceName, service: Service) -> Deploy {
+        let project = Project { name: name.project.clone(), services: [(name.service.clone(), service)].into() };
+        Deploy { only: vec![name.service.clone()], ..Deploy::new(project) }
+    }
 }
 
 /// The facts about a deploy that only its record needs.

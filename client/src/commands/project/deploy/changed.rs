@@ -79,19 +79,7 @@ mod tests {
         let services =
             SERVICES.map(|(name, keys)| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\nport = 80\n{keys}\n"));
         let file = SourceFile { name: "service.toml".to_owned(), text: services.concat() };
-        Deploy {
-            project: toml::project(&file, &"shop".parse().unwrap()).unwrap(),
-            only: Vec::new(),
-            prune: true,
-            replace: false,
-            if_generation: None,
-            settings: None,
-            allow_host: SortedSet::new(),
-            allow_empty_volumes: false,
-            context: Box::default(),
-            omitted: None,
-            inputs: None,
-        }
+        Deploy { prune: true, ..Deploy::new(toml::project(&file, &"shop".parse().unwrap()).unwrap()) }
     }
 
     /// A plan in which all services except this one are settled.

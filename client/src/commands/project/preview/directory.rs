@@ -72,19 +72,7 @@ impl LocalProject {
             return Ok(());
         }
 
-        let deploys = [Deploy {
-            project,
-            only,
-            prune: false,
-            replace: false,
-            if_generation: None,
-            settings: None,
-            allow_host: Default::default(),
-            allow_empty_volumes: false,
-            context: Box::default(),
-            omitted: None,
-            inputs: None,
-        }];
+        let deploys = [Deploy { only, ..Deploy::new(project) }];
         let builds = Builds::resolve(session, output, &mut self.0, &deploys, false).await?;
         builds.warnings().iter().for_each(|warning| output.warn(warning));
         builds.run(session, output, &mut self.0).await?;

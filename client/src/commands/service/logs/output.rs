@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use orca_model::event::{Actor, Event, EventKind};
+use orca_model::event::{Actor, Event};
 use orca_model::id::ReplicaId;
+use orca_tui::labels;
 use orca_wire::message::logs::{LogRecord, LogStream, RecordRole};
 use serde::Serialize;
 
@@ -16,92 +17,10 @@ use crate::time;
 pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
     Text::styled(TextStyle::Dim, time::format_date_time(event.at, &screen.zone))
-        .append(event_style(event.kind), format!("  {:<17} ", event.kind.to_string()))
+        .append(labels::event(event.kind), format!("  {:<17} ", event.kind.to_string()))
         .append(TextStyle::Bold, service)
         .append(TextStyle::Plain, event.text.clone())
         .append(TextStyle::Dim, describe_author(event).map(|author| format!("  ({author})")).unwrap_or_default())
-}
-
-pub fn event_style(kind: EventKind) -> TextStyle {
-    match kind {
-        EventKind::NodeDead
-        | EventKind::RolloutFailed
-        | EventKind::ServiceDown
-        | EventKind::ReplicaExited
-        | EventKind::ScheduleFailed
-        | EventKind::RunFailed
-        | EventKind::BackupFailed
-        | EventKind::VolumeMoveFailed
-        | EventKind::VolumeMissing
-        | EventKind::NodeCloned
-        | EventKind::ClusterRecovered
-        | EventKind::ProblemFound
-        | EventKind::Refused => TextStyle::Red,
-        EventKind::RolledBack | EventKind::ServiceRemoved | EventKind::ScheduleSkipped => TextStyle::Yellow,
-        EventKind::NodeAlive
-        | EventKind::RolloutDone
-        | EventKind::ServiceRecovered
-        | EventKind::ReplicaRecovered
-        | EventKind::ProblemCleared
-        | EventKind::StandbyProtected
-        | EventKind::RunDone => TextStyle::Green,
-        EventKind::ClusterBootstrapped
-        | EventKind::NodeAdmitted
-        | EventKind::NodeDrained
-        | EventKind::NodeRemoved
-        | EventKind::Rebalanced
-        | EventKind::StandbyChanged
-        | EventKind::VolumeMoved
-        | EventKind::VolumePinned
-        | EventKind::VolumeAdopted
-        | EventKind::VolumeRetained
-        | EventKind::VolumeRemoved
-        | EventKind::SettingsChanged
-        | EventKind::Deployed
-        | EventKind::Scaled
-        | EventKind::Stopped
-        | EventKind::Started
-        | EventKind::Restarted
-        | EventKind::Promoted
-        | EventKind::RolloutStarted
-        | EventKind::RolloutStep
-        | EventKind::ScheduleRan
-        | EventKind::RunRequested
-        | EventKind::RunStarted
-        | EventKind::Executed
-        | EventKind::PortForwarded
-        | EventKind::BackupRequested
-        | EventKind::OperationCancelled
-        | EventKind::SecretSet
-        | EventKind::SecretRemoved
-        | EventKind::SecretsRotated
-        | EventKind::DataKeyCreated
-        | EventKind::TokenCreated
-        | EventKind::TokenRevoked
-        | EventKind::WebhookCreated
-        | EventKind::WebhookRemoved
-        | EventKind::Pushed
-        | EventKind::CertificateIssued
-        | EventKind::PreviewCreated
-        | EventKind::PreviewRemoved
-        | EventKind::BackupCreated
-        | EventKind::BackupDrilled
-        | EventKind::BackupRestored
-        | EventKind::BackupDeleted
-        | EventKind::BackupRepaired
-        | EventKind::BackupKeyUsed => TextStyle::Plain,
-        EventKind::PushFailed
-        | EventKind::ClockSet
-        | EventKind::CertificateFailed
-        | EventKind::PreviewEnds
-        | EventKind::NotifyFailed
-        | EventKind::BackupWarning
-        | EventKind::HostRepaired
-        | EventKind::PublicAddressChanged
-        | EventKind::StandbyLost
-        | EventKind::PrimaryChanged
-        | EventKind::LogsLost => TextStyle::Yellow,
-    }
 }
 
 /// `by alice from 10.0.0.7`. An event with an address but no token comes from an unauthenticated client.

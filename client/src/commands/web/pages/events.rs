@@ -1,9 +1,10 @@
 //! The recent events of the cluster or of a service, newest first.
 
 use orca_model::event::Event;
+use orca_tui::labels;
 
 use super::{Row, Table, dim, service_link};
-use crate::commands::service::logs::output::{describe_author, event_style};
+use crate::commands::service::logs::output::describe_author;
 use crate::output::Screen;
 use crate::output::text::Text;
 use crate::time;
@@ -18,7 +19,7 @@ pub fn page(screen: &Screen, events: &[Event]) -> Table {
 fn event_row(screen: &Screen, event: &Event) -> Row {
     let cells = vec![
         dim(time::format_date_time(event.at, &screen.zone)),
-        Text::styled(event_style(event.kind), event.kind.to_string()),
+        Text::styled(labels::event(event.kind), event.kind.to_string()),
         event.service.as_ref().map_or_else(Text::new, |service| Text::plain(service.to_string())),
         Text::plain(&event.text),
         dim(describe_author(event).unwrap_or_default()),

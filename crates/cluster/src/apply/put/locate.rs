@@ -119,36 +119,8 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
                     add_error(service, Kind::Missing, secret_key_path(spec, secret), message, hint);
                 }
             }
-            Refusal::NoService(_)
-            | Refusal::NoRevision { .. }
-            | Refusal::NoEarlierRevision(_)
-            | Refusal::NoSecret(_)
-            | Refusal::SecretInUse { .. }
-            | Refusal::NoToken(_)
-            | Refusal::NoNode(_)
-            | Refusal::NodeNameTaken { .. }
-            | Refusal::JoinTokenUsed { .. }
-            | Refusal::JoinTokenExpired
-            | Refusal::LastServer(_)
-            | Refusal::StalePlan { .. }
-            | Refusal::RolloutInProgress { .. }
-            | Refusal::CannotScale { .. }
-            | Refusal::CannotRun { .. }
-            | Refusal::Removing(_)
-            | Refusal::NothingToPromote(_)
-            | Refusal::SecretVersionConflict { .. }
-            | Refusal::NoDataKey(_)
-            | Refusal::DataKeyTaken(_)
-            | Refusal::NoOrder { .. }
-            | Refusal::AlreadyBootstrapped
-            | Refusal::LimitExceeded(_)
-            | Refusal::Preview(_)
-            | Refusal::LastAdmin
-            | Refusal::NoWebhook(_)
-            | Refusal::WebhookTaken(_)
-            | Refusal::Volume(_)
-            | Refusal::TooManyWebhooks
-            | Refusal::Several(_) => {}
+            // `conflicts_of` lists the refusals that have a position in a file.
+            _ => {}
         }
     }
 
