@@ -1,5 +1,11 @@
-//! The handle of a running proxy. It starts the worker threads, sends them routing tables, collects their metrics and shuts
-//! them down.
+//! The handle of a running proxy. It starts the worker threads, sends them routing tables, collects their metrics and
+//! shuts them down.
+//!
+//! Each worker has its own runtime and its own share of the listeners. It uses an io_uring instance, its *ring*, or
+//! falls back to epoll. A *module* is a WebAssembly replica that runs in this process.
+//!
+//! In a *handover*, a new Orca process, the *successor*, receives duplicates of the listeners and starts its own proxy
+//! on them. This proxy then finishes its requests and shuts down, so no connection is refused in between.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -38,7 +44,8 @@ use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
 use crate::symptoms::Observations;
 
-/// File descriptors that each worker needs besides its connections: two per pipe, its ring's, its listeners and its runtime's own.
+/// The file descriptors that each worker needs besides its connections: two for each pipe, those of its ring, and eight
+/// for its listeners and its runtime.
 pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + RING_FILES_MAX as u64 + 8;
 
 /// A running proxy. Cheap to clone. Dropping the last handle without [`shutdown`](DataPlane::shutdown) stops it
@@ -55,7 +62,8 @@ struct Shared {
     listeners: Mutex<Listeners>,
     /// Selects replicas for the requests that modules send.
     services: Services,
-    /// `services` has only a weak reference, and still serves other nodes and containers when the workers have exited.
+    /// Keeps the modules alive. `services` has only a weak reference to them, and still serves other nodes and
+    /// containers after the workers have dropped theirs.
     _modules: Arc<dyn Modules>,
     traffic: TrafficSnapshot,
     access_log: Option<WriteStatus>,
@@ -76,7 +84,8 @@ impl DataPlane {
     /// Listens immediately, and starts accepting after the first [`apply`](DataPlane::apply).
     pub fn start(config: Config, modules: Arc<dyn Modules>) -> Result<DataPlane, StartError> {
         let workers = config.workers.max(1);
-        // Checks both before binding any: `[::]:80` may include `0.0.0.0:80`, which would look like a conflict.
+        // All addresses are checked before any is bound. Our own listener on `[::]:80` may also cover `0.0.0.0:80`,
+        // which a later check would mistake for a conflict.
         ensure_free(&config.http)?;
         ensure_free(&config.https)?;
         let listeners = Listeners { http: bind(&config.http, workers)?, https: bind(&config.https, workers)? };
@@ -105,6 +114,7 @@ impl DataPlane {
         };
         let access_log = log.as_ref().map(Log::write_status);
 
+        // All workers share this state.
         let mesh = config.mesh.unwrap_or_else(|| Arc::new(NoMesh));
         let routed = RoutedReplicas::default();
         let worker_count = config.workers.max(1);
@@ -150,7 +160,7 @@ impl DataPlane {
             epoll_reasons.extend(epoll_reason);
         }
 
-        // Workers can differ, because each ring counts against the limit on locked memory.
+        // Some workers may have a ring and others not, because each ring counts against the limit on locked memory.
         match epoll_reasons.first() {
             Some(reason) => tracing::info!(workers = epoll_reasons.len(), %reason, "the proxy uses epoll"),
             None => tracing::info!(workers = worker_count, "the proxy uses io_uring"),
@@ -211,6 +221,7 @@ impl DataPlane {
         }
         self.0.services.apply(&tables);
 
+        // An error means that the worker has exited in the meantime, so it no longer uses the old tables either.
         for completion in applied {
             let _ = completion.await;
         }
@@ -219,7 +230,7 @@ impl DataPlane {
 
     /// Returns when the proxy has tables and accepts connections.
     pub async fn serving(&self) {
-        // The sender lives in `self`.
+        // The wait fails only if the sender is dropped, which cannot happen while `self` owns it.
         let _ = self.0.serving.subscribe().wait_for(|serving| *serving).await;
     }
 
@@ -266,8 +277,8 @@ impl DataPlane {
 
     /// The counters and unfinished work that the successor needs until this proxy has [shut down](DataPlane::shutdown).
     pub fn handover_counters(&self, now: Timestamp) -> HandoverCounters {
-        // The order matters: a request routed in between is in flight when that count is read, and a worker that has
-        // exited has counted all its requests.
+        // Both flags must be read before the traffic. If `is_routing` is false, every routed request is then already in
+        // the counters. If `is_final` is true, every worker has exited, and has counted all its requests.
         let is_routing = self.expects_requests();
         let is_final = self.0.workers.iter().all(|worker| worker.commands.is_closed());
         HandoverCounters { is_routing, is_final, traffic: self.traffic(now) }
@@ -278,7 +289,7 @@ impl DataPlane {
         self.0.workers.iter().map(|worker| worker.metrics.held()).sum()
     }
 
-    /// The same tables, for requests that originate in this process.
+    /// A handle that selects replicas from the proxy's tables, for traffic that does not pass through a worker.
     pub fn services(&self) -> Services {
         self.0.services.clone()
     }
@@ -322,13 +333,14 @@ impl DataPlane {
         self.0.workers.iter().any(|worker| worker.metrics.is_routing())
     }
 
-    /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.
+    /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are
+    /// closed.
     pub async fn end_keep_alive(&self) {
         self.broadcast(|done| WorkerCommand::EndKeepAlive { done }).await;
     }
 
-    /// Disables keep-alive as [`end_keep_alive`](DataPlane::end_keep_alive) does, or enables it again. It does not wait for
-    /// connections to close.
+    /// Disables keep-alive as [`end_keep_alive`](DataPlane::end_keep_alive) does, or enables it again. It does not wait
+    /// for connections to close.
     pub async fn suspend_keep_alive(&self, is_suspended: bool) {
         self.broadcast(|done| WorkerCommand::SuspendKeepAlive { is_suspended, done }).await;
     }
@@ -340,6 +352,7 @@ impl DataPlane {
         self.broadcast(|done| WorkerCommand::Shutdown { grace, done }).await;
     }
 
+    /// Sends a command to every worker that still runs, and waits until all have executed it.
     async fn broadcast(&self, command: impl Fn(oneshot::Sender<()>) -> WorkerCommand) {
         let mut completions = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
@@ -365,7 +378,8 @@ fn duplicate_listeners(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>
     listeners.iter().map(TcpListener::try_clone).collect()
 }
 
-/// Starts a worker thread, and returns its command channel once its runtime exists, and the reason if it has no ring.
+/// Starts a worker thread, and waits until its runtime exists. Returns its command channel and, if it has no ring, the
+/// reason why it uses epoll.
 fn spawn_worker(
     index: usize,
     io_mode: IoMode,
@@ -377,6 +391,7 @@ fn spawn_worker(
     let (started_sender, started) = std::sync::mpsc::sync_channel(1);
 
     std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
+        // The caller waits for the result of the start, so sending it cannot fail.
         let runtime = match new_runtime() {
             Ok(runtime) => runtime,
             Err(error) => {
@@ -385,6 +400,7 @@ fn spawn_worker(
             }
         };
 
+        // The ring must be created inside the runtime that will drive it.
         let (ring, epoll_reason) = match runtime.block_on(async { Ring::start(io_mode) }) {
             Ok(ring) => (Some(ring), None),
             Err(reason) => (None, Some(reason)),
@@ -394,7 +410,11 @@ fn spawn_worker(
         runtime.block_on(accept::run(worker_config, ring, worker_listeners, incoming));
     })?;
 
-    let epoll_reason = started.recv().map_err(io::Error::other)??;
+    // Receiving fails only if the thread has panicked.
+    let start_result = started.recv().map_err(io::Error::other)?;
+    let epoll_reason = start_result?;
+
+    // The fallback to epoll is an error if `io_mode` requires io_uring.
     Ok((commands, io_mode.check(epoll_reason)?))
 }
 

@@ -4,6 +4,16 @@
 //!
 //! Callers run on any thread, so this table is shared, whereas each worker has its own. The lock is held for one
 //! selection.
+//!
+//! This module uses these terms:
+//!
+//! - A *module* is a WebAssembly replica. One on this node is called directly, without a connection.
+//! - A replica on another node is reached through the *tunnel*, which the kernel routes over WireGuard or VXLAN, or
+//!   through the *mesh*, which relays connections through the Orca processes of both nodes.
+//! - A *drain* waits until a replica has no traffic in flight, before the replica is stopped.
+//! - A request or a connection is *held* while it waits for a replica to become available.
+//! - A service is *measured* while a canary with `auto_promote` runs. Calls between services then count toward the
+//!   decision to promote the canary, as the requests of clients do.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -47,8 +57,9 @@ mod measure;
 mod module;
 mod unready;
 
-/// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
-/// short: a database may need all of its stop grace, and then recover. The client's own timeout still applies.
+/// How long a TCP connection waits for the successor of a replica that is being replaced. The service's `hold_secs`
+/// would often be too short: a database may need its whole grace period to stop, and its successor may then have to
+/// recover. The client's own timeout still applies.
 const CONNECTION_HOLD_MAX: Duration = Duration::from_secs(60);
 /// The interval between two attempts to reach a node that restarts.
 const RESTART_POLL: Duration = Duration::from_millis(50);
@@ -83,8 +94,8 @@ pub struct BackgroundWork {
 
 /// A new connection to a replica.
 pub enum ReplicaStream {
-    /// Nothing detects the loss of the other node until it is [verified](Services::verify_tunnel_socket) or
-    /// [converted](Services::tunnel_stream).
+    /// A plain socket through the tunnel. Nothing detects the loss of the other node until the socket is
+    /// [verified](Services::verify_tunnel_socket) or [converted](Services::tunnel_stream).
     Tunnel(TcpStream),
     Other(Box<dyn Duplex>),
 }
@@ -105,9 +116,10 @@ struct Shared {
     modules: Weak<dyn Modules>,
     /// Weak, because the connector holds a reference to this state.
     mesh: Weak<dyn MeshConnector>,
+    /// Detects that the node at the other end of a connection through the tunnel is lost.
     routed: RoutedReplicas,
     background_work: TaskTracker,
-    /// The proxy's workers. They stop when the last strong sender is dropped.
+    /// The proxy's workers. The senders are weak, because a worker stops when the last strong one is dropped.
     workers: Vec<WeakUnboundedSender<WorkerCommand>>,
 }
 
@@ -123,7 +135,9 @@ pub enum LocalTarget {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Request,
+    /// A request that goes to a replica on this node if there is one.
     LocalRequest,
+    /// A TCP connection or a UDP flow.
     L4(Channel),
 }
 
@@ -141,9 +155,10 @@ enum Selection {
 struct Table {
     services: HashMap<ServiceName, Service>,
     replicas: HashMap<ReplicaId, Arc<Replica>>,
-    /// The replicas on this node.
+    /// The ready replicas on this node.
     local: HashMap<ReplicaId, LocalTarget>,
     local_unready: HashMap<ReplicaId, LocalTarget>,
+    /// The service for which each alias stands.
     aliases: SortedMap<ServiceName, ServiceName>,
     /// The virtual addresses of services, and the container addresses that this node reaches through the tunnel.
     container_blocks: Vec<Ipv4Net>,
@@ -151,6 +166,7 @@ struct Table {
 
 #[derive(Debug)]
 struct Service {
+    /// The ready replicas.
     backends: Vec<Backend>,
     unready: Vec<Backend>,
     /// How long a request may wait for a replica if none is available but one is expected soon.
@@ -160,8 +176,8 @@ struct Service {
     stops_before_successor: bool,
     /// Whether other projects may use the service too.
     internal: bool,
-    /// Present while a canary is measured. Without it, the registry would merge the counts of all revisions as soon as no
-    /// replica is ready.
+    /// Present while a canary is measured. Nothing is counted through it: the reference tells the registry that the
+    /// service still exists. Otherwise the registry would merge the counts of all revisions once no replica is ready.
     measured: Option<Arc<CounterSet>>,
 }
 
@@ -230,8 +246,9 @@ impl Services {
         module::serve(self.clone(), replica, stream).await
     }
 
-    /// Hands a connection to a service's name to the proxy, if the service's canary is measured and the caller speaks the
-    /// same version of HTTP as a replica. Returns whether the proxy serves it now; if not, nothing has been read from it.
+    /// Passes a caller's connection to a proxy worker, which counts its requests, if the called service is measured and
+    /// the caller speaks the same version of HTTP as a replica. Returns whether the proxy serves the connection now; if
+    /// not, nothing has been read from it.
     pub async fn measure(&self, service: &ServiceName, caller: &TcpStream) -> bool {
         if !self.is_measured(service, None) {
             return false;
@@ -239,11 +256,14 @@ impl Services {
 
         let Some(protocol) = measure::protocol(caller).await else { return false };
         let workers = &self.0.workers;
-        let worker = workers.get(usize::from(rand::random::<u16>()) % workers.len().max(1));
-        match worker.filter(|_| self.is_measured(service, Some(protocol))) {
-            Some(worker) => measure::hand_over(worker, caller, service).await.is_some(),
-            None => false,
+        let random_index = usize::from(rand::random::<u16>()) % workers.len().max(1);
+        let Some(worker) = workers.get(random_index) else { return false };
+
+        // The first check could not include the protocol, which is known only after the caller's first bytes.
+        if !self.is_measured(service, Some(protocol)) {
+            return false;
         }
+        measure::hand_over(worker, caller, service).await.is_some()
     }
 
     /// Whether a service is measured and has a ready replica, of this protocol if one is given.
@@ -255,7 +275,7 @@ impl Services {
             && service.backends.iter().any(|backend| protocol.is_none_or(|protocol| backend.protocol == protocol))
     }
 
-    /// Counts work that bypasses the proxy's workers, for use during a stop.
+    /// The unfinished work that bypasses the proxy's workers. This process waits for it before it exits.
     pub fn activity(&self) -> &Arc<Activity> {
         &self.0.registry.activity
     }
@@ -274,7 +294,9 @@ impl Services {
     /// not use is counted as a denied call. An alias is valid only within its project.
     pub fn resolve(&self, name: &ServiceName, project: &Label) -> Option<ServiceName> {
         let table = self.0.table.read();
-        let service = table.aliases.get(name).filter(|_| name.project == *project).unwrap_or(name);
+        let is_own_project = name.project == *project;
+        let service = if is_own_project { table.aliases.get(name).unwrap_or(name) } else { name };
+
         let is_allowed = table.services.get(service)?.internal || service.project == *project;
         if !is_allowed {
             self.observe(Observation::Denied { caller: project.clone(), target: service.clone() });
@@ -286,8 +308,11 @@ impl Services {
     pub fn is_container_address(&self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address.to_canonical() else { return false };
         let table = self.0.table.read();
-        // A container in the host's network has a loopback address.
-        let is_local_replica = |target: &LocalTarget| matches!(target, LocalTarget::Address(local) if local.ip() == address && !address.is_loopback());
+        // A container in the host's network has a loopback address, which is not its own and does not count.
+        let is_local_replica = |target: &LocalTarget| match target {
+            LocalTarget::Address(local) => local.ip() == address && !address.is_loopback(),
+            LocalTarget::Module => false,
+        };
 
         table.container_blocks.iter().any(|block| block.contains(&address))
             || table.local.values().chain(table.local_unready.values()).any(is_local_replica)
@@ -333,6 +358,7 @@ impl Services {
     fn choose_for(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
         let table = self.0.table.read();
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
+        // A replica without a declared port cannot receive HTTP requests.
         if !matches!(purpose, Purpose::L4(_)) {
             backends.retain(|backend| !backend.target.is_portless());
         }
@@ -344,6 +370,7 @@ impl Services {
         self.select(&backends, purpose, avoid, Selection::Ready)
     }
 
+    /// Chooses one of `backends`, and counts the traffic as in flight. The caller must hold the lock of the table.
     fn select(
         &self,
         backends: &[&Backend],
@@ -475,6 +502,7 @@ impl Table {
         for (name, upstream) in &tables.services {
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for (index, backend) in upstream.replicas().enumerate() {
+                // `replicas` yields the ready replicas first, and then the unready ones.
                 let is_ready = index < upstream.backends.len();
                 let target = Target::for_backend(backend);
                 let id = backend.replica;
@@ -504,6 +532,7 @@ impl Table {
 
             let unready = backends.split_off(upstream.backends.len());
             let hold = upstream.no_backend_reason.may_recover_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
+            // The tables have a hold time only while a replica is being replaced.
             let stops_before_successor = upstream.hold.is_some_and(|hold| !hold.is_zero());
             let internal = upstream.endpoint.internal;
             let measured = upstream.is_canary_measured.then(|| registry.unserved(name));
@@ -531,7 +560,8 @@ impl SelectedReplica {
 
     /// Its address, if it has one on this node.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.target.address().filter(|_| self.target.node().is_none())
+        let is_local = self.target.node().is_none();
+        if is_local { self.target.address() } else { None }
     }
 
     /// The address at which it receives datagrams from this node, locally or through the tunnel.
@@ -539,7 +569,8 @@ impl SelectedReplica {
         self.target.address()
     }
 
-    /// Whether it is a module of this node, which is [called](SelectedReplica::call); a connection is made to all others.
+    /// Whether it is a module of this node, which is [called](SelectedReplica::call). All other replicas need a
+    /// connection.
     pub fn is_module(&self) -> bool {
         self.target == Target::Module
     }
@@ -568,6 +599,8 @@ impl SelectedReplica {
                 stream.set_nodelay(true)?;
                 Ok(ReplicaStream::Other(Box::new(stream)))
             }
+            // If Orca is restarting on the other node, waiting for it is worthwhile only if no other node has a replica
+            // that the caller could try instead.
             Target::Mesh(node) | Target::Tunnel(node, _) => {
                 let started_at = Instant::now();
                 loop {
@@ -586,7 +619,8 @@ impl SelectedReplica {
 
     /// The runtime of the mesh, if the replica is reached only through the mesh.
     pub fn mesh_runtime(&self) -> Option<Handle> {
-        self.services.mesh.upgrade().filter(|_| matches!(self.target, Target::Mesh(_)))?.runtime()
+        let mesh = self.services.mesh.upgrade()?;
+        if matches!(self.target, Target::Mesh(_)) { mesh.runtime() } else { None }
     }
 
     /// Connects through the tunnel if possible, and otherwise through the mesh.
@@ -636,8 +670,8 @@ impl SelectedReplica {
         })
     }
 
-    /// Offers a request to a module. As with [`Modules::call`], the request may be returned. It always is if this
-    /// replica is not a module.
+    /// Offers a request to a module. As with [`Modules::call`], the error gives back a request that was not accepted.
+    /// That is always the case if this replica is not a module.
     pub fn call(&self, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         match (self.target, self.services.modules.upgrade()) {
             (Target::Module, Some(modules)) => modules.call(self.replica.id, request, when_busy),
@@ -681,7 +715,9 @@ impl SelectedReplica {
         if !is_replica_failure(error) {
             return;
         }
-        if self.replica.health.lock().record_failure(millis_since(self.services.started_at)) {
+
+        let is_ejected = self.replica.health.lock().record_failure(millis_since(self.services.started_at));
+        if is_ejected {
             tracing::info!(replica = %self.replica.id, "replica ejected from internal load balancing after consecutive connection failures");
         }
     }
@@ -719,6 +755,7 @@ mod tests {
         let _guards = [services.delay_drain(replica), services.begin_in_flight(replica)];
         services.0.registry.add_to(&mut traffic);
         let in_flight = traffic.in_flight[&replica];
+        // `requests` includes connections and flows, so it counts both guards.
         assert_eq!((in_flight.requests, in_flight.connections), (2, 1));
     }
 }

@@ -1,5 +1,11 @@
-//! Turns observations into the counts of [`Symptoms`]. Containers choose the names that they query, so the number of
-//! distinct observations is limited, and the excess is counted as omitted.
+//! Counts the events from which problems are diagnosed, such as failed requests and names that did not resolve.
+//!
+//! Each event is an [`Observation`]. The node collects them in [`Observations`], and regularly adds that collection to
+//! a [`Window`] as one *sample*. The window returns the [`Symptoms`] for the node's report: the count of each
+//! observation in the last minute and in the last five minutes.
+//!
+//! Containers choose the names that they query, so the number of distinct observations is limited, and the excess is
+//! counted as omitted.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,15 +30,30 @@ pub enum Observation {
     Request(ServiceName),
     FailedRequest(ServiceName),
     Rejected(ServiceName, Rejection),
+    /// A request that the proxy refused, with the reason. It is not attributed to a service.
     Refused(String),
+    /// A TCP connection to a service's name.
     ConnectionByName(ServiceName, ConnectResult),
+    /// A TCP connection to one of a service's exposed ports.
     ConnectionByPort(ServiceName, ConnectResult),
-    UnknownName { caller: Label, name: String },
-    Denied { caller: Label, target: ServiceName },
+    /// The project `caller` queried a service name that did not resolve.
+    UnknownName {
+        caller: Label,
+        name: String,
+    },
+    /// The project `caller` tried to reach a service that it may not use.
+    Denied {
+        caller: Label,
+        target: ServiceName,
+    },
+    /// A DNS query that was forwarded to the host's resolvers.
     UpstreamQuery(UpstreamResult),
+    /// A period of the CPU scheduler in which the replica ran.
     CpuPeriod(ReplicaId),
+    /// A period in which the replica reached its CPU limit.
     ThrottledPeriod(ReplicaId),
     OomKill(ReplicaId),
+    /// Replaces an observation that would exceed a limit on distinct observations.
     Omitted,
 }
 
@@ -89,7 +110,8 @@ impl Window {
             };
         }
 
-        // Otherwise every container with a CPU limit would change the report with each sample.
+        // CPU periods are reported only for a replica that was throttled. Otherwise every container with a CPU limit
+        // would change the report with each sample.
         for replica in symptoms.replicas.values_mut() {
             replica.throttling = replica.throttling.filter(|throttling| throttling.throttled != Count::default());
         }
@@ -115,6 +137,7 @@ fn entry<V: Default>(map: &mut SortedMap<Observation, V>, observation: Observati
 fn is_within_name_limit<V>(map: &SortedMap<Observation, V>, observation: &Observation) -> bool {
     let Observation::UnknownName { caller, .. } = observation else { return true };
 
+    // The unknown names of one project are adjacent in the map, and the empty name sorts before all of them.
     let first = Observation::UnknownName { caller: caller.clone(), name: String::new() };
     let names = map
         .range(first..)
@@ -195,6 +218,7 @@ mod tests {
         let symptoms = window.advance(later, Timestamp(2));
         assert_eq!(symptoms.callers[&blog].unknown_names.len(), 16);
         assert_eq!(symptoms.callers[&shop].unknown_names["cahce"].last_minute, 1);
+        // Of the 101 names of `blog`, all but the first 16 are omitted.
         assert_eq!(symptoms.omitted.last_minute, 85);
     }
 

@@ -7,6 +7,10 @@
 //!
 //! Raft is not simulated, because control/ tests the real one. The log here is a list that proposals reach after a
 //! delay, or never if leadership is lost meanwhile.
+//!
+//! A *workload* generates the user commands of a run. An agent's *checkpoint* is the last desired state that it has
+//! persisted, from which it continues after a restart. Each restart begins a new *incarnation* of the agent, as each
+//! election begins a new *term* of the leader. Events carry these numbers, so that outdated ones can be recognized.
 
 mod agent;
 mod faults;
@@ -174,6 +178,7 @@ enum DesiredStateUpdate {
 /// An entry of the event queue.
 #[derive(Debug)]
 enum SimEvent {
+    /// A proposal of the leader of `term` reaches the log.
     Commit {
         term: u64,
         command: Command,
@@ -182,7 +187,7 @@ enum SimEvent {
     LeaderWakes {
         term: u64,
     },
-    /// Without a report, this is only a heartbeat.
+    /// An agent's report reaches the leader. Without `observed`, it is only a heartbeat.
     Report {
         term: u64,
         node: NodeId,
@@ -238,6 +243,7 @@ enum SimEvent {
         node: NodeId,
         event: runtime::Event,
     },
+    /// A node that was cut off is connected again.
     Heal {
         node: NodeId,
     },
@@ -247,8 +253,11 @@ enum SimEvent {
     FreeDisk {
         node: NodeId,
     },
+    /// Clients send requests through the proxies.
     Requests,
+    /// A user performs a random action.
     Workload,
+    /// A random fault occurs.
     Fault,
 }
 
@@ -319,6 +328,8 @@ impl World {
 
             // A node's ID is the index of the log entry that admitted it.
             let id = NodeId(world.log.len() as u64);
+
+            // With clock faults, three in five nodes have a clock that is off by 90 seconds or by an hour.
             let clock_offset_millis =
                 if faults.clocks { [0, 0, 90_000, 3_600_000, -3_600_000][world.rng.random_range(0..5)] } else { 0 };
             let node = Node {
@@ -353,6 +364,7 @@ impl World {
             world.schedule(0, SimEvent::AgentStarts { node: id });
         }
 
+        // The initial state has a key for secrets, one secret, and the requested cluster version.
         world.commit(workload::data_key(&world), Actor::Orca);
         world.commit(workload::set_secret(&world), Actor::Orca);
         world.commit(Command::RaiseVersion { parent: world.state.generation, to: version }, Actor::Orca);
@@ -435,7 +447,7 @@ impl World {
         leader.sent_versions().values().map(|(number, _)| number.count).max().unwrap_or(0)
     }
 
-    /// Each running container of the service writes a row.
+    /// Makes each running container of the service write a row of data, which the invariants then require to survive.
     pub fn write_rows(&mut self, service: &ServiceName) {
         invariant::data_safety::write(self, service);
     }
@@ -494,6 +506,8 @@ impl World {
         }
     }
 
+    /// Dispatches an event. A closure that is passed to `with_reconciler` returns whether the agent must write its
+    /// checkpoint, which only a new desired state requires.
     fn handle_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::Commit { term, command } => self.commit_proposal(term, command),
@@ -718,6 +732,7 @@ impl World {
 ///
 /// Each seed enables only some classes of faults, because frequent faults of one class can hide the effects of another.
 pub fn run_seed(seed: u64) -> World {
+    // The constant is "orca" in ASCII. It makes these draws differ from those of the world, which has the same seed.
     let mut rng = StdRng::seed_from_u64(seed ^ 0x6f72_6361);
     let faults = Faults {
         leaders: rng.random_bool(0.5),
@@ -751,6 +766,8 @@ pub fn run_seed(seed: u64) -> World {
     }
 
     world.check_settled();
+
+    // These checks issue further commands, so they come last.
     invariant::idempotent_deploy::check(&mut world);
     invariant::lossless_node_drain::check(&mut world);
     invariant::safe_rebalance::check(&mut world);

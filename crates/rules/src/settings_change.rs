@@ -1,4 +1,8 @@
 //! Describes the differences between two versions of the cluster settings.
+//!
+//! The differences are collected in a [`Change`], as those of a service are. Its `compare` methods add a line if two
+//! values differ, and `note` adds a line unconditionally. Each line needs an [`Effect`] on a service's replicas.
+//! Settings do not belong to a service, so it is always [`Effect::Remember`], which means no immediate effect.
 
 mod backup;
 mod proxy;
@@ -17,6 +21,8 @@ use orca_model::spec::{Notify, Observability, Settings};
 
 /// Human-readable differences between two versions of the cluster settings.
 pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
+    // The pattern lists every field, so that a new setting does not compile until it is considered here. The ignored
+    // ones are compared below with their defaults applied.
     let Settings {
         name,
         domain,
@@ -74,6 +80,7 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
 
     let [old_acme, new_acme] = [&old.acme, acme].map(|acme| acme.as_ref().map(ToString::to_string));
     change.compare(Effect::Remember, "[acme]", &old_acme, &new_acme, or_none);
+    // The text of the table omits some of its keys, so a change to only those needs its own line.
     if old_acme == new_acme && old.acme != *acme {
         change.note(Effect::Remember, "[acme] credentials or DNS provider options");
     }
@@ -112,8 +119,8 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     }
 
     change.compare(Effect::Remember, "tunnel_port", &old.tunnel_port(), &new.tunnel_port(), u16::to_string);
-    let limit = &old.connections_per_second;
-    change.compare(Effect::Remember, "connections_per_second", limit, connections_per_second, |limit| {
+    let old_limit = &old.connections_per_second;
+    change.compare(Effect::Remember, "connections_per_second", old_limit, connections_per_second, |limit| {
         limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string())
     });
     let [before, after] = [old, new].map(|settings| settings.container_cidr.unwrap_or(CONTAINER_CIDR));
@@ -175,6 +182,7 @@ fn compare_registries(change: &mut Change, old: &[ClusterRegistry], new: &[Clust
     change.compare_maps(Effect::Remember, "registry", &old, &new);
 }
 
+/// Compares the receivers of notifications.
 fn compare_receivers(change: &mut Change, old: &[Notify], new: &[Notify]) {
     let old = receivers_by_key(old);
     let new = receivers_by_key(new);

@@ -1,5 +1,5 @@
-//! The labels of services, replicas, nodes and events, with the styles that show their severity. The CLI, `orca tui` and
-//! `orca web` all take them from here, so that a state has the same name everywhere.
+//! The labels of services, replicas, nodes and events, with the styles that show their severity. The CLI, `orca tui`
+//! and `orca web` all take them from here, so that a state has the same name everywhere.
 //!
 //! A witness is a server that votes in Raft but runs no services.
 
@@ -22,7 +22,8 @@ pub const PREPARING: &str = "preparing";
 /// The label that a job has instead of `running`.
 pub const JOB: &str = "job";
 
-/// The style, symbol and label of a service, which also depend on its finding.
+/// The style, symbol and label of a service. Unlike [`state`], this marks a job, a service whose replicas have
+/// completed, and a running service in which the diagnosis has found a problem.
 pub fn service(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
     match service.displayed_state() {
         _ if service.is_completed() && !service.job => (TextStyle::Dim, "○", "completed"),
@@ -59,7 +60,7 @@ pub fn ready_count(service: &ServiceStatus) -> String {
     }
 }
 
-/// How urgently a service needs attention.
+/// How urgently a service needs attention, as a sort key. A higher value is more urgent.
 pub fn urgency(service: &ServiceStatus) -> u64 {
     match service.displayed_state() {
         ServiceState::Running if service.is_unhealthy() => 8,
@@ -75,6 +76,7 @@ pub fn urgency(service: &ServiceStatus) -> u64 {
     }
 }
 
+/// The style and label of a replica's phase. During a pull, its progress replaces the label.
 pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
     let style = match replica.phase {
         Phase::Ready if replica.leaving => TextStyle::Dim,
@@ -93,7 +95,8 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
         phase => phase_label(phase),
     };
 
-    (style, replica.with_role(replica.pulling.map_or_else(|| label.to_owned(), pull_progress)))
+    let label_or_progress = replica.pulling.map_or_else(|| label.to_owned(), pull_progress);
+    (style, replica.with_role(label_or_progress))
 }
 
 /// The progress of a pull, in binary units like all other sizes.
@@ -248,6 +251,7 @@ pub fn replica(id: u64) -> Style {
 
 /// An age in at most four columns: `45s`, `12m`, `2h`, `99d`, `3y`.
 pub fn brief_age(duration: Duration) -> String {
+    // `age` is short enough outside these two ranges.
     match duration.as_secs() {
         seconds @ 60..=3_599 => format!("{}m", seconds / 60),
         seconds if seconds >= 1_000 * 86_400 => format!("{}y", seconds / (365 * 86_400)),

@@ -1,4 +1,6 @@
 //! Text rendering: styles, truncation, line wrapping and removal of control sequences.
+//!
+//! Many lines start with a *label*, which at least two spaces separate from the text, as in `why  it exits`.
 
 use std::borrow::Cow;
 
@@ -88,7 +90,8 @@ fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Sanitizes a finished frame, so that control characters that a view missed do not reach the terminal.
+/// Sanitizes a finished frame, so that control characters that a view missed do not reach the terminal. Also removes
+/// all colours unless `colour` is set.
 pub fn sanitize_frame(buffer: &mut Buffer, colour: bool) {
     for cell in &mut buffer.content {
         if cell.symbol().chars().any(is_control) {
@@ -109,7 +112,7 @@ pub fn draw_line(buffer: &mut Buffer, x: u16, y: u16, line: &Line<'_>, width: u1
         buffer.set_line(x, y, line, width);
         return;
     }
-    // A wide character may leave the last column but one empty.
+    // The marker is always in the last column. A gap precedes it if a wide character no longer fits.
     buffer.set_line(x, y, line, width - 1);
     buffer.set_string(x + width - 1, y, "…", DIM);
 }
@@ -131,33 +134,42 @@ pub fn wrap(line: &Line<'_>, width: usize) -> Vec<Line<'static>> {
     while !rest.is_empty() {
         let indent = if rows.is_empty() { 0 } else { continuation_indent };
 
-        let mut used = indent;
-        let mut end = 0;
-        let mut space = None;
-        while let Some((c, _)) = rest.get(end) {
-            if used + char_width(*c) > width {
-                break;
-            }
-            // A row is never broken before its first word.
-            if *c == ' ' && rest[..end].iter().any(|(c, _)| *c != ' ') {
-                space = Some(end);
-            }
-            used += char_width(*c);
-            end += 1;
-        }
+        let (row, after_row) = rest.split_at(row_length(rest, indent, width));
+        rows.push(build_line(row, indent));
+        rest = after_row;
 
-        let is_last_row = end == rest.len();
-        // Each row takes at least one character, because one that is wider than the screen would never fit.
-        let cut = if is_last_row || rest[end].0 == ' ' { end } else { space.unwrap_or(end) }.max(1);
-        rows.push(build_line(&rest[..cut], indent));
-        rest = &rest[cut..];
-
+        // The spaces at a break are dropped.
         while let [(' ', _), after @ ..] = rest {
             rest = after;
         }
     }
 
     rows
+}
+
+/// The number of characters at the start of `rest` that form the next row. `rest` must not be empty.
+fn row_length(rest: &[(char, Style)], indent: usize, width: usize) -> usize {
+    let mut used_columns = indent;
+    let mut fitting = 0;
+    let mut last_space = None;
+    while let Some((c, _)) = rest.get(fitting) {
+        if used_columns + char_width(*c) > width {
+            break;
+        }
+        // A row is never broken before its first word.
+        if *c == ' ' && rest[..fitting].iter().any(|(c, _)| *c != ' ') {
+            last_space = Some(fitting);
+        }
+        used_columns += char_width(*c);
+        fitting += 1;
+    }
+
+    // A word that does not fit moves to the next row. It is split only if it is the first one of its row.
+    let ends_at_word_boundary = fitting == rest.len() || rest[fitting].0 == ' ';
+    let length = if ends_at_word_boundary { fitting } else { last_space.unwrap_or(fitting) };
+
+    // Each row takes at least one character, because one that is wider than the screen would never fit.
+    length.max(1)
 }
 
 /// Whether `text` contains `part`, ignoring case.
@@ -172,16 +184,18 @@ fn char_width(c: char) -> usize {
     c.width().unwrap_or(0)
 }
 
-/// The offset of the text after leading spaces and a label.
+/// The column at which the text after the label starts. If there is no label, or it is too long, this is the number of
+/// leading spaces.
 fn hanging_indent(text: &str) -> usize {
     let leading_spaces = text.len() - text.trim_start_matches(' ').len();
-    let label = text[leading_spaces..].find("  ").map(|end| leading_spaces + end).and_then(|end| {
-        let after_label = text[end..].trim_start_matches(' ');
-        (!after_label.is_empty()).then(|| text[..text.len() - after_label.len()].width())
-    });
-    label.filter(|offset| *offset <= HANGING_INDENT_MAX).unwrap_or(leading_spaces)
+    let Some(label_length) = text[leading_spaces..].find("  ") else { return leading_spaces };
+
+    let after_label = text[leading_spaces + label_length..].trim_start_matches(' ');
+    let column = text[..text.len() - after_label.len()].width();
+    if after_label.is_empty() || column > HANGING_INDENT_MAX { leading_spaces } else { column }
 }
 
+/// Joins consecutive characters of the same style into spans.
 fn build_line(styled: &[(char, Style)], indent: usize) -> Line<'static> {
     let mut spans: Vec<Span<'static>> = Vec::new();
     if indent > 0 {

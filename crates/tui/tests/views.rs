@@ -1,4 +1,8 @@
 //! Snapshots of each view on an 80-column terminal, and tests of the key bindings.
+//!
+//! Most tests start with the sample cluster [`shop`], type keys with [`press`], and compare the screen with [`check`].
+//! The model does no I/O: a key returns the [`Intent`]s that the application would execute, and a test supplies the
+//! cluster's responses as [`ModelUpdate`]s. The snapshot in `help_lists_only_permitted_actions` explains the keys.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -28,6 +32,7 @@ fn name(text: &str) -> ServiceName {
     text.parse().unwrap()
 }
 
+/// The list of services of [`shop`] on a terminal of 80 by 24, with `blog/front` selected.
 fn model(role: Role) -> Model {
     let mut model = Model::new(DisplayOptions { colour: false, format_date: date }, NOW);
     model.resize(80, 24);
@@ -69,6 +74,7 @@ fn press(model: &mut Model, keys: &str) -> Vec<Intent> {
     intents
 }
 
+/// Resizes the terminal and returns its contents. Each row starts with `|`.
 fn render(model: &mut Model, width: u16, height: u16) -> String {
     model.resize(width, height);
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
@@ -77,7 +83,7 @@ fn render(model: &mut Model, width: u16, height: u16) -> String {
     let buffer = terminal.backend().buffer();
     let mut text = String::new();
     for y in 0..height {
-        // Keeps the margin from being treated as indentation.
+        // Without the `|`, `expect!` would strip the left margin of the screen as indentation.
         let mut row = String::from("|");
         let mut skipped = 0;
         for x in 0..width {
@@ -97,6 +103,7 @@ fn render(model: &mut Model, width: u16, height: u16) -> String {
     text
 }
 
+/// Compares the screen of a terminal with 80 columns and `height` rows.
 fn check(model: &mut Model, height: u16, expect: &Expect) {
     expect.assert_eq(&render(model, 80, height));
 }
@@ -169,6 +176,7 @@ fn services_are_listed_with_their_state_and_error() {
         | enter open  l logs  d why  s shell  r restart  / filter  : go to  c charts  y toml  ^d remove  ? help
     "#]].assert_eq(&render(&mut model, 160, 9));
 
+    // `S` sorts by state, with the most urgent first.
     press(&mut model, "S");
     check(
         &mut model,
@@ -449,6 +457,7 @@ fn secrets_certificates_and_webhooks_are_listed() {
     );
 }
 
+/// Lines that two replicas wrote in turn, one per second until [`NOW`]. Each contains control characters.
 fn log_rows(count: u64) -> Vec<LogRow> {
     let rows = (0..count).map(|number| LogRow {
         at: seconds_ago(count - number),
@@ -486,6 +495,7 @@ fn logs_are_followed_until_the_user_scrolls() {
         "#]],
     );
 
+    // Scrolling up by two lines pauses the view, so the new lines do not move it. `t` shows the times.
     press(&mut model, "kkt");
     model.apply_update(ModelUpdate::LogLines(selector.clone(), log_rows(3)));
     check(
@@ -574,6 +584,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
     assert_eq!(model.page(), Some(&Page::Service(name("blog/front"))));
 
     model.set_page_text((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
+    // The terminal still has 24 rows here, so line 30 is already visible when line 10 is at the top.
     press(&mut model, "<pgdn>");
     check(
         &mut model,
@@ -783,6 +794,7 @@ fn a_lost_connection_is_reported_with_its_age() {
 #[test]
 fn a_selected_row_stays_selected_wherever_it_moves() {
     let mut model = model(Role::Deployer);
+    // Select `shop/api`. The target of a restart (`r`, confirmed with `y`) later shows which row is selected.
     press(&mut model, "<down>");
     let new = world::service("a/first", "redis:7", 1, Vec::new());
     model.apply_update(ModelUpdate::Changed {
@@ -806,6 +818,7 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
 fn no_size_is_too_small_and_colours_can_be_disabled() {
     let mut model = model(Role::Deployer);
     let selector = LogSelector { service: name("blog/front"), replica: None, includes_past_replicas: false };
+    // Each step opens another view or a prompt. Drawing it must not panic at any size.
     for keys in [
         "",
         ":nodes<enter>",
@@ -846,6 +859,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
 fn the_largest_cluster_is_filtered_and_sorted() {
     let mut model = model(Role::Viewer);
     model.apply_update(ModelUpdate::Status(world::large(500, 4)));
+    // `R` sorts by requests, and the rest is a filter.
     press(&mut model, "R/project-3/<enter>");
     check(
         &mut model,

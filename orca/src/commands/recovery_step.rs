@@ -1,5 +1,10 @@
-//! Performs a step of `orca backup recover` on this machine. The request is read from standard input, because it contains
-//! keys, and the result is printed as JSON. Every step can be repeated.
+//! Performs a step of `orca backup recover` on this machine. That command rebuilds a lost cluster from a *recovery
+//! file*, which has the cluster's keys and the location of its backups. A *rehearsal* is a test of the recovery on
+//! spare machines, which a firewall isolates from the real cluster.
+//!
+//! The steps are the variants of [`NodeStep`]: read a backup of the cluster state, prepare a machine, and restore the
+//! state on the first server. The request is read from standard input, because it contains keys, and the result is
+//! printed as JSON. Every step can be repeated.
 
 mod state_selection;
 
@@ -34,11 +39,12 @@ use self::state_selection::{StateSelectionError, select_state};
 use super::restore::create_server;
 use crate::daemon::{block_on, control_config, data_dir, general_failure, isolation};
 
-/// The step of an interrupted command continues on this machine, and holds the lock while it reads the repository.
+/// How long a restore waits for the lock of the data directory. If an earlier command was interrupted, its step may
+/// still run on this machine, and holds the lock while it reads the repository.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The result of a job of the backup worker.
+/// The result of a job of the backup worker, the child process that accesses the repository.
 struct JobOutput {
     outcome: Outcome,
     bytes: Vec<u8>,
@@ -59,12 +65,14 @@ pub fn run() -> ExitCode {
 async fn perform_step(output: &Output) -> Result<(), Failure> {
     let mut request = Zeroizing::new(Vec::new());
     io::stdin().read_to_end(&mut request).map_err(|error| general_failure(&error))?;
-    // The parser's message could quote a key.
+    // The parser's error is discarded, because it could quote a key.
     let step: NodeStep = serde_json::from_slice(&request).map_err(|_| {
         Failure::general("this binary does not understand the request").with_fix("use the same release as the CLI")
     })?;
 
     let data_dir = data_dir::default_data_dir()?;
+    // A recovery never writes to the repository. On an isolated machine, `enter` makes the workers read-only in the
+    // control group that the firewall admits, and the call below has no further effect.
     if isolation::is_isolated(&data_dir) {
         isolation::enter(&data_dir)?;
     }
@@ -81,6 +89,7 @@ async fn perform_step(output: &Output) -> Result<(), Failure> {
     }
 }
 
+/// Selects a backup of the cluster state, and reads it to check the keys and to describe its contents.
 async fn read_backup(
     file: &RecoveryFile,
     id: Option<&str>,
@@ -94,11 +103,15 @@ async fn read_backup(
     let backup = select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
 
     let earlier = backups.iter().filter(|other| other.cluster == backup.cluster && other.at < backup.at);
-    let fallback = earlier
+    let fallback_hint = earlier
         .max_by_key(|other| other.at)
         .map(|other| format!("if this backup is corrupt, use the previous one with --snapshot {}", other.short_id()));
     let read = run_job(file, Task::ReadState { id: backup.id.clone() }).await;
-    let snapshot = read.map_err(|failure| fallback.into_iter().fold(failure, Failure::with_fix))?.bytes;
+    let snapshot = match (read, fallback_hint) {
+        (Ok(job_output), _) => job_output.bytes,
+        (Err(failure), Some(hint)) => return Err(failure.with_fix(hint)),
+        (Err(failure), None) => return Err(failure),
+    };
 
     let input = RestoreInput {
         snapshot: &snapshot,
@@ -112,6 +125,8 @@ async fn read_backup(
     let contents = BackupContents::from_state(&state, backup);
     let contents = contents.ok_or_else(|| Failure::general("the backup contains no cluster"))?;
 
+    // The activity shows whether the original cluster still runs. That is irrelevant for a rehearsal, which is isolated
+    // from it.
     let activity = match is_rehearsal {
         true => None,
         false => Some(ClusterActivity {
@@ -122,6 +137,7 @@ async fn read_backup(
     Ok(SelectedBackup { contents: BackupContents { warnings, ..contents }, activity })
 }
 
+/// The time of the newest backup of a volume or of the state, by this cluster or by any that was restored from it.
 fn find_last_backup_time(cluster: &str, snapshots: &[Snapshot], backups: &[StateBackup]) -> Timestamp {
     let snapshots = snapshots
         .iter()
@@ -154,12 +170,14 @@ fn selection_failure(error: StateSelectionError) -> Failure {
 /// Marks the machine as a part of the recovery before it becomes a node, and isolates it for a rehearsal.
 fn prepare(marker: &RecoveryMarker, peers: Vec<IpAddr>, data_dir: &Path) -> Result<(), Failure> {
     let path = data_dir.join(MARKER_FILE);
+    // A Raft store without the marker belongs to another cluster, not to an earlier run of this recovery.
     let has_store = Layout::new(data_dir).raft_dir().exists();
     if has_store && !path.exists() {
         return Err(Failure::new(Exit::Conflict, format!("{} contains the data of a cluster", data_dir.display()))
             .with_fix("move that directory away"));
     }
     if !data_dir.exists() {
+        // Locking creates the directory with the right permissions. The lock itself is not needed.
         drop(data_dir::lock(data_dir)?);
     }
 
@@ -172,6 +190,7 @@ fn prepare(marker: &RecoveryMarker, peers: Vec<IpAddr>, data_dir: &Path) -> Resu
     orca_wire::identity::file::replace(&path, &text).map_err(|error| general_failure(&error))
 }
 
+/// Creates the first server from the backup in `marker`. `arguments` are those of `orca server`.
 async fn restore(
     file: &RecoveryFile,
     marker: &RecoveryMarker,
@@ -181,7 +200,8 @@ async fn restore(
     let server = parse_arguments(arguments)?;
     let _lock = wait_for_lock(data_dir).await?;
 
-    // The store is renamed into place last, so an earlier run has restored it.
+    // A restore renames the Raft store into place as its last step. If the store exists, an earlier run has therefore
+    // restored it completely, and only the listen address may still have to be recorded.
     if Layout::new(data_dir).raft_dir().exists() {
         let listen = data_dir::listen_address(&server, data_dir);
         return data_dir::write_listen_address(data_dir, listen).map_err(|error| general_failure(&error));
@@ -209,6 +229,7 @@ fn parse_arguments(arguments: &[String]) -> Result<ServerArgs, Failure> {
     parsed.map_err(|error| general_failure(&error))
 }
 
+/// Runs a task in a backup worker, and collects its output.
 async fn run_job(file: &RecoveryFile, task: Task) -> Result<JobOutput, Failure> {
     let access = Access {
         repository: file.repository.clone(),

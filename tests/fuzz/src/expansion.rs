@@ -1,5 +1,6 @@
-//! The readers of TOML, dotenv and Compose files must not panic, and their results must stay within the limit on
-//! expansion. The memory limit of the fuzzer detects a reader that exceeds it before it refuses.
+//! Fuzzes the readers of TOML, dotenv and Compose files. A file *expands* when its variables and included files are
+//! substituted, so a small one could produce a huge result. A reader must not panic, and its result must stay within
+//! [`EXPANDED_BYTES_MAX`]. The memory limit of the fuzzer detects a reader that allocates too much before it refuses.
 //!
 //! An input is a service file or Compose file, a line `%%`, and the text of every other file, including `.env`. Text
 //! between `«` and `»` is repeated, so that a short input can reach the limits.
@@ -12,7 +13,8 @@ use orca_model::spec::template::Template;
 
 const SEPARATOR: &str = "\n%%\n";
 const REPEAT_COUNT: usize = 1024;
-/// The generated TOML escapes a byte with at most six, and can contain a value twice.
+/// The limit on the TOML that is generated from a Compose file. An escape sequence has at most six bytes for each
+/// original byte, and a value can appear twice, which gives the factor 12.
 const ESCAPED_BYTES_MAX: usize = 12 * EXPANDED_BYTES_MAX;
 /// The value of every secret has this size.
 const SECRET_BYTES: usize = 16 << 10;
@@ -74,11 +76,14 @@ pub fn check(input: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(input) else { return false };
     let input = Input::parse(text);
 
-    // Orca's own dotenv syntax substitutes nothing.
+    // Orca's own dotenv syntax substitutes nothing, so the assignments cannot be larger than their file.
     let assignments = env_file::assignments(&input.other_file).unwrap_or_default();
     assert!(assignments.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() <= input.other_file.len());
 
-    read_toml(&input).is_ok() | read_compose(&input).is_ok()
+    // Both readers run on every input.
+    let is_service_file = read_toml(&input).is_ok();
+    let is_compose_file = read_compose(&input).is_ok();
+    is_service_file || is_compose_file
 }
 
 fn read_toml(input: &Input) -> Result<(), Vec<Problem>> {
@@ -89,6 +94,7 @@ fn read_toml(input: &Input) -> Result<(), Vec<Problem>> {
     let templates: Vec<Template> = services.flat_map(|service| service.templates()).collect();
     assert!(templates.iter().map(|template| template.length(|_| 0)).sum::<usize>() <= EXPANDED_BYTES_MAX);
 
+    // Substitute the secrets of the template that has the most. The result must have the predicted length.
     if let Some(template) = templates.iter().max_by_key(|template| template.secrets().count())
         && let Ok(text) = template.resolve(|_| Some("x".repeat(SECRET_BYTES)))
     {
@@ -157,7 +163,7 @@ mod tests {
         let doubling = "A=x\n«A=$A$A\n»";
         assert_too_large(read_compose, "services: {web: {image: a}}", doubling);
 
-        // Each service stays far below the limit.
+        // Each service stays far below the limit, but together they exceed it.
         for keys in ["env_file: a.env", "environment: [B]"] {
             let services: Vec<String> = (0..300).map(|number| format!("s{number}: {{image: a, {keys}}}")).collect();
             let variables = format!("{LARGE_VARIABLE}B=$A$A\n");

@@ -28,6 +28,7 @@ fn read(bytes: &[u8], size: usize) -> Option<Position> {
     for mut chunk in bytes.chunks(size) {
         while !chunk.is_empty() {
             let consumed = framing.feed(chunk).ok()?;
+            // The parser stops early only after an upgrade request. It is resumed below, as if that were declined.
             assert!(consumed == chunk.len() || framing.is_paused());
             // The proxy rewrites request targets in place, so their byte ranges must lie within the consumed input.
             assert!(framing.raw_targets().ranges.drain(..).all(|range| range.end <= consumed));

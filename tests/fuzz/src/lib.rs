@@ -3,7 +3,8 @@
 //! `cargo xtask long fuzz` builds this crate as a static library with coverage instrumentation, and links it with the
 //! system's libFuzzer. The normal test suite runs each target on its seeds and on fixed mutations of them.
 
-// The packet parser imports `aya_ebpf::bindings`, `aya_ebpf::programs` and `crate::tables`.
+// The source of the eBPF packet parser is compiled into this crate. It imports `aya_ebpf::bindings`,
+// `aya_ebpf::programs` and `crate::tables`, so this crate poses as `aya_ebpf` and provides substitutes for the three.
 extern crate self as aya_ebpf;
 
 mod bindings;

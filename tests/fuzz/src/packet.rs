@@ -1,6 +1,8 @@
-//! The packet parser of the eBPF programs, compiled for the host. Its result must not depend on memory after the end of a
-//! frame, and must agree with the frame's bytes. An input is two frames, so that the second can continue a fragmented
-//! datagram; its first byte is the length of the first frame.
+//! Fuzzes the packet parser of the eBPF programs, compiled for the host. Its result must not depend on memory after the
+//! end of a frame, and must agree with the frame's bytes.
+//!
+//! An input is two Ethernet frames, so that the second can continue a fragmented datagram. The first byte of the input
+//! is the length of the first frame.
 
 #[allow(dead_code, reason = "only the parser is used, not the functions that modify packets")]
 #[path = "../../../ebpf/src/kernel/packet.rs"]
@@ -15,8 +17,12 @@ use crate::tables::FRAGMENTS;
 
 /// Longer than all headers.
 const FRAME_LENGTH_MAX: usize = 128;
-/// As in the kernel, the IP header is aligned.
+/// The offset of a frame in its buffer. As in the kernel, it aligns the IP header that follows the Ethernet header.
 const FRAME_START: usize = 2;
+
+const ETHERNET_HEADER_LENGTH: usize = 14;
+const IPV6_HEADER_LENGTH: usize = 40;
+const IPV6_FRAGMENT_HEADER_LENGTH: usize = 8;
 
 #[repr(align(8))]
 struct Buffer([u8; 2 * FRAME_LENGTH_MAX]);
@@ -25,6 +31,8 @@ struct Buffer([u8; 2 * FRAME_LENGTH_MAX]);
 pub fn check(input: &[u8]) -> bool {
     let Some((length, frames)) = input.split_first() else { return false };
     let (first, second) = frames.split_at(usize::from(*length).min(frames.len()));
+
+    // If the parser read outside a frame, different padding would change the result.
     let parsed = parse_both([first, second], 0);
     assert_eq!(parse_both([first, second], 0xff), parsed);
 
@@ -49,7 +57,7 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
     let raw = Raw { start, end: start + frame.len(), device: 1 };
 
-    // The short path has its own parser.
+    // The programs have a faster parser, `parse_whole`, for the plain unfragmented packets that `is_whole` accepts.
     for family in [Family::V4, Family::V6] {
         for protocol in [Protocol::Tcp, Protocol::Udp].into_iter().filter(|protocol| raw.is_whole(family, *protocol)) {
             let (general, header) = raw.parse(family).expect("the general parser accepts the packet too");
@@ -64,16 +72,20 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
         _ => return None,
     };
     let (packet, header) = raw.parse(family)?;
+
+    // Only UDP may be fragmented, and a later fragment has no transport header.
     assert!(packet.port.protocol == Protocol::Udp.number() || packet.is_tcp() && header.part == Part::Whole);
     if header.part == Part::Later {
         return Some((packet, true));
     }
 
-    let transport = match family {
-        Family::V4 => 14 + usize::from(frame[14] & 0x0f) * 4,
-        Family::V6 if header.part == Part::First => 14 + 40 + 8,
-        Family::V6 => 14 + 40,
+    // The ports must be the first four bytes of the transport header. An IPv4 header states its length in 4-byte words.
+    let ip_header_length = match family {
+        Family::V4 => usize::from(frame[ETHERNET_HEADER_LENGTH] & 0x0f) * 4,
+        Family::V6 if header.part == Part::First => IPV6_HEADER_LENGTH + IPV6_FRAGMENT_HEADER_LENGTH,
+        Family::V6 => IPV6_HEADER_LENGTH,
     };
+    let transport = ETHERNET_HEADER_LENGTH + ip_header_length;
     let ports = [packet.source_port, packet.port.port].map(u16::to_ne_bytes);
     assert_eq!(ports.as_flattened(), &frame[transport..transport + 4]);
     Some((packet, false))

@@ -1,4 +1,5 @@
 //! Runs a fuzz target's check in the normal test suite, on its seeds and on fixed mutations of them.
+//! A *seed* is a file with a valid input, from which the fuzzer starts.
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +14,16 @@ pub fn run(directory: &Path, check: fn(&[u8]) -> bool) {
         let seed = fs::read(&path).expect("the seed is readable");
         assert!(check(&seed), "{} is no longer valid input", path.display());
         let mut state = seed.len() as u64;
-        rejected += (0..MUTATIONS_PER_SEED).filter(|_| !check(&mutate(&seed, &mut state))).count();
+        for _ in 0..MUTATIONS_PER_SEED {
+            if !check(&mutate(&seed, &mut state)) {
+                rejected += 1;
+            }
+        }
     }
     assert!(rejected > 0, "no input in {} was rejected", directory.display());
 }
 
+/// Makes one to three random edits: flips a bit, replaces a byte, inserts a byte, or truncates the input.
 fn mutate(seed: &[u8], state: &mut u64) -> Vec<u8> {
     let mut input = seed.to_vec();
     for _ in 0..=random_below(state, 3) {

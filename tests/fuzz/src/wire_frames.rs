@@ -20,6 +20,7 @@ pub fn check(input: &[u8]) -> bool {
     messages > 0 && end.is_ok()
 }
 
+/// Decodes the bytes in chunks of `size`. Returns the frames, and the error that ended the stream, if any.
 fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Result<(), FrameError>) {
     let mut decoder = Decoder::default();
     let mut frames = Vec::new();
@@ -49,6 +50,7 @@ fn is_valid(request: &Request) -> bool {
     check::project(&deploy.project).is_empty()
 }
 
+/// Whether the body is a valid message of any protocol. Every decoder runs, because any of them could panic.
 fn is_message(body: &[u8]) -> bool {
     let results = [
         decode::<Request>(body).is_ok_and(|request| is_valid(&request)),

@@ -17,6 +17,7 @@ const LIBFUZZER_VARIABLE: &str = "ORCA_LIBFUZZER";
 const DEBIAN_LIBFUZZER: &str = "/usr/lib/llvm-14/lib/libFuzzer.a";
 /// The limit on the memory of a fuzzer. A failed allocation aborts it, and libFuzzer saves the input.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
+/// The compiler flags that add the coverage instrumentation by which libFuzzer finds new inputs.
 const FLAGS: [&str; 7] = [
     "-Copt-level=1",
     "-Cdebug-assertions=on",
@@ -36,11 +37,13 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
     for name in TARGETS.into_iter().filter(|name| only.is_none_or(|only| only == *name)) {
         let corpus = directory.join(name);
         fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
-        // libFuzzer's own limit is checked only once a second.
+
+        // A shell limits the memory with `ulimit`, because libFuzzer checks its own limit only once a second.
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("ulimit -d {MEMORY_KIB_MAX} && exec \"$@\""), "sh"]).arg(&fuzzer);
         command.current_dir(&directory).env("ORCA_FUZZ_TARGET", name);
         command.args([format!("-max_total_time={seconds}"), format!("-artifact_prefix={name}-")]);
+        // libFuzzer reads both directories, and writes new inputs only to the first.
         command.arg("-timeout=10").arg(corpus).arg(root.join("tests/fuzz/seeds").join(name));
         run(&mut command).with_context(|| {
             let inputs = directory.display();
@@ -51,6 +54,7 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
     Ok(())
 }
 
+/// Builds the targets as an instrumented static library, and links it with libFuzzer into the executable `fuzzer`.
 fn build(root: &Path, fuzzer: &Path) -> Result<()> {
     let libfuzzer = std::env::var_os(LIBFUZZER_VARIABLE).map_or_else(|| PathBuf::from(DEBIAN_LIBFUZZER), PathBuf::from);
     ensure!(

@@ -181,6 +181,7 @@ const ALLOWLISTS: [Allowlist; 29] = [
     Allowlist { package: "xtask-launcher", dependencies: &[], dev_dependencies: &[] },
 ];
 
+/// Reports each crate that has no allowlist, and each dependency between our crates that its allowlist lacks.
 pub fn check(root: &Path) -> Result<Vec<Finding>> {
     let mut command = cargo(root, &["metadata", "--no-deps", "--format-version", "1"]);
     let output = command.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
@@ -203,15 +204,15 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
-            let to = dependency["name"].as_str().unwrap_or_default();
+            let dependency_name = dependency["name"].as_str().unwrap_or_default();
             let in_tests = dependency["kind"] == "dev";
-            let is_allowed =
-                allowlist.dependencies.contains(&to) || in_tests && allowlist.dev_dependencies.contains(&to);
-            if workspace_crates.contains(&to) && !is_allowed {
+            let is_allowed = allowlist.dependencies.contains(&dependency_name)
+                || (in_tests && allowlist.dev_dependencies.contains(&dependency_name));
+            if workspace_crates.contains(&dependency_name) && !is_allowed {
                 let subject_prefix = if in_tests { "the tests of " } else { "" };
                 findings.push(finding(format!(
-                    "{subject_prefix}`{name}` may not depend on `{to}`; a new edge changes the design (ARCHITECTURE.md, \
-                     xtask/src/tidy/edges.rs)"
+                    "{subject_prefix}`{name}` may not depend on `{dependency_name}`; a new edge changes the design \
+                     (ARCHITECTURE.md, xtask/src/tidy/edges.rs)"
                 )));
             }
         }

@@ -6,7 +6,7 @@ use orca_model::spec::{ProxySettings, exact_path};
 
 use super::{KeyPath, SpecValidator};
 
-/// The proxy checks its deadlines at this interval.
+/// The proxy checks its deadlines at this interval, so it could not enforce a shorter timeout.
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -23,8 +23,8 @@ impl SpecValidator {
             }
         }
 
-        if let Some(path) =
-            proxy.health_path.as_ref().filter(|path| *path == "/" || exact_path(path).as_ref() != Ok(*path))
+        if let Some(path) = &proxy.health_path
+            && !is_valid_health_path(path)
         {
             self.add("proxy.health_path", format!("`{path}` cannot be the health path"))
                 .with_hint("write one path that no service uses, for example \"/.orca/health\"");
@@ -36,4 +36,9 @@ impl SpecValidator {
             }
         }
     }
+}
+
+/// Whether the path is already in normalized form, and is not the root.
+fn is_valid_health_path(path: &str) -> bool {
+    path != "/" && exact_path(path).is_ok_and(|normalized| normalized == path)
 }

@@ -1,4 +1,7 @@
 //! Validation of a service's redirects: their sources, targets and status codes, and the absence of loops.
+//!
+//! The source (`from`) of a redirect is a whole host, one path, or a prefix such as `/old/*`. Its target (`to`) is a
+//! URL or a path. If the source is a prefix, a final `*` in the target stands for the rest of the requested path.
 
 use std::borrow::Cow;
 
@@ -23,6 +26,7 @@ impl SpecValidator {
         for (index, redirect) in redirects.iter().enumerate() {
             let Redirect { from, to, status } = redirect;
             let key_path = KeyPath::of("redirects").index(index);
+            // A source must already be in normalized form, and the service must serve all paths of a source host.
             let is_source_valid = match from {
                 RedirectFrom::Host(name) => {
                     name.parse() == Ok(Host::Exact(name.clone())) && service.routes.contains(&Route::all_paths_of(name))
@@ -48,9 +52,12 @@ impl SpecValidator {
             }
         }
 
-        // Invalid redirects cannot be followed.
-        let looping =
-            (0..redirects.len()).find(|index| self.errors.len() == errors_before && creates_loop(service, *index));
+        // The search for loops follows the redirects, which is possible only if all of them are valid.
+        if self.errors.len() > errors_before {
+            return;
+        }
+
+        let looping = (0..redirects.len()).find(|index| creates_loop(service, *index));
         if let Some(index) = looping {
             self.add_at(KeyPath::of("redirects").index(index).key("to"), "this redirect creates a loop")
                 .with_kind(Kind::Conflict)
@@ -70,7 +77,7 @@ fn check_target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
         return Err(("a secret cannot be used in a redirect".to_owned(), EXAMPLE.to_owned()));
     }
 
-    // RFC 3986, section 2; a backslash is a slash to browsers.
+    // RFC 3986, section 2, does not allow these characters in a URL. Browsers would read a backslash as a slash.
     if let Some(invalid) = to.chars().find(|c| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(*c)) {
         return Err((
             format!("a URL cannot contain `{invalid}`"),
@@ -81,12 +88,13 @@ fn check_target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     let RedirectTarget { host, path } = RedirectTarget::of(to);
     match (host, path) {
         (None, Some(path)) if !path.starts_with('/') => {
-            let name = to.split('/').next().unwrap_or_default();
-            let is_name = name.contains('.') && check_authority(name).is_ok();
-            let hint = if is_name { format!("write \"https://{to}\"") } else { EXAMPLE.to_owned() };
+            // A target such as `example.com/new` is probably a URL that lacks its scheme.
+            let first_segment = to.split('/').next().unwrap_or_default();
+            let starts_with_host = first_segment.contains('.') && check_authority(first_segment).is_ok();
+            let hint = if starts_with_host { format!("write \"https://{to}\"") } else { EXAMPLE.to_owned() };
             return Err((format!("`{to}` is neither a URL nor a path"), hint));
         }
-        // Browsers interpret this as another host.
+        // Browsers interpret `//example.com` as a URL with the current scheme, not as a path.
         (None, Some(path)) if path.starts_with("//") => {
             return Err((format!("`{to}` would redirect to another host"), format!("write \"https:{to}\"")));
         }
@@ -116,7 +124,7 @@ fn check_target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     }
 }
 
-/// A redirect target as written.
+/// The parts of a redirect target, without any normalization. A URL has a host, and may lack a path.
 struct RedirectTarget<'a> {
     /// The host, with its port if it has one.
     host: Option<&'a str>,
@@ -138,13 +146,15 @@ impl RedirectTarget<'_> {
 /// paths below it.
 #[derive(Clone, PartialEq)]
 struct RequestPattern<'a> {
+    /// `None` stands for any host of the service.
     host: Option<Cow<'a, str>>,
     path: String,
     is_prefix: bool,
 }
 
-/// Whether following this redirect results in a loop. Targets with a port, or on a host that is not the service's,
-/// cannot be followed.
+/// Whether following the redirect at `index` results in a loop. The search starts with the requests that match its
+/// source, and applies the first matching redirect until a pattern repeats. It ends without a loop at a target that has
+/// a port or a host of another service, and after one step more than there are redirects.
 fn creates_loop(service: &Service, index: usize) -> bool {
     let redirects = &service.edge.redirects;
     let (host, path, is_prefix) = match &redirects[index].from {
@@ -189,9 +199,10 @@ fn apply_redirect<'a>(redirect: &'a Redirect, requests: &RequestPattern<'a>) -> 
     let Some(path) = path else { return RequestPattern { host, ..requests.clone() } };
     let path = path.split(['?', '#']).next().unwrap_or_default();
     match (&redirect.from, path.strip_suffix("/*")) {
-        (RedirectFrom::Prefix(from), Some(start)) => {
-            let rest = &requests.path[from.trim_end_matches('/').len()..];
-            let path = format!("{start}{rest}");
+        // For example, a redirect from `/old/*` to `/new/*` turns `/old/a` into `/new/a`.
+        (RedirectFrom::Prefix(old_prefix), Some(new_prefix)) => {
+            let rest = &requests.path[old_prefix.trim_end_matches('/').len()..];
+            let path = format!("{new_prefix}{rest}");
             RequestPattern {
                 host,
                 path: if path.is_empty() { "/".to_owned() } else { path },

@@ -1,4 +1,7 @@
 //! Validation of `[[registry]]` in cluster.toml.
+//!
+//! Each table gives some projects the credentials for one image registry. They are a user name with a password, the
+//! result of `docker login`, or the output of a Docker *credential helper*, such as `docker-credential-ecr-login`.
 
 use orca_model::collections::SortedSet;
 use orca_model::spec::image::is_registry;
@@ -8,16 +11,17 @@ use orca_model::spec::registry::{
 
 use super::{KeyPath, SpecValidator};
 
-/// A build runs the helpers of all registries of its project.
+/// The number is limited because a build runs the credential helpers of all registries of its project.
 const REGISTRIES_MAX: usize = 32;
 const PROJECTS_MAX: usize = 1_000;
-/// The desired state has a copy of the name for each replica.
+/// The length is limited because the desired state has a copy of the name for each replica.
 const USERNAME_LENGTH_MAX: usize = 256;
 
 pub fn check_registries(validator: &mut SpecValidator, registries: &[ClusterRegistry]) {
     validator.check_count("registry", registries.len(), REGISTRIES_MAX, "registries");
 
-    let mut grants = SortedSet::new();
+    // Each pair of a host and a project may appear only once.
+    let mut seen = SortedSet::new();
     for (index, registry) in registries.iter().enumerate().take(REGISTRIES_MAX) {
         let ClusterRegistry { host, login, projects } = registry;
         let key_path = KeyPath::of("registry").index(index);
@@ -36,10 +40,14 @@ pub fn check_registries(validator: &mut SpecValidator, registries: &[ClusterRegi
                 .add_at(key_path.key("projects"), format!("a registry needs between 1 and {PROJECTS_MAX} projects"))
                 .with_hint(format!("for all projects, write [\"{}\"]", RegistryProjects::WILDCARD));
         }
-        if let Some(name) = names.into_iter().take(PROJECTS_MAX).find(|name| !grants.insert((host, *name))) {
-            validator
-                .add_at(key_path.key("projects"), format!("`{name}` already has credentials for this host"))
-                .with_hint("remove it from one of the two tables");
+        for name in names.into_iter().take(PROJECTS_MAX) {
+            let is_new = seen.insert((host, name));
+            if !is_new {
+                validator
+                    .add_at(key_path.key("projects"), format!("`{name}` already has credentials for this host"))
+                    .with_hint("remove it from one of the two tables");
+                break;
+            }
         }
     }
 }

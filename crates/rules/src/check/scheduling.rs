@@ -35,15 +35,16 @@ impl SpecValidator {
 
     pub(super) fn check_autoscale(&mut self, service: &Service, autoscale: &Autoscale) {
         let Autoscale { min, max, cpu, requests_per_second, scale_up_after, scale_down_after } = *autoscale;
+        let uses_host_port = service.host.network && service.port.is_some();
+        let allows_only_one_replica = service.single_writer_volume().is_some() || uses_host_port;
+
         if !(1..=REPLICAS_MAX).contains(&min) {
             self.push("autoscale.min", format!("{min} is out of range: 1 to {REPLICAS_MAX}"));
         } else if !(min..=REPLICAS_MAX).contains(&max) {
             self.push("autoscale.max", format!("{max} is out of range: {min} to {REPLICAS_MAX}"));
         } else if service.replicas != min {
             self.push("replicas", "with `autoscale`, `replicas` must equal `autoscale.min`".to_owned());
-        } else if max > 1
-            && (service.single_writer_volume().is_some() || service.host.network && service.port.is_some())
-        {
+        } else if max > 1 && allows_only_one_replica {
             self.add("autoscale.max", format!("{max} replicas cannot share a volume or a port on the host network"))
                 .with_hint("remove `autoscale`, or keep the data in a separate service")
                 .related_to(&["volume", "network"]);
@@ -78,6 +79,8 @@ impl SpecValidator {
     }
 
     fn check_cpu_target(&mut self, service: &Service, percent: u32) {
+        // The target is a percentage of the service's CPU limit or, without a limit, of one CPU. `CPU_MAX` is in
+        // thousandths of a CPU, so a tenth of it is in percent.
         let (max, base) = match service.resources.cpu {
             Some(_) => (LIMITED_CPU_TARGET_MAX, "`resources.cpu`"),
             None => (CPU_MAX.0 / 10, "one CPU"),

@@ -23,6 +23,7 @@ pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
 /// Validates the cluster settings.
 pub fn settings(settings: &Settings) -> Vec<ValidationError> {
+    // The pattern lists every field, so that a new setting does not compile until it is considered here.
     let Settings {
         name: _,
         domain,
@@ -54,6 +55,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
 
     let mut validator = SpecValidator::default();
     for (key, domain) in [("cluster.domain", domain), ("cluster.apps_domain", apps_domain)] {
+        // Parsing normalizes a name, so only one that is already normalized and has no wildcard is equal to the result.
         if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
             validator.push(key, "this is not a lowercase host name".to_owned());
         }
@@ -85,6 +87,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     if let Some(problem) = container_cidr.and_then(network::container_range_problem) {
         validator.add("network.container_cidr", problem).with_hint(network::CONTAINER_CIDR_HINT);
     } else if container_cidr.is_some() && settings.container_cidr().is_none() {
+        // The method `container_cidr` returns `None` if the range overlaps that of the services.
         validator
             .add("network.container_cidr", format!("this range overlaps `service_cidr` ({})", settings.service_cidr()))
             .with_hint("change one of the two ranges")
@@ -135,37 +138,50 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     validator.check_networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
     validator.check_count("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
     for entry in allow_host.iter().take(LABELS_MAX) {
-        let problem = match entry {
-            Allowance::Privileged | Allowance::Network | Allowance::DockerSocket | Allowance::Monitoring => continue,
-            Allowance::Nfs(text) if text.strip_prefix(NFS_PREFIX).is_some_and(is_export_address) => continue,
-            Allowance::Nfs(text) => format!("`{text}` is not an NFS export, such as `nfs:nas.example.com:/srv`"),
-            Allowance::Device(text) if text.strip_prefix(DEVICE_PREFIX).is_some_and(is_device_path) => continue,
-            Allowance::Device(text) => format!("`{text}` is not a path below /dev"),
-            Allowance::Sysctl(text) if text.strip_prefix(SYSCTL_PREFIX).is_some_and(is_namespaced) => continue,
-            Allowance::Sysctl(text) => format!("`{text}` is not a kernel parameter of a container"),
-            Allowance::Capability(text) => match text.split_once(':') {
-                Some((_, name)) if orca_model::spec::container::capabilities().any(|known| known == name) => continue,
-                _ => format!("`{text}` is not a known capability"),
-            },
-            Allowance::PathTree(path) => match check_file_path(path) {
-                Err(problem) => problem.to_string(),
-                Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
-                Ok(()) => match check_allowable(path) {
-                    Ok(()) => continue,
-                    Err(_) if is_monitoring_mount(path, true) => {
-                        format!("`{path}` is allowed only by the entry \"monitoring\", which grants root access")
-                    }
-                    Err(unmountable) => format!("`{path}` can never be mounted: {unmountable}"),
-                },
-            },
-        };
-
+        let Some(problem) = allowance_problem(entry) else { continue };
         validator
             .add_at(KeyPath::of("policy.allow_host").key(entry.to_string()), problem)
             .with_hint("write a host path such as \"/srv/media\", \"cap:NET_ADMIN\", \"privileged\" or \"network\"");
     }
 
     validator.errors
+}
+
+/// Why an entry of `policy.allow_host` is invalid. Each entry lets services use one kind of access to their node.
+fn allowance_problem(entry: &Allowance) -> Option<String> {
+    match entry {
+        Allowance::Privileged | Allowance::Network | Allowance::DockerSocket | Allowance::Monitoring => None,
+        Allowance::Nfs(text) if text.strip_prefix(NFS_PREFIX).is_some_and(is_export_address) => None,
+        Allowance::Nfs(text) => Some(format!("`{text}` is not an NFS export, such as `nfs:nas.example.com:/srv`")),
+        Allowance::Device(text) if text.strip_prefix(DEVICE_PREFIX).is_some_and(is_device_path) => None,
+        Allowance::Device(text) => Some(format!("`{text}` is not a path below /dev")),
+        Allowance::Sysctl(text) if text.strip_prefix(SYSCTL_PREFIX).is_some_and(is_namespaced) => None,
+        Allowance::Sysctl(text) => Some(format!("`{text}` is not a kernel parameter of a container")),
+        Allowance::Capability(text) => match text.split_once(':') {
+            Some((_, name)) if orca_model::spec::container::capabilities().any(|known| known == name) => None,
+            _ => Some(format!("`{text}` is not a known capability")),
+        },
+        Allowance::PathTree(path) => allowed_path_problem(path),
+    }
+}
+
+/// Why `policy.allow_host` cannot allow mounts of this host path and of the paths below it.
+fn allowed_path_problem(path: &str) -> Option<String> {
+    if let Err(problem) = check_file_path(path) {
+        return Some(problem.to_string());
+    }
+    if path == "/" {
+        return Some("`/` would allow every host path".to_owned());
+    }
+
+    let read_only = true;
+    match check_allowable(path) {
+        Ok(()) => None,
+        Err(_) if is_monitoring_mount(path, read_only) => {
+            Some(format!("`{path}` is allowed only by the entry \"monitoring\", which grants root access"))
+        }
+        Err(unmountable) => Some(format!("`{path}` can never be mounted: {unmountable}")),
+    }
 }
 
 fn check_ai(ai: &Ai, validator: &mut SpecValidator) {
@@ -207,7 +223,7 @@ fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
     }
 }
 
-/// Rejects only addresses that a CA would reject immediately.
+/// Whether a certificate authority could accept this contact address. It would reject a host name without a dot.
 fn is_email(text: &str) -> bool {
     is_email_address(text) && text.split_once('@').is_some_and(|(_, host)| host.contains('.'))
 }

@@ -1,5 +1,8 @@
-//! Validation of `standby`. The database must be able to run on either of two nodes with only its data directory, and
-//! no setting may acknowledge a commit that the standby lacks.
+//! Validation of `standby`, which gives a PostgreSQL service a streaming replica on a second node. The standby replaces
+//! the primary after a failure (a *failover*) or on request (a *switchover*).
+//!
+//! The database must therefore be able to run on either node with only its data directory, and no setting may
+//! acknowledge a commit that the standby lacks.
 
 use orca_model::spec::{Service, VolumeSource};
 
@@ -35,7 +38,8 @@ impl SpecValidator {
     }
 }
 
-/// Finds the services that mount the volume of a service with a standby. They would keep the old copy after a failover.
+/// Finds the services with a standby whose volume another service mounts too. That other service would keep the old
+/// copy after a failover. Each error has the index in `services` of the service with the standby.
 pub(super) fn find_shared_volumes(services: &[&Service]) -> Vec<(usize, ValidationError)> {
     let mut errors = Vec::new();
     for (index, service) in services.iter().enumerate() {
@@ -87,12 +91,13 @@ fn storage_conflict(service: &Service) -> Option<Conflict> {
         return Some((message, "move `pg_wal` there, and remove `POSTGRES_INITDB_WALDIR`"));
     }
 
-    let local =
-        service.volumes.iter().filter(|volume| volume.path != data.path).find(|volume| match volume.source {
-            VolumeSource::Named(_) => true,
-            VolumeSource::Host(_) => !volume.read_only,
-            VolumeSource::Nfs(_) => false,
-        })?;
+    // Any other data that is stored on the primary's node would be missing after a failover.
+    let mut other_volumes = service.volumes.iter().filter(|volume| volume.path != data.path);
+    let local = other_volumes.find(|volume| match volume.source {
+        VolumeSource::Named(_) => true,
+        VolumeSource::Host(_) => !volume.read_only,
+        VolumeSource::Nfs(_) => false,
+    })?;
     let message = format!("the standby copies only the data directory, and would lack the volume at {}", local.path);
     Some((message, "remove that volume; for configuration files, use `[[service.file]]`"))
 }
@@ -102,6 +107,7 @@ fn command_conflict(service: &Service) -> Option<Conflict> {
         let hint = "write it as `command = [\"postgres\", \"-c\", \"NAME=VALUE\"]`, without a shell";
         return Some(("Orca cannot add PostgreSQL's replication settings to this command".to_owned(), hint));
     };
+    // `-F` is the short form of `fsync=off`.
     if words.iter().any(|word| word == "-F") {
         return Some(("with `-F`, a power failure can lose commits on both copies".to_owned(), REMOVE_SETTING));
     }

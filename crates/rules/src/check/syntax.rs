@@ -35,11 +35,13 @@ pub(super) enum SyntaxError {
 
 /// Checks a value for the `Host` header: a name or an address, with an optional port.
 pub(super) fn check_authority(text: &str) -> Result<(), SyntaxError> {
+    // The last colon of `[::1]` is part of the address, and does not start a port.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, Some(port)),
         _ => (text, None),
     };
-    if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port != 0)) {
+    let has_valid_port = port.is_none_or(|port| port.parse::<u16>().is_ok_and(|number| number != 0));
+    if !has_valid_port {
         return Err(SyntaxError::Port(text.to_owned()));
     }
 
@@ -77,8 +79,7 @@ pub(super) fn check_header_value(value: &str) -> Result<(), SyntaxError> {
 /// Whether a mail server could accept this address. A local one such as `root@localhost` is valid.
 pub(super) fn is_email_address(text: &str) -> bool {
     let has_valid_characters = text.len() <= HOST_LENGTH_MAX && text.chars().all(|c| c.is_ascii_graphic() && c != ',');
-    let parts = text
-        .split_once('@')
-        .filter(|(name, _)| has_valid_characters && !name.is_empty() && !text.starts_with("mailto:"));
-    parts.is_some_and(|(_, host)| host_name(host).is_ok())
+    let Some((name, host)) = text.split_once('@') else { return false };
+
+    has_valid_characters && !name.is_empty() && !text.starts_with("mailto:") && host_name(host).is_ok()
 }

@@ -1,4 +1,6 @@
 //! Validation of volumes and host mounts.
+//!
+//! The source of a volume is a named volume that Orca manages, a path on the node (a *host mount*), or an NFS export.
 
 use orca_model::spec::host::{check_mountable, is_monitoring_mount};
 use orca_model::spec::nfs::is_export_address;
@@ -19,36 +21,11 @@ impl SpecValidator {
             }
 
             if let Some(subpath) = subpath {
-                if !matches!(source, VolumeSource::Named(_)) {
-                    self.add_at(key_path.key("subpath"), "only a named volume can have a `subpath`".to_owned())
-                        .with_hint(if matches!(source, VolumeSource::Host(_)) {
-                            "append it to `host`"
-                        } else {
-                            "append it to `nfs`"
-                        });
-                } else if subpath.is_empty() || check_file_path(&format!("/{subpath}")).is_err() {
-                    self.add_at(key_path.key("subpath"), "this is not a directory inside the volume".to_owned())
-                        .with_hint("use a relative path without `.` or `..`: \"uploads/images\"");
-                }
+                self.check_volume_subpath(&key_path, source, subpath);
             }
-
             if let VolumeSource::Host(host) = source {
-                if let Err(problem) = check_file_path(host) {
-                    self.add_at(key_path.key("host"), problem.to_string())
-                        .with_hint("use an absolute host path: \"/srv/media\"");
-                } else if is_monitoring_mount(host, true) {
-                    if !*read_only {
-                        self.add_at(key_path.key("host"), format!("`{host}` can only be mounted read-only")).with_hint(
-                            "add `read_only = true`, or `:ro` in a Compose file; that still gives the container root access \
-                             to its node",
-                        );
-                    }
-                } else if let Err(unmountable) = check_mountable(host, *read_only) {
-                    self.add_at(key_path.key("host"), format!("`{host}` cannot be mounted: {unmountable}"))
-                        .with_hint(unmountable.advice());
-                }
+                self.check_volume_host_path(&key_path, host, *read_only);
             }
-
             if let VolumeSource::Nfs(export) = source {
                 self.check_nfs_export(&key_path, export, *backup);
             }
@@ -58,19 +35,52 @@ impl SpecValidator {
             }
 
             let path_key = key_path.key("path");
+            let overlaps_secrets = is_within(path, SECRETS_PATH) || is_within(SECRETS_PATH, path);
             if let Err(problem) = check_file_path(path) {
                 self.add_at(path_key, problem.to_string())
                     .with_hint("use an absolute path inside the container: \"/data\"");
             } else if has_reserved_mount_point(volume) {
                 self.add_at(path_key, format!("a volume cannot be mounted at `{path}`"))
                     .with_hint("for example \"/data\"");
-            } else if secrets_as == SecretsAs::Files && (is_within(path, SECRETS_PATH) || is_within(SECRETS_PATH, path))
-            {
+            } else if secrets_as == SecretsAs::Files && overlaps_secrets {
                 self.add_at(path_key, format!("a volume at `{path}` would hide the secrets in `{SECRETS_PATH}`"))
                     .related_to(&["secrets_as"]);
             } else if volumes[..index].iter().any(|earlier| earlier.path == *path) {
                 self.add_at(path_key, format!("there is already a volume at `{path}`"));
             }
+        }
+    }
+
+    fn check_volume_subpath(&mut self, key_path: &KeyPath, source: &VolumeSource, subpath: &str) {
+        if !matches!(source, VolumeSource::Named(_)) {
+            let is_host_mount = matches!(source, VolumeSource::Host(_));
+            let hint = if is_host_mount { "append it to `host`" } else { "append it to `nfs`" };
+            self.add_at(key_path.key("subpath"), "only a named volume can have a `subpath`".to_owned()).with_hint(hint);
+        } else if subpath.is_empty() || check_file_path(&format!("/{subpath}")).is_err() {
+            self.add_at(key_path.key("subpath"), "this is not a directory inside the volume".to_owned())
+                .with_hint("use a relative path without `.` or `..`: \"uploads/images\"");
+        }
+    }
+
+    fn check_volume_host_path(&mut self, key_path: &KeyPath, host: &str, read_only: bool) {
+        if let Err(problem) = check_file_path(host) {
+            self.add_at(key_path.key("host"), problem.to_string())
+                .with_hint("use an absolute host path: \"/srv/media\"");
+            return;
+        }
+
+        // `check_mountable` refuses the paths that monitoring agents need, but they may be mounted read-only.
+        let is_mountable_if_read_only = is_monitoring_mount(host, true);
+        if is_mountable_if_read_only {
+            if !read_only {
+                self.add_at(key_path.key("host"), format!("`{host}` can only be mounted read-only")).with_hint(
+                    "add `read_only = true`, or `:ro` in a Compose file; that still gives the container root access \
+                     to its node",
+                );
+            }
+        } else if let Err(unmountable) = check_mountable(host, read_only) {
+            self.add_at(key_path.key("host"), format!("`{host}` cannot be mounted: {unmountable}"))
+                .with_hint(unmountable.advice());
         }
     }
 
@@ -90,7 +100,8 @@ impl SpecValidator {
     }
 }
 
-/// Whether the engine uses this mount point. Monitoring agents may replace parts of `/sys` and `/dev` with the host's.
+/// Whether the container engine itself uses this mount point. As an exception for monitoring agents, a path in `/sys`
+/// or `/dev/disk` may be replaced with the same path of the host, read-only.
 fn has_reserved_mount_point(volume: &Volume) -> bool {
     let path = volume.path.as_str();
     let is_host_copy = volume.read_only && matches!(&volume.source, VolumeSource::Host(host) if host == path);

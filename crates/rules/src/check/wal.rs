@@ -1,4 +1,7 @@
-//! Validation of `archive_wal`. Orca adds its settings to the server's command line, so it must be able to find that.
+//! Validation of `archive_wal`, with which backups include the write-ahead log (WAL) of a PostgreSQL service.
+//!
+//! Orca enables archiving by appending settings to the service's command. That command must therefore start the server
+//! directly, and must not contain those settings already.
 
 use orca_model::spec::Service;
 use orca_model::spec::backup::{ServiceBackup, is_postgres_command};
@@ -65,7 +68,8 @@ fn command_conflict(service: &Service) -> Option<(String, &'static str)> {
     })
 }
 
-/// The entry point and the command, if further arguments become options of the server.
+/// The words of the entry point and the command. Returns `None` if arguments that are appended to them would not become
+/// options of the PostgreSQL server, as with `sh -c`. The list is empty if the image's default command is used.
 pub(super) fn server_command(service: &Service) -> Option<Vec<String>> {
     let entrypoint = service.container.entrypoint.iter().flatten();
     let words = Vec::from_iter(entrypoint.chain(&service.command).cloned());
@@ -73,7 +77,8 @@ pub(super) fn server_command(service: &Service) -> Option<Vec<String>> {
     (is_default || is_postgres_command(&words)).then_some(words)
 }
 
-/// Reads `NAME=VALUE`, `-cNAME=VALUE` or `--NAME=VALUE`. The server ignores the case of names, and accepts hyphens in them.
+/// Splits `NAME=VALUE`, `-cNAME=VALUE` or `--NAME=VALUE` into the normalized name and the value. The server ignores the
+/// case of names, and accepts hyphens in place of underscores.
 pub(super) fn server_setting(word: &str) -> Option<(String, &str)> {
     let setting = word.strip_prefix("--").or_else(|| word.strip_prefix("-c")).unwrap_or(word);
     let (name, value) = setting.split_once('=')?;

@@ -9,6 +9,7 @@ pub(super) fn compare(change: &mut Change, old: Option<&BackupSettings>, new: Op
     let [old_repository, new_repository] = [old, new].map(|backup| backup.map(|backup| backup.repository.to_string()));
     change.compare(Effect::Remember, "backup repository", &old_repository, &new_repository, or_none);
 
+    // If the table was added or removed, the line about the repository describes the whole change.
     let Some(old) = old else { return };
     let Some(new) = new else { return };
     let BackupSettings {

@@ -98,7 +98,8 @@ impl Model {
             };
         };
 
-        // An invalid argument is reported only by the commands that use it.
+        // The argument is resolved here in both possible ways. An error is reported only by a command that uses the
+        // result. Most commands take the named service, or else the selected one.
         let service = self.service_argument(first, &arguments);
 
         // `charts`, `backup` and `drill` apply to the whole cluster unless a service is named.
@@ -171,7 +172,8 @@ impl Model {
         ActionError(format!("unknown command `{name}`: {}", hint.unwrap_or_else(|| "press ? for help".to_owned())))
     }
 
-    /// The service that the first argument names, or else the selected one. A number is the argument of `scale`.
+    /// The service that the first argument names, or else the selected one. A number is not taken as a name, because it
+    /// is the replica count in `scale 3`.
     fn service_argument(&self, command: &str, arguments: &[&str]) -> Result<ServiceName, ActionError> {
         match arguments.first().filter(|text| text.parse::<u32>().is_err()) {
             Some(name) => self.find_service(name),
@@ -217,6 +219,7 @@ impl Model {
     /// The completion of the line: the rest of a command, service or node name.
     pub(crate) fn completion(&self, line: &str) -> Option<String> {
         match line.split_once(' ') {
+            // The first word is a command, or a service to open.
             None => {
                 self.permitted_commands().find_map(|name| remainder(name, line)).or_else(|| self.complete_service(line))
             }
@@ -228,6 +231,7 @@ impl Model {
         }
     }
 
+    /// Prefers a match of the name without its project, such as `api`, to one of the full name, such as `shop/api`.
     fn complete_service(&self, typed: &str) -> Option<String> {
         if typed.is_empty() {
             return None;

@@ -1,7 +1,8 @@
 //! The actions of the views for jobs, backups, operations, nodes, webhooks and contexts. Each action that changes the
 //! cluster asks for confirmation or opens a form.
 //!
-//! A drill is a test restore of the latest backup.
+//! A *drill* is a test restore of the latest backup. An *attempt* is one run of a job. A function named `*_prompt`
+//! returns the [`Mode`] that asks the question, and the [`Intent`] in that mode is executed if the user confirms.
 
 use orca_model::human::count;
 use orca_model::id::ServiceName;
@@ -82,7 +83,8 @@ impl Model {
         Mode::Confirm(question, Intent::Change(service, change))
     }
 
-    /// The prompt for Ctrl-D. A row that only refers to a service never removes that service.
+    /// The prompt for Ctrl-D. The row of a volume, a backup or a finding may refer to a service, but the user would not
+    /// expect the key to remove that service, so these views show an explanation instead.
     pub(super) fn removal_prompt(&self) -> Result<Mode, ActionError> {
         match self.current_view().view {
             View::Webhooks => self.stored_webhook().map(|WebhookRow { name, .. }| {
@@ -144,7 +146,8 @@ impl Model {
         Ok(Mode::Confirm(question, Intent::Node(NodeChange { node: name.clone(), availability })))
     }
 
-    /// The service of the selected volume. The cluster state is only backed up together with all volumes.
+    /// The service of the selected volume, or `None` for the whole cluster. The row of the cluster state gives `None`,
+    /// because the state is only backed up together with all volumes.
     fn backup_scope(&self) -> Result<Option<ServiceName>, ActionError> {
         match self.selected() {
             Some(Item::Backup(row)) if row.subject == BackupSubject::State => Ok(None),
@@ -200,7 +203,8 @@ impl Model {
         let snapshot = match id {
             Some(id) => listed.find(|snapshot| snapshot.id == id)?,
             None => {
-                // The listing is loaded only in its own view, but the status has the last backup of each volume.
+                // Without an ID, the latest backup is restored. The status is preferred as its source, because it has
+                // the last backup of each volume, whereas the listing is loaded only in the view of the backups.
                 let backups = self.service(service).into_iter().flat_map(|status| &status.backups);
                 let recorded = backups.filter_map(|backup| backup.record.last.as_ref());
                 recorded.max_by_key(|snapshot| snapshot.at).or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
@@ -222,7 +226,8 @@ impl Model {
         }
     }
 
-    /// The selected webhook, unless it is the repository of `[gitops]`.
+    /// The selected webhook, if the cluster stores it as one. The view also lists the repository of `[gitops]`, which
+    /// is configured in cluster.toml. It is polled, so its row has no URL.
     fn stored_webhook(&self) -> Result<&WebhookRow, ActionError> {
         let webhook = self.selected_webhook()?;
         match webhook.url {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
-use orca_model::event::{Actor, Event};
+use orca_model::event::{Actor, Event, EventKind};
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::report::replica::{Engine, HostFacts, Phase};
 use orca_model::resource::Memory;
@@ -39,8 +39,11 @@ impl<'a> Item<'a> {
     /// building the cells where a view can have many rows.
     pub fn name_column_width(&self) -> usize {
         match self {
+            // The three columns are for the symbol of the state and for spacing.
             Item::Service(service) | Item::Rollout(service) => 3 + name_width(service),
+            // The ID follows `/r`, as in `shop/api/r12`.
             Item::Replica(service, replica) => name_width(service) + 2 + digits(replica.id.0),
+            // These views start with a column of fixed width: an age, a severity or a short backup ID.
             Item::Event(_) | Item::Delivery(_) => 4,
             Item::Finding(_) | Item::Snapshot(..) => 8,
             Item::Job(job) => job.service.project.as_str().len() + 1 + job.service.service.as_str().len(),
@@ -57,6 +60,7 @@ impl<'a> Item<'a> {
 
     /// The lines below the table while this row is selected. They show details that the row omits or truncates.
     pub fn detail(&self, now: Timestamp, last_column_width: usize) -> Vec<Line<'a>> {
+        // The problem of a service takes precedence over the state of its standby, and both over any other details.
         if let Item::Service(service) | Item::Rollout(service) | Item::Replica(service, _) = *self
             && let Some(cause) = problem(service)
         {

@@ -30,6 +30,8 @@ const LAST_WIDTH_MIN: u16 = 26;
 /// Fits `unreachable for 12s`. A wider column would displace the CPU column on an 80-column terminal.
 pub const NODE_STATE_WIDTH: u16 = 19;
 
+// The tables below give each column as its heading, its width and its drop priority; see `Column`.
+
 const fn left_column(heading: &'static str, width: u16, drop_priority: u8) -> Column {
     Column { heading, width, align: Align::Left, drop_priority, sort: None }
 }
@@ -193,20 +195,18 @@ impl View {
     }
 }
 
-/// The offset and width of each column. `first_width` is the width of the longest name.
+/// The offset and width of each column in a table that is `total` wide. `first_width` is the width of the longest name.
 pub fn lay_out_columns(columns: &[Column], first_width: u16, total: u16) -> Vec<ColumnSpan> {
     let Some((first_column, rest)) = columns.split_first() else { return Vec::new() };
     let first_width = first_width.max(u16::try_from(first_column.heading.len()).unwrap_or(0)).min(first_column.width);
 
+    // Drop one column at a time until the others fit, or none of them may be dropped.
     let mut is_visible: Vec<bool> = vec![true; columns.len()];
     while required_width(first_width, rest, &is_visible[1..]) > total {
         let droppable = (1..columns.len()).filter(|index| is_visible[*index] && columns[*index].drop_priority > 0);
         let Some(index) = droppable.max_by_key(|index| columns[*index].drop_priority) else { break };
         is_visible[index] = false;
     }
-
-    let mut x = 0;
-    let mut spans = Vec::with_capacity(columns.len());
 
     // If even the required columns do not fit, names are limited to half the width and the last columns are omitted.
     let first_width = if required_width(first_width, rest, &is_visible[1..]) > total {
@@ -215,6 +215,8 @@ pub fn lay_out_columns(columns: &[Column], first_width: u16, total: u16) -> Vec<
         first_width
     };
 
+    let mut x = 0;
+    let mut spans = Vec::with_capacity(columns.len());
     for (index, column) in columns.iter().enumerate() {
         let width = match (index, column.width) {
             (0, _) => first_width,

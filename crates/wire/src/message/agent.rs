@@ -4,6 +4,13 @@
 //! session with every server, so a new leader is connected to all agents immediately. Only the leader receives reports
 //! and sends desired state. After the first report to a leader and the first desired state of a session, only changes
 //! are sent. Interactive requests (logs, exec) use separate streams, which the server opens with [`AgentRpc`].
+//!
+//! The *agent* is the part of each node that runs its replicas. A *server*, also called a control node, is a member of
+//! the Raft cluster. A *module* is a WebAssembly workload. A *clone* is a second machine with the identity of a node,
+//! such as a copy of a virtual machine.
+//!
+//! "Attach" has two uses here. [`Attach`] opens the session of an agent. [`AgentRpc::Attach`], [`AttachInput`] and
+//! [`AttachOutput`] connect a client to the standard streams of a container, as `docker attach` does.
 
 #[cfg(test)]
 mod disclosure;
@@ -43,7 +50,7 @@ pub struct Attach {
     /// An identifier that differs between machines, and between boots of one machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// The machine was refused as a clone before, and connects only to be reported.
+    /// The machine was refused as a clone before, and connects only so that the cluster can report the clone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
     /// Whether the agent serves [`AgentRpc::SearchLogs`].
@@ -231,14 +238,15 @@ pub struct ExecRpc {
     pub terminal: Option<Size>,
     /// Whether the client sends standard input.
     pub stdin: bool,
-    /// Replaces the container's user. An agent of cluster version 2 would ignore it.
+    /// Replaces the container's user. It needs cluster version 3, because an older agent would ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     #[serde(flatten)]
     pub environment: ExecEnvironment,
 }
 
-/// How the environment of a command differs from that of its container. Cluster version 2 would ignore it.
+/// How the environment of a command differs from that of its container. Any difference needs cluster version 3, because
+/// an older agent would ignore it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecEnvironment {
     /// Additional variables, as `NAME=value`.
@@ -341,7 +349,8 @@ pub struct InputProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachOutput {
-    /// The node receives all of the container's output. It precedes the output on each stream, and may be repeated.
+    /// Confirms that the node receives all of the container's output. This message precedes the output on each stream,
+    /// and may be repeated.
     Attached {
         replica: ReplicaId,
         node: NodeId,

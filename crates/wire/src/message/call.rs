@@ -14,6 +14,18 @@
 //!   and fields are in [`orca_model::version`].
 //!
 //! The properties are expressions that can use the fields of the request by reference.
+//!
+//! The entries use these terms:
+//!
+//! - The *client plane* is the protocol between a client, such as the CLI, and a server.
+//! - A *revision* is a numbered version of a service's specification.
+//! - The *record* of a project is what the cluster remembers about the files from which it was deployed.
+//! - An *attempt* is one run of a job or of a one-off command.
+//! - A *preview* is a temporary copy of a project, for example for a pull request.
+//! - An *operation* is long-running work that can be watched, such as a restore or the move of a volume.
+//! - A *drill* is a test restore of the newest backups.
+//! - A *seed* creates a volume with initial content.
+//! - The *scope* of a secret determines who can read it: one project, all projects, the settings, or Orca itself.
 
 mod table_macros;
 
@@ -86,6 +98,7 @@ enum Effect {
     Streams,
     /// Runs an operation, and streams its progress while the client is connected.
     Runs,
+    /// May change something, and has one response.
     Changes,
 }
 
@@ -1150,6 +1163,7 @@ fn seed_permissions(seed: &Seed) -> Vec<Permission<'_>> {
 mod tests {
     use super::*;
 
+    /// Whether an attached command with this input may be sent to a server of cluster version 1.
     fn is_sent_to_v1(input: Option<InputMode>) -> bool {
         let service = "shop/db".parse().unwrap();
         let command = vec!["psql".to_owned()];

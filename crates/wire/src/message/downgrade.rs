@@ -54,8 +54,8 @@ impl Downgrade for Response {
                 }
             }
             Response::Refused(refused) => {
-                // Version 2 cannot decode a refused claim. A client that receives no conflicts shows the message
-                // instead, which describes all of them.
+                // Version 2 cannot decode a refused claim, which is the refusal of a domain or node port that a service
+                // may not use. A client that receives no conflicts shows the message instead, which describes them all.
                 let has_refused_claim =
                     refused.conflicts.iter().any(|conflict| matches!(conflict, Refusal::ClaimRefused(_)));
                 if has_refused_claim {

@@ -84,7 +84,8 @@ macro_rules! from_response {
     )*};
 }
 
-/// Defines structs that have exactly the fields of a variant of [`Response`].
+/// Defines structs that have exactly the fields of a variant of [`Response`]. For example, `Explanation = Why { .. }`
+/// defines the struct `Explanation`, which is extracted from `Response::Why`.
 macro_rules! output_structs {
     ($($name:ident = $variant:ident { $($field:ident: $field_type:ty),* $(,)? })*) => {$(
         #[doc = concat!("The fields of [`Response::", stringify!($variant), "`].")]

@@ -1,5 +1,9 @@
 //! The structs that [client requests](super::call) contain. The HTTP API accepts some of them as request bodies, so
 //! their comments appear in the OpenAPI document. Other crates import them from [`client`](super::client).
+//!
+//! A *converted project* is one that the CLI has translated from another format, such as Compose files. A *preview* is
+//! a temporary copy of a project, which is then called the *original*. A *rehearsal* is a test of disaster recovery on
+//! machines that a firewall isolates. An *attempt* is one run of a job or of a one-off command.
 
 use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::AskResult;
@@ -24,9 +28,11 @@ pub struct Deploy {
     pub project: Project,
     /// The services to deploy. An empty list selects all.
     pub only: Vec<Label>,
+    /// Removes the project's deployed services that are no longer in its files.
     pub prune: bool,
     /// Replaces a rollout that is in progress.
     pub replace: bool,
+    /// The generation of the cluster state on which the plan was based, to detect a concurrent change.
     pub if_generation: Option<Generation>,
     /// The new cluster settings, which already apply to these services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,14 +44,15 @@ pub struct Deploy {
     /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
-    /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits
-    /// any unchanged service without listing it here, after a plan of all services.
+    /// The services that are in the project's files, but that the client has left out of `project`. None of them has a
+    /// writable mount. An older CLI does not send this field: it plans all services, and then leaves out any that are
+    /// unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted: Option<SortedSet<Label>>,
     /// Describes the files of a converted project. It needs cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Box<orca_model::project::DeployInputs>>,
-    /// An older server ignores it.
+    /// Describes the deploy for the cluster's history. An older server ignores it.
     #[serde(default)]
     pub context: Box<DeployContext>,
 }
@@ -75,11 +82,11 @@ impl Deploy {
     }
 }
 
-/// The facts about a deploy that only its record needs.
+/// The facts about a deploy that are only stored in its history, and do not affect what is deployed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeployContext {
-    /// The server that receives the request sets it.
+    /// It is not part of the message. The server that receives the request sets it.
     #[serde(skip)]
     pub origin: DeployOrigin,
     pub commit: Option<SourceCommit>,
@@ -91,7 +98,7 @@ pub struct DeployContext {
 pub struct PreviewRequest {
     #[serde(flatten)]
     pub params: PreviewParams,
-    /// Values for the preview alone. Their names have no scope.
+    /// Secrets that only the preview has. Their names do not include a project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SetSecret>,
     /// Secrets that are inherited even if they connect the preview to the original's data.

@@ -1,5 +1,15 @@
 //! The responses to [client requests](super::call). The HTTP API sends the same types, so their comments appear in the
 //! OpenAPI document. Other crates import them from [`client`](super::client).
+//!
+//! The types use these terms:
+//!
+//! - A *generation* counts the changes to the cluster state, and a *revision* those to one service's specification.
+//! - The *target* revision of a service is the desired one. The *settled* one is the newest whose rollout succeeded.
+//! - A *receipt* is the record of a finished rollout, and an *attempt* is one run of a job or of a one-off command.
+//! - A *preview* is a temporary copy of a project, for example for a pull request.
+//! - A *stale* response comes from one server's own copy of the state, which may be out of date.
+//!
+//! A `serde(rename)` or `schemars(rename)` gives the name that clients know, where the name in Rust differs.
 
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutOutcome;
@@ -525,6 +535,7 @@ pub(super) mod tests {
         }
     }
 
+    /// A message with these services and their ready counts. It contains only changes if `removed` is given.
     fn progress(services: &[(&str, u32)], removed: Option<&[&str]>) -> Progress {
         Progress {
             generation: Generation(1),

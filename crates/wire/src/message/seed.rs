@@ -25,6 +25,7 @@ pub struct NodeVolume {
     pub subpath: String,
 }
 
+/// The server's responses to a [`Seed`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SeedMessage {
@@ -36,6 +37,7 @@ pub enum SeedMessage {
     Refused(Box<Refused>),
 }
 
+/// The Docker volumes that one node has, among those that a client has searched for.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FoundVolumes {
     pub node: String,

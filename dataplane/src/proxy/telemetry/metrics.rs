@@ -5,6 +5,14 @@
 //!
 //! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight,
 //! each worker alone would see only idle replicas.
+//!
+//! Each worker owns a [`MetricsRegistry`], which hands out a [`CounterSet`] for each revision and a [`ReplicaTraffic`]
+//! for each replica. A service also has an *unserved* set, for the requests that reached no replica. Routing tables and
+//! requests hold these in `Arc`s, so one is *idle* when only the registry refers to it. After a change of the tables,
+//! [`MetricsRegistry::prune`] *retires* the idle sets of old revisions: it adds them to one total for their service.
+//!
+//! A request is *held* while it waits for a replica. A *defect* is a fault in a replica's response, such as an early
+//! close. A *sample* contains the records of some recent requests, from which problems are diagnosed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -38,9 +46,11 @@ pub struct CounterSet(Mutex<CounterValues>);
 #[derive(Debug)]
 struct CounterValues {
     requests: u64,
+    /// The responses of each status class, from 1xx to 5xx.
     statuses: [u64; 5],
     interrupted: u64,
     drained_websockets: u64,
+    /// The instances of a WebAssembly module that were terminated before they finished.
     terminated: u64,
     latency: [u64; HISTOGRAM_BUCKETS],
     latency_total_us: u64,
@@ -51,7 +61,7 @@ struct CounterValues {
     samples: SortedMap<Option<ReplicaId>, RequestSample>,
     /// The counters have changed since they were last read.
     is_changed: bool,
-    /// The service and its registry's list. `None` for counters that are not reported.
+    /// The service, and the list to which a change adds it. `None` for counters that are not reported.
     owner: Option<(ServiceName, ChangedServices)>,
 }
 
@@ -59,10 +69,14 @@ struct CounterValues {
 type ChangedServices = Arc<Mutex<SortedSet<ServiceName>>>;
 
 impl CounterValues {
+    /// Lists the service as changed. Only the first change after a read takes the lock of the list.
     fn mark_changed(&mut self) {
-        if !std::mem::replace(&mut self.is_changed, true)
-            && let Some((service, changed)) = &self.owner
-        {
+        if self.is_changed {
+            return;
+        }
+
+        self.is_changed = true;
+        if let Some((service, changed)) = &self.owner {
             changed.lock().insert(service.clone());
         }
     }
@@ -149,11 +163,13 @@ impl CounterSet {
         *values.defects.entry(defect).or_default() += 1;
     }
 
+    /// Counts a rejection for [`MetricsRegistry::take_rejections`]. Snapshots omit it, so nothing is marked as changed.
     pub fn reject(&self, rejection: Rejection) {
         let mut values = self.0.lock();
         *values.rejections.entry(rejection).or_default() += 1;
     }
 
+    /// Returns the totals, and clears `is_changed`.
     fn read(&self) -> Counters {
         let mut values = self.0.lock();
         values.is_changed = false;
@@ -208,8 +224,8 @@ pub struct InFlightGuard {
 }
 
 impl TrafficKind {
-    /// A TCP connection may be idle for days, and most of those to local replicas bypass this process: they do not
-    /// indicate the request load of a replica.
+    /// Whether this traffic counts toward the load by which requests are balanced. TCP connections do not, because they
+    /// may be idle for days, and most of those to local replicas bypass this process.
     fn is_load(self) -> bool {
         match self {
             TrafficKind::Request | TrafficKind::Upgraded => true,
@@ -282,10 +298,12 @@ pub struct MetricsRegistry {
     pub activity: Arc<Activity>,
     state: Mutex<RegistryState>,
     changed: ChangedServices,
+    /// The number and the total size of the requests that wait for a replica.
     held: AtomicUsize,
     held_bytes: AtomicUsize,
     /// Requests refused before routing, by a service's rules or at a limit, by reason. All reasons are fixed strings.
     refused: Mutex<SortedMap<&'static str, u64>>,
+    /// The number of [`RequestSource`]s that exist.
     request_sources: AtomicUsize,
     /// Each replica's load counter, shared by the registries of one node. Locked when tables change.
     loads: Arc<Mutex<SortedMap<ReplicaId, Arc<AtomicU32>>>>,
@@ -331,14 +349,14 @@ struct ServiceCounters {
     retired: Counters,
     /// Requests that reached no replica.
     unserved: Arc<CounterSet>,
-    /// The value of `prunes` when these counters became unused.
-    idle: Option<u64>,
+    /// The value of `prunes` when the service was first found to be removed. It orders the removed services.
+    removed_at: Option<u64>,
 }
 
 impl ServiceCounters {
     fn new(service: &ServiceName, changed: &ChangedServices) -> ServiceCounters {
         let unserved = CounterSet::for_service(service, changed);
-        ServiceCounters { revisions: SortedMap::new(), retired: Counters::default(), unserved, idle: None }
+        ServiceCounters { revisions: SortedMap::new(), retired: Counters::default(), unserved, removed_at: None }
     }
 
     fn read(&self) -> ServiceTraffic {
@@ -346,15 +364,17 @@ impl ServiceCounters {
         ServiceTraffic { revisions: revisions.collect(), retired: self.retired.clone(), unserved: self.unserved.read() }
     }
 
-    /// Merges the counters of unused revisions except the newest ones, or all of them if the service was removed.
-    /// Returns whether it was removed.
+    /// Merges the counters of idle revisions into `retired`. The newest ones stay separate unless the service was
+    /// removed from the tables. Returns whether it was removed.
     fn retire(&mut self) -> bool {
-        let is_removed = Arc::strong_count(&self.unserved) == 1 && self.revisions.values().all(is_idle);
+        let is_removed = is_idle(&self.unserved) && self.revisions.values().all(is_idle);
         let kept = if is_removed { 0 } else { IDLE_REVISIONS_MAX };
-        let idle =
-            self.revisions.iter().rev().filter(|(_, counter_set)| is_idle(counter_set)).map(|(revision, _)| *revision);
-        for revision in idle.skip(kept).collect::<Vec<_>>() {
+
+        let idle_newest_first = self.revisions.iter().rev().filter(|(_, counter_set)| is_idle(counter_set));
+        let retiring: Vec<Revision> = idle_newest_first.map(|(revision, _)| *revision).skip(kept).collect();
+        for revision in retiring {
             if let Some(counter_set) = self.revisions.remove(&revision) {
+                // The next snapshot must read the service again, because its counts move to `retired`.
                 counter_set.0.lock().mark_changed();
                 self.retired.add(&counter_set.read());
             }
@@ -363,7 +383,7 @@ impl ServiceCounters {
     }
 }
 
-/// Whether no table or request in flight refers to the cell. Only its registry can hand it out again.
+/// Whether no table or request in flight refers to the counters. Only their registry can hand them out again.
 fn is_idle(counter_set: &Arc<CounterSet>) -> bool {
     Arc::strong_count(counter_set) == 1
 }
@@ -375,7 +395,7 @@ impl MetricsRegistry {
     }
 
     /// Reserves a hold slot for a request of size `bytes`, unless the count or byte limit is reached. Only one worker
-    /// allocates a registry's slots.
+    /// allocates a registry's slots, so the counters cannot grow between the check and the increment.
     pub fn hold(self: &Arc<MetricsRegistry>, bytes: usize, held_max: usize, held_bytes_max: usize) -> Option<HoldSlot> {
         let held_bytes = self.held_bytes.load(Ordering::Relaxed);
         if self.held() >= held_max || held_bytes.saturating_add(bytes) > held_bytes_max {
@@ -405,12 +425,14 @@ impl MetricsRegistry {
         self.request_sources.load(Ordering::Acquire) > 0
     }
 
+    /// The counters of a revision, which are created on first use.
     pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<CounterSet> {
         let mut state = self.state.lock();
         let revisions = &mut self.counters_of(&mut state, service).revisions;
         Arc::clone(revisions.entry(revision).or_insert_with(|| CounterSet::for_service(service, &self.changed)))
     }
 
+    /// The counters of a service's requests that reached no replica.
     pub fn unserved(&self, service: &ServiceName) -> Arc<CounterSet> {
         let mut state = self.state.lock();
         Arc::clone(&self.counters_of(&mut state, service).unserved)
@@ -439,15 +461,21 @@ impl MetricsRegistry {
         replicas.retain(|_, replica_traffic| Arc::strong_count(replica_traffic) > 1);
         self.loads.lock().retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
-        let mut removed = Vec::new();
 
+        let mut removed = Vec::new();
         for (name, service_counters) in services.iter_mut() {
-            service_counters.idle = service_counters.retire().then(|| service_counters.idle.unwrap_or(*prunes));
-            removed.extend(service_counters.idle.map(|since| (since, name.clone())));
+            let is_removed = service_counters.retire();
+            if is_removed {
+                let removed_at = *service_counters.removed_at.get_or_insert(*prunes);
+                removed.push((removed_at, name.clone()));
+            } else {
+                service_counters.removed_at = None;
+            }
         }
 
+        // Only the most recently removed services are kept. The others are listed as changed, so that the next snapshot
+        // drops them too.
         removed.stable_sort();
-
         for (_, name) in removed.iter().rev().skip(REMOVED_SERVICES_MAX) {
             services.remove(name);
             self.changed.lock().insert(name.clone());
@@ -468,7 +496,7 @@ impl MetricsRegistry {
     }
 
     /// Moves a service's sampled requests into `taken`, and frees the samples that have none. `sample_now` is the
-    /// current time on the clock of the samples.
+    /// current time on the clock of the samples, and `now` is the same moment on the clock that the results use.
     pub fn take_samples(
         &self,
         service: &ServiceName,
@@ -489,7 +517,7 @@ impl MetricsRegistry {
         }
     }
 
-    /// Adds everything except the counters of services.
+    /// Adds the refusals, the defects and the traffic in flight. [`TrafficSnapshot`] adds the counters of services.
     pub(crate) fn add_to(&self, traffic: &mut Traffic) {
         for (reason, count) in &*self.refused.lock() {
             *traffic.refused.entry((*reason).to_owned()).or_default() += count;
@@ -508,6 +536,7 @@ impl MetricsRegistry {
 
             let connections = replica_traffic.connections.load(Ordering::Acquire);
             let flows = replica_traffic.flows.load(Ordering::Acquire);
+            // `requests` includes connections and flows, so that a leader of an earlier release drains those too.
             let in_flight = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
             if in_flight != InFlight::default() {
                 traffic.in_flight.entry(*replica).or_default().add(in_flight);
@@ -517,7 +546,7 @@ impl MetricsRegistry {
 }
 
 /// The sums of a node's registries. Consecutive readings share the entries of unchanged services. It consumes the
-/// registries' lists of changes, so each registry must have only one.
+/// registries' lists of changes, so a registry must be read by only one snapshot.
 #[derive(Debug, Default)]
 pub struct TrafficSnapshot(Mutex<CowMap<ServiceName, Arc<ServiceTraffic>>>);
 
@@ -615,6 +644,7 @@ mod tests {
         let registry = MetricsRegistry::default();
         let snapshot = TrafficSnapshot::default();
         let name: ServiceName = "shop/web".parse().unwrap();
+        // These two references stand for a routing table that still has the service and its first revision.
         let unserved = registry.unserved(&name);
         let first = registry.revision(&name, Revision(1));
 
@@ -632,7 +662,10 @@ mod tests {
             .iter()
             .map(|(r, counted)| (r.0, counted.requests))
             .collect();
+        // The revision in use and the four newest idle ones still have their own counters.
         assert_eq!(separate, [(1, 2), (97, 1), (98, 1), (99, 1), (100, 1)]);
+
+        // Once the service is removed, all revisions are merged, and the total still has all 101 requests.
         drop(first);
         drop(unserved);
         registry.prune();
@@ -650,6 +683,8 @@ mod tests {
         let snapshot = TrafficSnapshot::default();
         let kept = registry.unserved(&numbered_service(0));
 
+        // Nothing keeps these counters, so each service is removed at once. The numbers descend, so that the order of
+        // removal differs from that of the names.
         for number in (1..=REMOVED_SERVICES_MAX + 50).rev() {
             registry.revision(&numbered_service(number), Revision(1)).count(OK);
             reported(&snapshot, &[&registry]);

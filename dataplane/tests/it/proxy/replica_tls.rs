@@ -27,8 +27,15 @@ use tokio_rustls::TlsAcceptor;
 use super::fixtures::*;
 use super::routed::Peer;
 
+/// Whether a server requires a certificate from its clients.
+#[derive(Clone, Copy)]
+enum ClientCertificate {
+    Required,
+    NotRequested,
+}
+
 /// A server with a certificate for these names only. It responds with the server name and the number of the connection.
-async fn spawn_tls_server(names: &[&str], requires_certificate: bool) -> SocketAddr {
+async fn spawn_tls_server(names: &[&str], client_certificate: ClientCertificate) -> SocketAddr {
     let mut resolver = ResolvesServerCertUsingSni::new();
     let mut roots = RootCertStore::empty();
     for name in names {
@@ -39,9 +46,9 @@ async fn spawn_tls_server(names: &[&str], requires_certificate: bool) -> SocketA
         roots.add(issued.cert.der().clone()).unwrap();
     }
 
-    let verifier = match requires_certificate {
-        true => WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap(),
-        false => WebPkiClientVerifier::no_client_auth(),
+    let verifier = match client_certificate {
+        ClientCertificate::Required => WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap(),
+        ClientCertificate::NotRequested => WebPkiClientVerifier::no_client_auth(),
     };
     let config = ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(resolver));
     let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -92,8 +99,10 @@ async fn get(client: &mut Client, host: &str) -> Reply {
 #[tokio::test]
 async fn each_host_has_its_own_server_name_and_connections_on_every_path() {
     for path in ["local", "tunnel", "mesh"] {
-        let address = spawn_tls_server(&["a.test", "b.test"], false).await;
+        let address = spawn_tls_server(&["a.test", "b.test"], ClientCertificate::NotRequested).await;
         let mut web = https_upstream(&[(1, address)]);
+        // The same server stands in for a replica on another node. With an overlay address, the proxy connects to it
+        // as through the tunnel. Without one, it uses the fake mesh.
         if path != "local" {
             web.backends[0].location = BackendLocation::Remote(NodeId(2));
             web.backends[0].overlay_address = (path == "tunnel").then_some(address);
@@ -101,6 +110,7 @@ async fn each_host_has_its_own_server_name_and_connections_on_every_path() {
         let dataplane = proxy_with(web, address).await;
         let mut client = Client::connect(&dataplane).await;
 
+        // The last two hosts are other spellings of the first two, so they reuse connections 1 and 2.
         for (host, expected) in
             [("a.test", "a.test 1"), ("b.test", "b.test 2"), ("A.test:8080", "a.test 1"), ("b.test.", "b.test 2")]
         {
@@ -111,8 +121,8 @@ async fn each_host_has_its_own_server_name_and_connections_on_every_path() {
 
 #[tokio::test]
 async fn a_replica_that_rejects_the_name_is_skipped() {
-    let other = spawn_tls_server(&["b.test"], false).await;
-    let matching = spawn_tls_server(&["a.test"], false).await;
+    let other = spawn_tls_server(&["b.test"], ClientCertificate::NotRequested).await;
+    let matching = spawn_tls_server(&["a.test"], ClientCertificate::NotRequested).await;
     let dataplane = proxy_with(https_upstream(&[(1, other), (2, matching)]), other).await;
     let mut client = Client::connect(&dataplane).await;
 
@@ -124,6 +134,7 @@ async fn a_replica_that_rejects_the_name_is_skipped() {
 
 #[tokio::test]
 async fn a_failed_handshake_is_reported_with_its_cause() {
+    /// A TLS record with the fatal alert `protocol_version`.
     const PROTOCOL_VERSION_ALERT: &[u8] = b"\x15\x03\x03\0\x02\x02\x46";
     let respond_with = |bytes: &'static [u8]| {
         spawn_tcp_server(move |mut stream| async move {
@@ -134,8 +145,16 @@ async fn a_failed_handshake_is_reported_with_its_cause() {
     };
 
     for (address, rejection, cause) in [
-        (spawn_tls_server(&["b.test"], false).await, Rejection::TlsNameRejected, "no certificate for this host"),
-        (spawn_tls_server(&["a.test"], true).await, Rejection::TlsCertificateRequired, "client certificate"),
+        (
+            spawn_tls_server(&["b.test"], ClientCertificate::NotRequested).await,
+            Rejection::TlsNameRejected,
+            "no certificate for this host",
+        ),
+        (
+            spawn_tls_server(&["a.test"], ClientCertificate::Required).await,
+            Rejection::TlsCertificateRequired,
+            "client certificate",
+        ),
         (respond_with(b"HTTP/1.1 400 Bad Request\r\n\r\n").await, Rejection::TlsNotSpoken, "does not speak TLS"),
         (respond_with(PROTOCOL_VERSION_ALERT).await, Rejection::TlsHandshakeFailed, "not supported"),
     ] {

@@ -1,5 +1,9 @@
 //! Selects the backup of the cluster state for a recovery, among those of several
 //! [incarnations](orca_model::backup::incarnation).
+//!
+//! Each restore of a cluster starts a new *incarnation*, which writes to the same repository under its own restic
+//! *host* name, such as `n1+recovered-1-5f3a9c02`. That name is in [`StateBackup::cluster`]. An incarnation either
+//! replaces the previous one, or is a copy that runs beside it. A recovery must not continue from a copy by mistake.
 
 use orca_model::backup::incarnation::{cluster_name, is_recovery};
 use orca_model::backup::state::StateBackup;
@@ -32,6 +36,7 @@ pub fn select_state(
         return find_by_id(backups, id);
     }
 
+    // Group the backups of this cluster by incarnation, each group oldest first.
     let name = known_hosts.first().map_or("", |host| cluster_name(host));
     let mut by_host = SortedMap::<&str, Vec<&StateBackup>>::new();
     for backup in backups.iter().filter(|backup| cluster_name(&backup.cluster) == name) {
@@ -39,17 +44,22 @@ pub fn select_state(
     }
     by_host.values_mut().for_each(|backups| backups.stable_sort_by_key(|backup| backup.at));
 
+    // The default is the newest backup of the latest known incarnation that has any.
     let known = known_hosts.iter().rev().find_map(|host| by_host.get(host.as_str())?.last().copied());
     let known_at = known.map_or(Timestamp(0), |backup| backup.at);
-    by_host.retain(|host, _| !known_hosts.iter().any(|known_host| known_host == host));
 
+    // Only the incarnations that the file does not know, and that have a newer backup, can supersede it.
+    by_host.retain(|host, _| !known_hosts.iter().any(|known_host| known_host == host));
     let mut later: Vec<Period<'_>> = by_host.values().filter_map(|backups| Period::of(backups)).collect();
     later.retain(|period| period.last.at > known_at);
     later.stable_sort_by_key(|period| period.first.at);
 
+    // Each of them must be a replacement that began after the previous one had ended. Otherwise the user must choose.
     let mut selected = known;
     for period in &later {
-        if !is_recovery(&period.first.cluster) || selected.is_some_and(|previous| previous.at > period.first.at) {
+        let is_replacement = is_recovery(&period.first.cluster);
+        let overlaps_previous = selected.is_some_and(|previous| previous.at > period.first.at);
+        if !is_replacement || overlaps_previous {
             let candidates = known.into_iter().chain(later.iter().map(|period| period.last));
             return Err(StateSelectionError::SeveralIncarnations(candidates.cloned().collect()));
         }
@@ -87,6 +97,7 @@ mod tests {
     const RECOVERED: &str = "my-n1+recovered-1-0000000a";
     const COPY: &str = "my-n1+restored-1-0000000b";
 
+    /// `history` has the host and the time of each backup. Returns the time of the selected one.
     fn select(history: &[(&str, u64)], known_hosts: &[&str]) -> Result<u64, StateSelectionError> {
         let backups = history.iter().map(|(host, at)| StateBackup {
             id: at.to_string(),

@@ -1,4 +1,7 @@
 //! Validation of the `[acme]` table in `cluster.toml`.
+//!
+//! The table has the external account binding (EAB) that some certificate authorities require, and the DNS zones in
+//! which Orca may create records for DNS-01 challenges.
 
 use orca_model::spec::acme::{Acme, DnsProvider, DnsZone};
 use orca_model::spec::template::Template;

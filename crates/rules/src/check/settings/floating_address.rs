@@ -1,4 +1,6 @@
 //! Validation of the `[floating_address]` table in `cluster.toml`.
+//!
+//! A *floating address* is an IP address that the leader assigns to one node at a time.
 
 use std::net::IpAddr;
 
@@ -10,14 +12,15 @@ use crate::check::SpecValidator;
 const ADDRESSES_KEY: &str = "floating_address.addresses";
 const ADDRESS_HINT: &str =
     "use an unused address of the nodes' network, or one that your provider has reserved for you";
-/// The kernel's limit.
+/// The kernel's limit on the length of an interface name.
 const INTERFACE_LENGTH_MAX: usize = 15;
 
 pub(super) fn check(floating: &FloatingSettings, settings: &Settings, validator: &mut SpecValidator) {
     let FloatingSettings { addresses, interface, program } = floating;
 
     let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
-    if addresses.is_empty() || ipv4_count > 1 || addresses.len() - ipv4_count > 1 {
+    let ipv6_count = addresses.len() - ipv4_count;
+    if addresses.is_empty() || ipv4_count > 1 || ipv6_count > 1 {
         validator
             .add(ADDRESSES_KEY, "list one IPv4 address, one IPv6 address, or one of each")
             .with_hint("for example [\"192.0.2.10\", \"2001:db8::10\"]");
@@ -42,6 +45,7 @@ pub(super) fn check(floating: &FloatingSettings, settings: &Settings, validator:
     }
 }
 
+/// Why the address is unsuitable, as the rest of a sentence that starts with it.
 fn address_problem(address: IpAddr, settings: &Settings) -> Option<&'static str> {
     if !is_unicast(address) {
         return Some("is not a unicast address that clients can reach");
@@ -50,13 +54,16 @@ fn address_problem(address: IpAddr, settings: &Settings) -> Option<&'static str>
     let IpAddr::V4(address) = address else { return None };
     if settings.service_cidr().contains(&address) {
         Some("is in `service_cidr`")
+    } else if settings.container_cidr().is_some_and(|range| range.contains(&address)) {
+        Some("is in `container_cidr`")
     } else {
-        settings.container_cidr().filter(|range| range.contains(&address)).map(|_| "is in `container_cidr`")
+        None
     }
 }
 
 fn is_unicast(address: IpAddr) -> bool {
     let is_special = match address {
+        // `0.0.0.0/8` and `240.0.0.0/4` are reserved.
         IpAddr::V4(address) => address.is_link_local() || matches!(address.octets(), [0 | 240..=255, ..]),
         IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4().is_some(),
     };

@@ -1,4 +1,7 @@
 //! Validation of the `[public_dns]` table in `cluster.toml`.
+//!
+//! Orca publishes the nodes' addresses as the A and AAAA records of the listed names. It updates them through the DNS
+//! providers that `[[acme.dns]]` configures.
 
 use orca_model::spec::acme::DnsProvider;
 use orca_model::spec::public_dns::{PublicDns, is_publishable};
@@ -11,7 +14,7 @@ const NAMES_MAX: usize = 20;
 const NODES_MAX: usize = 1_000;
 const NODE_ADDRESSES_MAX: usize = 4;
 const TTL_SECS_MAX: u32 = 86_400;
-/// The limit of Enterprise zones. Cloudflare itself refuses less than 60 for the others.
+/// The shortest TTL that Cloudflare accepts in Enterprise zones. In other zones, it refuses less than 60 itself.
 const CLOUDFLARE_TTL_SECS_MIN: u32 = 30;
 
 pub(super) fn check(public_dns: &PublicDns, settings: &Settings, validator: &mut SpecValidator) {

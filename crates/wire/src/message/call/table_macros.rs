@@ -1,4 +1,14 @@
 //! The macros that expand the table of requests in the parent module.
+//!
+//! For example, `Stop { service: ServiceName } => { response: Change, .. }` in the table of `Request` expands to:
+//!
+//! - the variant `Request::Stop { service }`;
+//! - the *typed request* `struct Stop { pub service: ServiceName }`, with `impl From<Stop> for Request` and
+//!   `impl Call for Stop { type Output = Change; }`;
+//! - one match arm in each of `kind`, `permissions`, `requirement`, `effect` and `routing`.
+//!
+//! An entry has no fields, one `(payload: Type)`, or `{ named: Fields }`. The fragment
+//! `$(($payload))? $({ $($field),* })?`, which recurs below, is the pattern or the constructor for any of the three.
 
 /// Defines an enum with a variant for each entry, a typed request for each entry, and the methods that look up an
 /// entry's properties. The attributes of an entry and of its fields apply only to the variant.
