@@ -7,6 +7,11 @@
 //! ```
 //!
 //! One build of a service runs at a time. It is cancelled when the leader closes its stream.
+//!
+//! The leader sends a [`Job`] with a *manifest*, which lists the files of the build context. The node requests the
+//! files that it lacks, and runs the build. The result is an image in the engine or, for a WebAssembly module, a
+//! component that is sent back. A build is aborted before it uses the *disk reserve*, the space that must stay free for
+//! volumes.
 
 mod base_images;
 mod cache;
@@ -72,6 +77,7 @@ impl Builds {
         Builds { services_directory: directory.join("services"), history, locks: Arc::default() }
     }
 
+    /// Serves one request of the leader. `Check` only reports whether this node is able to build.
     pub async fn serve(&self, docker: &Docker, rpc: BuildRpc, mut stream: Stream) -> Result<(), StreamError> {
         let is_check_only = match rpc {
             BuildRpc::Cleanup(cleanup) => return stream.respond(&self.clean_up(docker, cleanup).await).await,
@@ -127,7 +133,7 @@ impl Builds {
             }
         };
 
-        // The other build may have had the same source.
+        // The image may exist already, for example because the build that held the lock had the same source.
         if !job.rebuild
             && job.module.is_none()
             && docker.images().has_complete_image(&job.image).await.map_err(BuildError::Engine)?
@@ -147,24 +153,34 @@ impl Builds {
             build_policy::check(&dockerfile, &job.spec.args, job.may_reach_host)?;
             check_base_images(docker, &job, dockerfile).await?;
             let config = ClientConfig::prepare(docker, &job, stream).await?;
+
+            // The guard adds the period of this build to the history when it is dropped.
             let _recording = self.history.record();
             cli.build(&job, &workspace.directory, config.path(), docker.socket(), stream).await.map(|()| bytes)
         };
         let build = timeout(job.spec.timeout, Box::pin(build));
-        let result = match docker.images().keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await {
-            Ok(Ok(Ok(bytes))) => Ok(bytes),
-            // A step can allocate the rest of the disk, and fail, between two measurements.
-            Ok(Ok(Err(error))) => match docker.images().check_disk_reserve(Reserve::Full).await {
-                Ok(()) => return Err(error),
-                Err(low_space) => Err(low_space),
-            },
-            Ok(Err(_)) => return Err(BuildError::TimedOut(job.spec.timeout)),
+        let monitored = docker.images().keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await;
+
+        // A lack of disk space needs a cleanup below. Every other failure returns here.
+        let bytes_or_low_space = match monitored {
+            Ok(timed) => {
+                let built = timed.map_err(|_elapsed| BuildError::TimedOut(job.spec.timeout))?;
+                match built {
+                    Ok(bytes) => Ok(bytes),
+                    // A step can fill the disk and fail between two measurements, so the disk is measured again.
+                    Err(error) => match docker.images().check_disk_reserve(Reserve::Full).await {
+                        Ok(()) => return Err(error),
+                        Err(low_space) => Err(low_space),
+                    },
+                }
+            }
             Err(low_space) => Err(low_space),
         };
-        let bytes = match result {
+        let bytes = match bytes_or_low_space {
             Ok(bytes) => bytes,
             Err(low_space) => {
-                // A task continues if the leader closes the stream. Its failure is logged.
+                // The cleanup is a separate task, so that it completes even if the leader closes the stream and thereby
+                // cancels this future. It logs its own failures.
                 let _ = orca_task::spawn(discard_build(docker.clone(), workspace, started_at)).await;
                 return Err(BuildError::Aborted(low_space));
             }
@@ -172,7 +188,8 @@ impl Builds {
 
         if let Some(path) = job.module.clone() {
             let taken = run_blocking(move || Ok(module::take_component(&workspace.directory, &path))).await;
-            return taken.map_err(BuildError::ReadResult)?.map(Some);
+            let component = taken.map_err(BuildError::ReadResult)?;
+            return component.map(Some);
         }
 
         docker.images().mark_built(&job.image).await.map_err(BuildError::Engine)?;
@@ -189,6 +206,7 @@ impl Builds {
 
     fn lock_of(&self, service: &ServiceName) -> ServiceLock {
         let mut locks = self.locks.lock();
+        // A lock that only this map refers to is neither held nor awaited.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(service.clone()).or_default())
     }
@@ -257,11 +275,15 @@ async fn synchronize_context(
     let task_job = Arc::clone(job);
     let (missing, bytes) =
         run_blocking(move || prepare_context(&task_workspace, &task_job)).await.map_err(BuildError::StoreContext)?;
+
     let directory = workspace.directory.clone();
     let space = run_blocking(move || Ok(Reserve::Full.check(&directory, bytes))).await;
-    space.map_err(BuildError::StoreContext)?.map_err(BuildError::NoSpace)?;
+    let space = space.map_err(BuildError::StoreContext)?;
+    space.map_err(BuildError::NoSpace)?;
+
     stream.send(&NodeMessage::Missing { paths: missing.clone() }).await?;
 
+    // This task receives the contents of the missing files, while a blocking task writes them.
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
     let task_workspace = Arc::clone(workspace);
     let task_job = Arc::clone(job);
@@ -316,7 +338,12 @@ async fn read_dockerfile(workspace: &Workspace, job: &Job) -> Result<String, Bui
 
 /// Refuses a Dockerfile that reads an image of another project, unless an admin of the cluster builds it.
 async fn check_base_images(docker: &Docker, job: &Job, dockerfile: String) -> Result<(), BuildError> {
-    let Some(user) = job.image_user.as_ref().filter(|_| !job.may_reach_host) else { return Ok(()) };
+    // A caller who may grant access to the host may also read all of its images.
+    if job.may_reach_host {
+        return Ok(());
+    }
+    let Some(user) = &job.image_user else { return Ok(()) };
+
     let arguments = job.spec.args.clone();
     let architecture = image_architecture(std::env::consts::ARCH);
     let images = run_blocking(move || Ok(BaseImages::find(&dockerfile, &arguments, architecture))).await;
@@ -327,6 +354,8 @@ async fn check_base_images(docker: &Docker, job: &Job, dockerfile: String) -> Re
             return Err(BuildError::ForeignImage(name));
         }
     }
+
+    // A base image whose name could not be determined might be any image on this node.
     if images.is_incomplete && docker.images().has_foreign_images(user).await.map_err(BuildError::Engine)? {
         return Err(BuildError::UnknownBaseImage);
     }
@@ -365,6 +394,7 @@ mod tests {
         }
         let _building = builds.lock_of(&names[2]).try_lock_owned().unwrap();
 
+        // Returns the bytes that were counted, and which of the three directories still exist.
         let clean = |age_min, dry_run| {
             let bytes = builds.remove_contexts(&BuildCleanup { keep: [names[0].clone()].into(), age_min, dry_run });
             (bytes.unwrap(), names.each_ref().map(|name| builds.directory_of(name).exists()))

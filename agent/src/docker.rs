@@ -277,7 +277,8 @@ fn project_endpoint<'a>(
 /// The project of a network named `orca-PROJECT` or `orca-PROJECT.NUMBER`.
 fn network_project(name: &str) -> Option<Label> {
     match name.split_once('.') {
-        Some((base_name, number)) => project_of_network(base_name).filter(|_| number.parse::<u32>().is_ok()),
+        Some((base_name, number)) if number.parse::<u32>().is_ok() => project_of_network(base_name),
+        Some(_) => None,
         None => project_of_network(name),
     }
 }

@@ -1,5 +1,6 @@
-//! Removes the build cache that Orca's builds created. BuildKit's records have no labels, so they are identified by time:
-//! a record is Orca's if it was created during one of Orca's builds, and also last used during one.
+//! Removes the build cache that Orca's builds created. The cache consists of BuildKit's *records*, each of which is the
+//! result of one step or source. They have no labels, so they are identified by time: a record is Orca's if it was
+//! created during one of Orca's builds, and also last used during one.
 
 use std::fs;
 use std::path::PathBuf;
@@ -58,6 +59,7 @@ impl HistoryFile {
         HistoryFile { path, write_lock: Mutex::default() }
     }
 
+    /// Starts the period of a build, which ends when the guard is dropped.
     pub fn record(&self) -> BuildRecordGuard<'_> {
         BuildRecordGuard { file: self, start: now() }
     }
@@ -66,7 +68,7 @@ impl HistoryFile {
     pub async fn prune(&self, docker: &Docker, age_min: Duration, dry_run: bool) -> Result<u64, Cause> {
         let history = self.read();
         let until = now() - age_min;
-        // To list the records, Docker 20.10 also measures every volume.
+        // Listing the records is slow, because Docker 20.10 also measures every volume. It is skipped if possible.
         if !history.is_cleanup_due(until) {
             return Ok(0);
         }
@@ -80,9 +82,10 @@ impl HistoryFile {
         let bytes = docker.images().prune_build_cache(&unused).await?;
         self.update(|history| {
             history.cleaned_until = until;
-            history
-                .builds
-                .retain(|build| build.1 > until || records.iter().any(|record| is_from_build(record, *build)));
+            // An old build stays in the history for as long as it is needed to identify a record.
+            history.builds.retain(|&(start, end)| {
+                end > until || records.iter().any(|record| is_from_build(record, (start, end)))
+            });
         });
         Ok(bytes)
     }
@@ -112,9 +115,10 @@ impl History {
 
     /// Whether the record is Orca's, and no build that ended after `until` has used it.
     fn is_unused(&self, record: &CacheRecord, until: Timestamp) -> bool {
-        let last_build = self.builds.iter().rfind(|build| is_during_build(**build, record.last_used_at));
-        self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created_at))
-            && last_build.is_some_and(|(_, end)| *end <= until)
+        let is_created_by_orca = self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created_at));
+        let last_using_build = self.builds.iter().rfind(|build| is_during_build(**build, record.last_used_at));
+
+        is_created_by_orca && last_using_build.is_some_and(|(_, end)| *end <= until)
     }
 }
 
@@ -133,6 +137,7 @@ fn is_from_build(record: &CacheRecord, build: (Timestamp, Timestamp)) -> bool {
     is_during_build(build, record.created_at) || is_during_build(build, record.last_used_at)
 }
 
+/// Whether `time` is within the build, or within the delay after it in which the engine releases its records.
 fn is_during_build((start, end): (Timestamp, Timestamp), time: Timestamp) -> bool {
     (start..=end + RELEASE_DELAY).contains(&time)
 }
@@ -153,6 +158,7 @@ mod tests {
                 CacheRecord { id: String::new(), bytes: 0, created_at: at(created_at), last_used_at: at(last_used_at) };
             history.is_unused(&record, at(160))
         };
+        // The first build created it, and its last use is within `RELEASE_DELAY` of that build's end.
         assert!(is_unused(105, 111));
         assert!(!is_unused(105, 205), "a recent build used it");
         assert!(!is_unused(105, 150), "another client used it");

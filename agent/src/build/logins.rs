@@ -21,15 +21,17 @@ const FILE_MODE: u32 = 0o600;
 /// The `config.json` of one build.
 #[derive(Debug)]
 pub enum ClientConfig {
+    /// The build has no logins.
     Absent,
-    /// The file of Orca's user.
+    /// The file of Orca's user, which only a build with host access may use.
     Node(PathBuf),
     /// A file that is deleted when this value is dropped.
     Temporary(PathBuf),
 }
 
 impl ClientConfig {
-    /// A login that is unavailable is reported in the build's output, because the base images may be public.
+    /// Selects or writes the file for this job. An unavailable login does not fail the build and is only reported in
+    /// its output, because the base images may be public.
     pub async fn prepare(docker: &Docker, job: &Job, stream: &mut Stream) -> Result<ClientConfig, BuildError> {
         let node_file = job.may_reach_host.then(config_file::path);
         if job.logins.is_empty() {

@@ -1,7 +1,11 @@
 //! Finds images by their [content ID](content_id), and records which ones Orca added to the engine.
 //!
-//! An image cannot be labelled without changing it, so the records are tags below `orca.invalid/CLUSTER`. A tag also
-//! keeps the containerd store from deleting an image whose name moves to another one.
+//! A *content ID* is a hash of an image's layers and configuration. It identifies an image that has no registry, such
+//! as one that was built or pushed. The *containerd store* and the *classic store* are Docker's two image stores.
+//!
+//! An image cannot be labelled without changing it, so Orca records facts about it in *markers*: tags such as
+//! `orca.invalid/cCLUSTER/pulled:DIGEST`. A tag also keeps the containerd store from deleting an image whose name moves
+//! to another one.
 
 mod access;
 pub(super) mod build;
@@ -123,6 +127,8 @@ impl Images<'_> {
     /// Resolves these names to local images, omitting names that match none.
     pub async fn find_by_name(self, names: &SortedSet<String>) -> Result<SortedMap<String, LocalImage>, Error> {
         let mut names: Vec<&String> = names.iter().collect();
+        // With many names, one listing avoids the inspection of the tags that do not exist. Digests and IDs cannot be
+        // looked up among the tags, so they are always inspected.
         if names.len() > CONCURRENT_INSPECTIONS {
             let local_images = self.list_images().await?;
             let tags: SortedSet<&str> =
@@ -158,7 +164,7 @@ impl Images<'_> {
         (name, LocalImage { id, digests, content, architecture, changed_at, data_paths, access, is_pulled })
     }
 
-    /// Empty if the image was built or loaded.
+    /// The digests under which the registry of `reference` has this image. Empty if the image was built or loaded.
     pub(super) async fn registry_digests(self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
         let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
         let digests: Vec<String> = reference.matching_digests(repo_digests).map(str::to_owned).collect();
@@ -170,6 +176,8 @@ impl Images<'_> {
         digests
     }
 
+    /// Whether the image came from a registry. Unless its markers tell, the registry is asked for `pinned`, which is
+    /// the image's name with its digest.
     async fn is_from_registry(self, image: &ImageInspect, pinned: &str) -> bool {
         if is_pulled(image) {
             return true;
@@ -182,7 +190,8 @@ impl Images<'_> {
         let Ok(client) = self.docker.client() else { return false };
         match timeout(REGISTRY_TIMEOUT, client.inspect_registry_image(pinned, None)).await {
             Ok(Ok(_)) => true,
-            // If it counted as local, a redeploy would fall back to it.
+            // A registry that limits requests may well have the image. If the image counted as local, a redeploy would
+            // fall back to it after a refused pull.
             Ok(Err(error)) => is_rate_limit(&error::message(&error)),
             Err(_) => false,
         }
@@ -196,6 +205,7 @@ impl Images<'_> {
         self.docker.client()?.list_images(None::<ListImagesOptions>).await.map_err(|error| self.docker.cause(error))
     }
 
+    /// The identities of the newest [`SEARCHED_IMAGES_MAX`] images. Only those that are not cached are inspected.
     async fn newest_images(self) -> Result<Vec<Arc<ImageIdentity>>, Cause> {
         let mut summaries = self.list_images().await?;
         summaries.stable_sort_by_key(|image| std::cmp::Reverse(image.created));
@@ -209,7 +219,8 @@ impl Images<'_> {
         for batch in summaries.chunks(CONCURRENT_INSPECTIONS) {
             let inspections: Vec<_> = batch.iter().map(|image| self.docker.api().inspect_image(&image.id)).collect();
             // An image that cannot be inspected is of no use, and must not hide the others.
-            for image in join_all(inspections).await.into_iter().flatten().flatten() {
+            for inspection in join_all(inspections).await {
+                let Ok(Some(image)) = inspection else { continue };
                 let Some(id) = image.id.clone() else { continue };
                 let Some(content) = content_id(&image) else { continue };
                 identities.insert(id.clone(), Arc::new(ImageIdentity { id, content, layers: layers(&image).to_vec() }));

@@ -1,12 +1,16 @@
 //! The bridge networks of projects, which isolate their containers from other projects. A network is created with its
 //! first container and removed with its last.
 //!
-//! A network uses the project's subnet of the overlay, so that other nodes can reach its containers directly. If that is
-//! not possible, Docker chooses the subnet. A subnet cannot be changed, so new containers then join a second network,
-//! `orca-PROJECT.2`, and the first one disappears as its replicas are replaced.
+//! A network uses the project's subnet of the overlay, so that other nodes can reach its containers directly. If that
+//! is not possible, Docker chooses the subnet. A subnet cannot be changed, so new containers then join a second
+//! network, `orca-PROJECT.2`, and the first one disappears as its replicas are replaced.
 //!
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
 //! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
+//!
+//! The *overlay* is the cluster-wide address range in which each project has a subnet on each node. A *migration* is
+//! the move of a project from a network whose subnet Docker chose to one with its overlay subnet. *Peers* are the other
+//! nodes.
 
 pub(super) mod address_owners;
 mod addresses;
@@ -48,8 +52,8 @@ use crate::host::{mtu, routes};
 
 /// How long container creation waits for the DNS mode to be determined.
 const DNS_MODE_TIMEOUT: Duration = Duration::from_secs(10);
-/// While Orca restarts, queries wait, and Docker's resolver tries the host's servers only after four seconds. Clients must
-/// wait longer than that. musl uses this value for all attempts together.
+/// The DNS timeout of containers. While Orca restarts, queries wait, and Docker's resolver tries the host's servers
+/// only after four seconds. Clients must wait longer than that. musl uses this value for all attempts together.
 pub(super) const RESOLVER_OPTION: &str = "timeout:5";
 /// Resolvers ignore any further servers.
 const SERVERS_MAX: usize = 3;
@@ -88,9 +92,9 @@ pub(super) struct NetworksState {
 #[derive(Debug, Default)]
 struct NetworkSettings {
     overlay: Option<Arc<Overlay>>,
-    /// The underlay addresses of the other nodes.
+    /// The addresses of the other nodes on the hosts' own network.
     peers: Vec<IpAddr>,
-    /// Whether Orca's resolver serves each container service that has no port.
+    /// The container services that have no port. The value is whether Orca's resolver serves the service's name.
     portless: SortedMap<ServiceName, bool>,
     /// The service that each alias names.
     aliases: SortedMap<ServiceName, ServiceName>,
@@ -124,14 +128,18 @@ impl<'a> Networks<'a> {
     /// Sets the subnets and aliases for containers created from now on.
     pub fn set_overlay(self, tables: &Tables) {
         let portless = tables.services.iter().filter(|(_, service)| !service.module && service.endpoint.port.is_none());
-        // Tables list replicas without a port from the cluster version that introduced the overlay.
+        // The tables list replicas without a port only since the cluster version that introduced the overlay. Without
+        // an overlay, the resolver therefore cannot serve those services.
         let has_overlay = tables.overlay.is_some();
 
+        // An overlay that overlaps the virtual addresses of services is not used.
+        let usable_overlay = tables
+            .overlay
+            .clone()
+            .filter(|overlay| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range)));
+
         self.state.settings.send_replace(NetworkSettings {
-            overlay: tables
-                .overlay
-                .clone()
-                .filter(|overlay| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range))),
+            overlay: usable_overlay,
             peers: tables.mesh_peers.values().map(|address| address.ip()).collect(),
             aliases: tables.aliases.clone(),
             portless: portless
@@ -140,8 +148,8 @@ impl<'a> Networks<'a> {
         });
     }
 
-    /// Sets whether projects stay in networks whose subnet Docker chose. Traffic between two networks of a project depends
-    /// on this process, so a migration is worthwhile only while the tunnel reaches a peer.
+    /// Sets whether projects stay in networks whose subnet Docker chose. Traffic between two networks of a project
+    /// depends on this process, so a migration is worthwhile only while the tunnel reaches a peer.
     pub fn postpone_migration(self, is_postponed: bool) {
         self.state.is_migration_postponed.store(is_postponed, Ordering::Relaxed);
     }
@@ -165,25 +173,32 @@ impl<'a> Networks<'a> {
         let existing = self.networks_of(service).await?;
         let subnet = self.usable_subnet(project);
 
+        // Prefer the container's previous network, and then the network that has the project's overlay subnet.
         let current = (existing.iter().find(|network| Some(network.name.as_str()) == previous))
             .or_else(|| existing.iter().find(|network| subnet.is_some() && network.subnet == subnet));
         if let Some(network) = current {
             return Ok(network.clone());
         }
 
+        // While the migration is postponed, stay in the network whose subnet Docker chose.
         let docker_managed = existing.iter().find(|network| network.subnet.is_none());
-        if let Some(network) = docker_managed.filter(|_| self.state.is_migration_postponed.load(Ordering::Relaxed)) {
+        if let Some(network) = docker_managed
+            && self.state.is_migration_postponed.load(Ordering::Relaxed)
+        {
             return Ok(network.clone());
         }
 
+        // Do not add a second network if containers in the two could not resolve each other.
         match docker_managed.or(existing.first()) {
             Some(network) if self.needs_one_network(project, dns_mode).await? => return Ok(network.clone()),
             Some(_) => {}
             None => {
+                // The project has no network, so a subnet that was unavailable earlier is tried again.
                 allocations.refused.remove(project);
             }
         }
 
+        // Create a network with the overlay subnet, if Orca's resolver is in use and the subnet was not refused before.
         let name = unused_name(service, previous, &existing);
         self.check_name_is_free(&name).await?;
         if let Some(subnet) = subnet
@@ -208,6 +223,7 @@ impl<'a> Networks<'a> {
             }
         }
 
+        // The overlay subnet cannot be used, so Docker chooses one.
         match docker_managed {
             Some(network) => Ok(network.clone()),
             None => self.create_network(&name, None).await,
@@ -238,7 +254,12 @@ impl<'a> Networks<'a> {
         let overlay = self.state.settings.borrow().overlay.clone()?;
         let peers = self.state.settings.borrow().peers.clone();
         let hides_address = routes::first_shadowed_address(&overlay, peers).is_some();
-        overlay.subnet(project).filter(|_| !hides_address && routes::first_overlapping_route(overlay.range).is_none())
+        let subnet = overlay.subnet(project)?;
+
+        if hides_address || routes::first_overlapping_route(overlay.range).is_some() {
+            return None;
+        }
+        Some(subnet)
     }
 
     /// The range of the overlay and the host's route that it would hide, if there is one.
@@ -257,7 +278,8 @@ impl<'a> Networks<'a> {
         Ok(has_service_unknown_to_resolver || self.has_containers_without_resolver(project, resolver).await?)
     }
 
-    /// Docker 20.10 would create a second network with the same name.
+    /// Fails if a network with this name exists. Docker 20.10 would otherwise create a second network with the same
+    /// name.
     async fn check_name_is_free(self, name: &str) -> Result<(), Cause> {
         match self.docker.client()?.inspect_network(name, None::<InspectNetworkOptions>).await {
             Ok(_) => Err(Cause::Refused {
@@ -380,7 +402,7 @@ impl<'a> Networks<'a> {
             client.disconnect_network(name, disconnect).await.map_err(|error| self.docker.cause(error))?;
         }
 
-        let current = connected.and_then(|(_, endpoint)| static_address(endpoint)).filter(|_| keep_address);
+        let current = if keep_address { connected.and_then(|(_, endpoint)| static_address(endpoint)) } else { None };
         endpoint.ipam_config = self.assign_address(&mut allocations, &network, current).await?;
         let connect = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
         client.connect_network(&network.name, connect).await.map_err(|error| self.docker.cause(error))
@@ -397,6 +419,7 @@ impl<'a> Networks<'a> {
 
             let removed = self.docker.client()?.remove_network(&name).await;
             self.state.network_changes.fetch_add(1, Ordering::Relaxed);
+            // These statuses mean that a container has joined the network, or that it is already removed.
             if let Err(error) = removed
                 && !matches!(error::status(&error), Some(403 | 404 | 409))
             {
@@ -417,11 +440,14 @@ impl<'a> Networks<'a> {
         let name = service.to_string();
         let qualified_name = format!("{service}.{project}");
         let mut aliases = match self.dns_mode().await {
+            // Only Docker's DNS is available, so it must know the service's name and its aliases.
             DnsMode::Pending | DnsMode::Aliases => {
                 let settings = self.state.settings.borrow();
                 let service_aliases = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
                 service_aliases.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
             }
+            // Docker would answer a plain name itself, with local containers only, instead of forwarding it to Orca's
+            // resolver. Plain names are therefore added only where that resolver cannot be used.
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{qualified_name}.{SEARCH_DOMAIN}")];
                 let is_unknown_to_resolver =
@@ -473,7 +499,7 @@ impl<'a> Networks<'a> {
     pub(crate) async fn dns_mode(self) -> DnsMode {
         let mut dns_mode = self.state.dns_mode.subscribe();
         let determined = timeout(DNS_MODE_TIMEOUT, dns_mode.wait_for(|dns_mode| *dns_mode != DnsMode::Pending)).await;
-        // The sender lives in `self`.
+        // Waiting cannot fail, because the sender lives in `self`. After the timeout, Docker's aliases are used.
         determined.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |dns_mode| *dns_mode)
     }
 
@@ -542,17 +568,21 @@ impl DnsMode {
         Some([self.resolver()?.to_string()].into_iter().chain(others).take(SERVERS_MAX).collect())
     }
 
-    /// Docker uses the host's options unless others are set. Some of them, such as `ndots`, would cause the search list
-    /// to be tried first.
+    /// The options of a container that uses Orca's resolver. Docker uses the host's options unless others are set. Some
+    /// of them, such as `ndots`, would cause the search list to be tried first.
     pub(super) fn options(self) -> Option<Vec<String>> {
-        self.resolver()?;
-        Some(vec![RESOLVER_OPTION.to_owned()])
+        self.resolver().is_some().then(|| vec![RESOLVER_OPTION.to_owned()])
     }
 
-    /// Orca's search domain is last, so it is tried only for names that do not resolve otherwise.
+    /// The search domains of a container that uses Orca's resolver. Orca's own domain is last, so it is tried only for
+    /// names that do not resolve otherwise.
     pub(super) fn search(self) -> Option<Vec<String>> {
-        self.resolver()?;
-        Some(Config::for_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
+        match self {
+            DnsMode::Resolver(_) => {
+                Some(Config::for_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
+            }
+            DnsMode::Pending | DnsMode::Aliases => None,
+        }
     }
 }
 

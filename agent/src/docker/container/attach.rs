@@ -45,7 +45,8 @@ pub enum RunState {
 }
 
 impl Containers<'_> {
-    /// `None` if the container has already started, so that the start of its output may be missing.
+    /// Connects to the streams of a container before its start. Returns `None` if the container has already started, so
+    /// that the start of its output may be missing.
     pub async fn attach(self, replica: ReplicaId) -> Result<Option<Attachment>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let config = self.docker.inspect(&id).await?.ok_or(Error::NoReplica(replica))?.config.unwrap_or_default();
@@ -58,7 +59,7 @@ impl Containers<'_> {
         }
         let connection = upgrade(self.docker.socket(), replica, &path, String::new()).await?;
 
-        // The state is checked after connecting, because the start waits only until its timeout.
+        // `wait_for_client` delays the start only until a timeout, so the container may have started meanwhile.
         if self.run_state(replica).await? != RunState::NotStarted {
             return Ok(None);
         }
@@ -107,8 +108,8 @@ impl Containers<'_> {
         })
     }
 
-    /// Returns when a client is attached to the container, or after its timeout. An attachment counts for one start, because
-    /// a failed start closes it.
+    /// Returns when a client is attached to the container, or after its timeout. An attachment counts for one start,
+    /// because a failed start closes it.
     pub(super) async fn wait_for_client(self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Some(timeout) = desired.attach_timeout else { return Ok(()) };
 

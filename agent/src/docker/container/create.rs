@@ -1,4 +1,7 @@
 //! Creates a container from a replica's desired state. The configuration is fixed for the lifetime of the container.
+//!
+//! A *recorded* volume is one whose location on this node the cluster has stored; `Container::mounts` lists them by
+//! their path in the container. Any other named volume is found or created by its name.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -61,17 +64,20 @@ impl Containers<'_> {
         self.docker.storage().create_host_paths(container)?;
         self.docker.storage().check_mounts(container)?;
 
+        // Collect the mounts of volumes, of single files in volumes, and of PostgreSQL's WAL archiving.
         let mut mounts = self.volume_mounts(desired, container).await?;
         let file_mounts = Box::pin(self.docker.storage().volume_file_mounts(container, &mounts)).await?;
         mounts.extend(file_mounts);
         mounts.extend(Box::pin(self.docker.storage().wal_mounts(container)).await?);
         let wal_arguments = Box::pin(self.docker.storage().wal_arguments(container, image)).await?;
 
+        // By default, Docker's init is PID 1 unless the container starts an init of its own.
         let init = match container.init {
             Some(init) => init,
             None => !self.has_own_init(container, image).await?,
         };
 
+        // Secret files and the files of the specification are written to a tmpfs, and mounted from there.
         let environment = Environment::resolve(desired, container, unseal)?;
         let tmpfs_files = self.write_files(replica, &environment)?;
         mounts.extend(tmpfs_files.into_iter().map(|(path, source)| Mount {
@@ -93,6 +99,8 @@ impl Containers<'_> {
         let dns_mode = networks.dns_mode().await;
         let mut endpoint = networks.endpoint(desired).await?;
 
+        // The lock is held until the container exists. Otherwise another task could remove the still unused network, or
+        // assign the same address.
         let mut allocations = networks.lock_allocations().await;
         let network_name = if container.host.network {
             None
@@ -116,15 +124,7 @@ impl Containers<'_> {
             stop_signal: options.stop_signal.clone(),
             // Applies when Docker or an operator stops the container.
             stop_timeout: Some(grace_seconds(desired.deploy.stop_grace).into()),
-            cmd: Some(
-                environment
-                    .arguments
-                    .iter()
-                    .map(|argument| argument.to_string())
-                    .chain(wal_arguments)
-                    .collect::<Vec<_>>(),
-            )
-            .filter(|command| !command.is_empty()),
+            cmd: command_with_wal_arguments(&environment, wal_arguments),
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
             labels: Some(self.labels(replica, desired, container, image, dns_mode)),
             open_stdin: (desired.input.is_some() || options.stdin_open).then_some(true),
@@ -168,6 +168,7 @@ impl Containers<'_> {
                 Ok(ActionResult::Created)
             }
             Err(error) => match error::status(&error) {
+                // The name is in use, possibly because an earlier attempt has succeeded.
                 Some(409) => self.adopt(replica, &name).await,
                 Some(404) => Err(image_missing(container)),
                 _ => Err(self.docker.cause(error)),
@@ -175,6 +176,7 @@ impl Containers<'_> {
         }
     }
 
+    /// The configured limits, and Orca's default for open files unless that limit is configured.
     async fn ulimits(self, container: &Container) -> Vec<ResourcesUlimits> {
         let configured = &container.options.ulimits;
         let mut ulimits: Vec<_> = configured.iter().map(|(name, limits)| ulimit(name, *limits)).collect();
@@ -288,12 +290,14 @@ impl Containers<'_> {
             let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
             if let Some(options) = &mut volume_mount.volume_options {
                 options.subpath.clone_from(&volume.subpath);
-                // A merge would take the image's files for those of a container, and keep them.
+                // Docker must not copy the image's files into a volume that deployed files are merged into. The merge
+                // would mistake them for files that a container wrote, and keep them.
                 options.no_copy = Some(container.options.merges.iter().any(|merge| merge.into == volume.path));
             }
             mounts.push(volume_mount);
         }
 
+        // The remaining recorded volumes are those of the image's `VOLUME` paths.
         for (path, recorded) in &container.mounts {
             if container.volumes.iter().all(|volume| volume.path != *path) {
                 let name = self.docker.storage().recorded_volume(desired, recorded).await?;
@@ -308,6 +312,13 @@ impl Containers<'_> {
 
         Ok(mounts)
     }
+}
+
+/// The container's command. `None` selects the command of the image.
+fn command_with_wal_arguments(environment: &Environment, wal_arguments: Vec<String>) -> Option<Vec<String>> {
+    let arguments = environment.arguments.iter().map(|argument| argument.to_string());
+    let command: Vec<String> = arguments.chain(wal_arguments).collect();
+    (!command.is_empty()).then_some(command)
 }
 
 fn mount(typ: MountType, source: String, path: &str, read_only: bool) -> Mount {
@@ -359,11 +370,12 @@ fn host_config(
 ) -> HostConfig {
     let memory = desired.resources.memory.map(|memory| saturating_i64(memory.0));
 
-    // A privileged container is unrestricted, so applying two restrictions would only be confusing.
+    // Orca drops `NET_RAW` and sets `no-new-privileges`, except in a privileged container, which is unrestricted
+    // anyway.
     let is_confined = !container.host.privileged;
     let options = &container.options;
     let should_drop_net_raw = !options.cap_add.contains(NET_RAW) && !options.cap_drop.contains("ALL");
-    let net_raw = Some(NET_RAW).filter(|_| is_confined && should_drop_net_raw);
+    let net_raw = (is_confined && should_drop_net_raw).then_some(NET_RAW);
     let dropped: SortedSet<&str> = options.cap_drop.iter().map(String::as_str).chain(net_raw).collect();
     let extra_hosts = options.extra_hosts.iter().map(|(name, address)| format!("{name}:{address}"));
 

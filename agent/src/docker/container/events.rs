@@ -1,9 +1,11 @@
 //! Watches the state of Orca's containers.
 //!
-//! Docker's event stream reports only changes, so all containers are listed on connection and after every gap. Events
-//! from just before the listing are then replayed, and an exit that appears in both is reported once. A container that
-//! joins or leaves a network is inspected again, because its address may have changed and the old one may be
-//! reassigned. The exit of a process is reported as soon as the kernel signals it, and again with Docker's details.
+//! Docker's event stream reports only changes, so all containers are listed on connection and after every *gap*, an
+//! interruption of that stream. Events from just before the listing are then replayed, and an exit that appears in both
+//! is reported once. A container that joins or leaves a network is inspected again, because its address may have
+//! changed and the old one may be reassigned.
+//!
+//! An exit produces two events: `Exiting` as soon as the kernel signals it, and `Exited` with Docker's details.
 //!
 //! A container that Docker cannot inspect, temporarily or because a full disk interrupted its removal, does not hide
 //! the others. It is reported as present, and inspected again until its state is known or it is gone.
@@ -66,8 +68,10 @@ pub enum ContainerEvent {
 pub struct Events {
     receiver: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
+    /// The main process of each container, whose exit the kernel reports before Docker does.
     processes: watch::Receiver<SortedMap<ReplicaId, Process>>,
-    /// The start time of each process that was reported as exiting. [`None`] until a container has been reported.
+    /// The start time of each process that was reported as exiting. [`None`] until the first `ReplicaList` or `Found`
+    /// has been returned; no exit is reported before that.
     exiting: Option<SortedMap<ReplicaId, String>>,
 }
 
@@ -94,7 +98,8 @@ impl Events {
                 {
                     continue;
                 }
-                // Docker may still list an exited process as running, so its exit is reported again.
+                // These two events may describe an exited process as running. Forgetting that its exit was reported
+                // makes the next call report it again.
                 (ContainerEvent::Runtime(RuntimeEvent::ReplicaList(_)), exiting) => *exiting = Some(SortedMap::new()),
                 (ContainerEvent::Runtime(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
                     exiting.get_or_insert_default().remove(replica);
@@ -159,7 +164,7 @@ impl Containers<'_> {
 struct ReportedExit {
     /// The finish time in the engine's format, which distinguishes exits of the same container.
     finished: String,
-    /// A time after its last line and before the first of the next run.
+    /// A time after the last log line of this run of the container, and before the first line of its next run.
     end: Timestamp,
 }
 
@@ -192,6 +197,7 @@ enum Inspection {
 }
 
 impl EventWatcher {
+    /// Follows the engine, and reconnects after each gap, until the receiver is dropped.
     async fn run(mut self) {
         if self.adopt_without_engine().await.is_err() {
             return;
@@ -240,6 +246,8 @@ impl EventWatcher {
         }
     }
 
+    /// If the engine does not respond promptly, reports the containers that the previous Orca process recorded and that
+    /// still run.
     async fn adopt_without_engine(&self) -> Result<(), StreamEnd> {
         if let Ok(Engine::Ready { .. }) = timeout(FIRST_RESPONSE_TIMEOUT, self.docker.engine()).await {
             return Ok(());
@@ -274,13 +282,14 @@ impl EventWatcher {
 
         loop {
             self.count_oom_kills();
+            // Wait for an event, but only until the next retry of an inspection or, without one, the next ping.
             let idle_deadline = Instant::now() + IDLE_TIMEOUT;
             let retry_at = (!self.unreadable.is_empty()).then_some(self.retry_at);
             match timeout_at(retry_at.unwrap_or(idle_deadline), events.next()).await {
                 Ok(Some(Ok(event))) => self.handle_event(event).await?,
                 Ok(Some(Err(error))) => return Err(self.docker.cause(error).into()),
                 Ok(None) => return Ok(()),
-                // This also checks that the engine is responding.
+                // The retry also checks that the engine is responding, so no ping is needed.
                 Err(_elapsed) if retry_at.is_some() => self.retry_inspections().await?,
                 Err(_idle) => {
                     let client = self.docker.client_with_timeout(PING_TIMEOUT)?;
@@ -290,6 +299,7 @@ impl EventWatcher {
         }
     }
 
+    /// Samples the kernel's count of OOM kills, so that a later exit can be [attributed](oom) to one.
     fn count_oom_kills(&mut self) {
         self.oom.record_count(oom::kernel_count(), Instant::now());
     }
@@ -377,13 +387,9 @@ impl EventWatcher {
         if let Some("connect" | "disconnect") = event.action.as_deref() {
             // These events carry the container's ID but not its labels, so the engine cannot filter them to Orca's
             // containers.
-            let container = labels
-                .get("container")
-                .and_then(|container| Some((container, *self.replica_by_container.get(container)?)));
-            return match container {
-                Some((container, replica)) => self.report_address(container.clone(), replica).await,
-                None => Ok(()),
-            };
+            let Some(container) = labels.get("container") else { return Ok(()) };
+            let Some(&replica) = self.replica_by_container.get(container) else { return Ok(()) };
+            return self.report_address(container.clone(), replica).await;
         }
 
         if labels.get(LABEL_CLUSTER) != Some(&self.docker.config().cluster) {
@@ -459,6 +465,7 @@ impl EventWatcher {
 
     /// Reports an exit with its last lines, unless the listing has already reported it.
     async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), StreamEnd> {
+        // If the container cannot be inspected, the exit is reported with these defaults.
         let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
         let mut last_lines = Vec::new();
         let mut stop_signal = String::new();
@@ -472,7 +479,8 @@ impl EventWatcher {
 
             stop_signal = inspected.config.as_ref().and_then(|config| config.stop_signal.clone()).unwrap_or_default();
             exit.oom_killed = state.oom_killed.unwrap_or_default();
-            exit.has_memory_limit = inspected.host_config.as_ref().and_then(|host| host.memory) > Some(0);
+            exit.has_memory_limit =
+                inspected.host_config.as_ref().and_then(|host| host.memory).is_some_and(|limit| limit > 0);
             let previous_end = previous_exit.map(|previous_exit| previous_exit.end);
             last_lines = self.docker.containers().last_lines(&inspected, previous_end).await;
             self.reported_exits.insert(replica, ReportedExit { finished, end });
@@ -480,6 +488,7 @@ impl EventWatcher {
 
         self.count_oom_kills();
         let out_of_memory = self.oom.attribute_oom_kill(id, exit);
+        // The container was interrupted if the engine stopped it, instead of its process exiting by itself.
         let signals = self.received_signals.remove(id).unwrap_or_default();
         let is_interrupted = signals.iter().any(|signal| interruption::is_stop_signal(signal, &stop_signal));
         let exited = Exited { code, out_of_memory, is_interrupted, uptime_before_reboot: None, last_lines };

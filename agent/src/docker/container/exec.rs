@@ -135,6 +135,7 @@ impl Containers<'_> {
             Err(error) => return Err(self.docker.cause(error).into()),
         };
 
+        // A command must not start while a backup pauses the container; the `pause` module explains why.
         self.wait_until_unpaused(&container).await;
         let body = serde_json::json!({ "Detach": false, "Tty": is_terminal }).to_string();
         let connection = upgrade(self.docker.socket(), replica, &format!("/exec/{}/start", created.id), body).await?;
@@ -214,7 +215,9 @@ impl StartErrorFilter {
         }
 
         let text = String::from_utf8_lossy(&self.buffered);
-        let Some(reason) = start_error_reason(text.trim_end()).filter(|_| code != 0) else {
+        // A command that succeeded has started, so the text is its own output.
+        let start_error = if code == 0 { None } else { start_error_reason(text.trim_end()) };
+        let Some(reason) = start_error else {
             return (Some(Output { source: Source::Stdout, bytes: self.buffered.into() }), code);
         };
 
@@ -267,7 +270,7 @@ impl ExecControl {
     }
 }
 
-/// Sends a POST request and takes its connection over.
+/// Sends a POST request that asks for a protocol upgrade, and returns the raw connection.
 pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body: String) -> Result<Upgraded, Error> {
     let connection_error = |error: &dyn std::error::Error| Error::NoEngine(format!("{}: {error}", socket.display()));
     let stream = UnixStream::connect(socket).await.map_err(|error| connection_error(&error))?;
@@ -285,8 +288,9 @@ pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body:
         .header(header::UPGRADE, "tcp")
         .body(Full::new(Bytes::from(body)))
         .expect("the parts of the request are valid");
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await;
-    let response = result.map_err(|error| connection_error(&error))?.map_err(|error| connection_error(&error))?;
+    let timed = tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await;
+    let sent = timed.map_err(|error| connection_error(&error))?;
+    let response = sent.map_err(|error| connection_error(&error))?;
 
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         return hyper::upgrade::on(response).await.map_err(|error| connection_error(&error));

@@ -37,8 +37,8 @@ fn config(inspected: &ContainerInspectResponse) -> Option<&HealthConfig> {
 impl Containers<'_> {
     /// The result of the replica's own health check; `None` if the engine does not respond.
     pub async fn health_check_result(self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
-        let id = self.find(replica).await.ok()??;
-        let inspected = self.docker.inspect(&id).await.ok()??;
+        let Ok(Some(id)) = self.find(replica).await else { return None };
+        let Ok(Some(inspected)) = self.docker.inspect(&id).await else { return None };
         // The container's exit is reported separately.
         if !is_running(&inspected) {
             return None;
@@ -57,8 +57,8 @@ impl Containers<'_> {
 
     /// The time for which the replica's own health check may fail after a start.
     pub async fn start_period(self, replica: ReplicaId) -> Option<Duration> {
-        let id = self.find(replica).await.ok()??;
-        let inspected = self.docker.inspect(&id).await.ok()??;
+        let Ok(Some(id)) = self.find(replica).await else { return None };
+        let Ok(Some(inspected)) = self.docker.inspect(&id).await else { return None };
         positive_duration(config(&inspected)?.start_period)
     }
 

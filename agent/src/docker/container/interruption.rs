@@ -1,5 +1,5 @@
-//! Recognizes a container that the engine has stopped, as it does at a shutdown. Many servers exit with code 0 on SIGTERM, so
-//! the code does not distinguish them from a task that has completed.
+//! Recognizes a container that the engine has stopped, as it does at a shutdown. Many servers exit with code 0 on
+//! SIGTERM, so the code does not distinguish them from a task that has completed.
 
 use std::collections::HashMap;
 use std::fs;
@@ -16,15 +16,17 @@ use crate::docker::{Containers, format_seconds, now, timestamp};
 
 /// SIGKILL alone is `docker kill`, which counts as a failure.
 const SIGKILL: &str = "9";
-/// The numbers and names of the signals that reload a process, unless they are its stop signal, as in the `haproxy` image.
+/// The numbers and names of the signals that reload a process, unless they are its stop signal, as in the `haproxy`
+/// image.
 const RELOAD_SIGNALS: [(&str, &str); 3] = [("1", "HUP"), ("10", "USR1"), ("12", "USR2")];
-/// The engine has its past events in memory.
+/// The timeout for reading past events. It is short, because the engine has them in memory.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Containers<'_> {
     /// Whether an exited container was stopped from outside, while Orca did not receive the engine's events.
     pub(super) async fn was_interrupted(self, inspected: &ContainerInspectResponse) -> bool {
         let finished_at = inspected.state.as_ref().and_then(|state| state.finished_at.as_deref()).and_then(timestamp);
+        // The engine loses its past events when it restarts, so an earlier exit is attributed to its shutdown.
         if precedes_engine_start(finished_at, self.docker.socket()) {
             return true;
         }
@@ -47,11 +49,13 @@ impl Containers<'_> {
             .build();
 
         let client = self.docker.client().ok()?;
-        timeout(HISTORY_TIMEOUT, client.events(Some(options)).try_collect::<Vec<_>>()).await.ok()?.ok()
+        let events = timeout(HISTORY_TIMEOUT, client.events(Some(options)).try_collect::<Vec<_>>()).await.ok()?;
+        events.ok()
     }
 }
 
-/// Whether the `signal` of a `kill` event starts an orderly stop. `stop_signal` is the container's, as a name or a number.
+/// Whether the `signal` of a `kill` event starts an orderly stop. `stop_signal` is the container's, as a name or a
+/// number.
 pub(super) fn is_stop_signal(signal: &str, stop_signal: &str) -> bool {
     let stop_signal = stop_signal.to_ascii_uppercase();
     match RELOAD_SIGNALS.into_iter().find(|(number, _)| *number == signal) {

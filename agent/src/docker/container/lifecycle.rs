@@ -48,6 +48,7 @@ impl Containers<'_> {
         self.try_start(replica, desired, unseal).await.unwrap_or_else(ActionResult::Failed)
     }
 
+    /// Starts the container, and redacts secrets from the error.
     async fn try_start(
         self,
         replica: ReplicaId,
@@ -70,24 +71,29 @@ impl Containers<'_> {
         })
     }
 
+    /// Prepares and starts the container, in this order:
+    ///
+    /// 1. Returns early if an earlier attempt has already started it.
+    /// 2. Repairs what may have changed since its creation: its `resolv.conf`, its volumes and its network.
+    /// 3. Checks its port, and prepares its volumes and files.
+    /// 4. Starts it, a second time if its network or address turns out to be unusable, and waits for its address.
     async fn start_existing(
         self,
         replica: ReplicaId,
         desired: &DesiredReplica,
         unseal: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
-        let id = match self.find(replica).await? {
-            Some(id) => id,
-            None => return Err(Cause::RemovedExternally),
-        };
+        let Some(id) = self.find(replica).await? else { return Err(Cause::RemovedExternally) };
+
+        // Orca's DNS resolver identifies clients by their address. `pending_start` tells it this container's address.
         let is_one_off = desired.phase == DesiredPhase::RunOnce;
         let owner = Owner { replica, service: desired.service.clone(), is_one_off };
         let pending_start = self.docker.networks().address_owners().begin_start(owner);
 
-        let mut assigned = None;
+        let mut static_ip = None;
         let existing = self.docker.inspect(&id).await?.map(Box::new);
         if let Some(inspected) = existing.as_deref() {
-            assigned = assigned_address(inspected, &desired.service);
+            static_ip = assigned_address(inspected, &desired.service);
             if is_running(inspected) {
                 pending_start.set_address(ipv4(address(inspected)));
                 self.state.processes.track(replica, inspected);
@@ -98,26 +104,30 @@ impl Containers<'_> {
                 });
             }
 
-            // A previous agent process may have started the container without reporting it.
-            if desired.phase == DesiredPhase::RunOnce
+            // A previous agent process may have run a one-off command without reporting it. It must not run twice.
+            if is_one_off
                 && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
                     self.discover_replica(inspected).await
             {
                 return Ok(ActionResult::Ended(exited));
             }
 
-            // The check of the command mounts the volumes too.
+            // The NFS servers are checked this early, because `check_command` makes the engine mount the volumes too.
             Box::pin(nfs::check_servers(container_spec(desired)?)).await?;
             resolv_conf::restore(replica, inspected);
+
             if is_new(inspected) && !is_one_off && !has_mounts(inspected, container_spec(desired)?) {
                 // The container was created before the cluster assigned it the volumes of the replica that it replaces.
-                self.remove_container(replica, &desired.service, true).await?;
+                // It has never run, so it is removed with its anonymous volumes and reported as missing.
+                let erase = true;
+                self.remove_container(replica, &desired.service, erase).await?;
                 return Err(Cause::RemovedExternally);
             }
 
             // The container was disconnected from its network and would be unreachable.
             if !is_on_host_network(inspected) && !is_on_project_network(inspected, &desired.service.project) {
-                Box::pin(self.docker.networks().reconnect(&id, desired, true)).await?;
+                let keep_address = true;
+                Box::pin(self.docker.networks().reconnect(&id, desired, keep_address)).await?;
             }
         }
 
@@ -126,6 +136,7 @@ impl Containers<'_> {
             check_port(desired).await?;
         }
         if !spec.volumes.is_empty() || !spec.mounts.is_empty() {
+            // An interrupted restore may have replaced only some of the volumes, so it is rolled back first.
             renames::undo(self.docker.storage().restore_journal()).map_err(|reason| Cause::Refused { reason })?;
             Box::pin(self.docker.storage().label_mounted_copies(spec)).await?;
         }
@@ -139,19 +150,22 @@ impl Containers<'_> {
             if !spec.options.merges.is_empty() || !spec.options.volume_files.is_empty() {
                 Box::pin(Storage::update_volumes(spec, inspected, is_new(inspected))).await?;
             }
-            // The command may be one of the merged files.
+            // This follows the update of the volumes, because the command may be a file that was deployed into one.
             if is_new(inspected) {
                 self.check_command(&id, inspected).await?;
             }
         }
 
         self.wait_for_client(replica, desired).await?;
-        pending_start.set_address(assigned);
+        pending_start.set_address(static_ip);
         let mut started = Box::pin(self.start_container(replica, &id, spec)).await?;
 
+        // While the container was stopped, its network may have been removed or its address taken. It is then connected
+        // again and started once more. The failed start has closed any attachment, so the client must attach again.
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !spec.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
-            Box::pin(self.docker.networks().reconnect(&id, desired, !is_address_unusable(&message))).await?;
+            let keep_address = !is_address_unusable(&message);
+            Box::pin(self.docker.networks().reconnect(&id, desired, keep_address)).await?;
             self.wait_for_client(replica, desired).await?;
             pending_start.set_address(None);
             started = Box::pin(self.start_container(replica, &id, spec)).await?;
@@ -159,6 +173,7 @@ impl Containers<'_> {
 
         match started {
             Ok(()) => {}
+            // The container is already running.
             Err(error) if error::status(&error) == Some(304) => {}
             Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.docker.cause(error))),
         }
@@ -168,7 +183,8 @@ impl Containers<'_> {
         Ok(ActionResult::Started { address, has_healthcheck })
     }
 
-    /// Starts a container once its network restrictions are in effect, and returns the engine's response.
+    /// Starts a container once its network restrictions are in effect, and returns the engine's response as the inner
+    /// result. The outer error means that no start was attempted.
     async fn start_container(
         self,
         replica: ReplicaId,
@@ -180,6 +196,8 @@ impl Containers<'_> {
         let start = client.start_container(id, None::<StartContainerOptions>);
         let started = Box::pin(self.docker.networks().start_with_ipv6(replica, id, start)).await;
 
+        // During the start, the rules may have blocked the project's whole subnet. They are now narrowed to the
+        // container's address.
         if let Some(restricted_start) = restricted_start {
             drop(restricted_start);
             self.docker.networks().refresh_egress_rules().await;
@@ -263,6 +281,7 @@ impl Containers<'_> {
 
         match client.stop_container(&id, Some(options)).await {
             Ok(()) => {}
+            // The container has already exited or was removed.
             Err(error) if matches!(error::status(&error), Some(304 | 404)) => {}
             Err(error) => {
                 tracing::warn!(%replica, error = error::message(&error), "Docker failed to stop the container; killing it");
@@ -286,7 +305,8 @@ impl Containers<'_> {
     /// Like [`remove`](Containers::remove), for a discovered container that is in no desired state. Its volumes are
     /// kept.
     pub async fn remove_orphan(self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
-        self.remove_container(replica, service, false)
+        let erase = false;
+        self.remove_container(replica, service, erase)
             .await
             .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
@@ -348,7 +368,7 @@ impl Containers<'_> {
     }
 }
 
-/// The address that a stopped container will have, unless Docker assigns it.
+/// The static address that Orca assigned to a container. `None` if Docker assigns the address at the start.
 fn assigned_address(inspected: &ContainerInspectResponse, service: &ServiceName) -> Option<Ipv4Addr> {
     let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
     static_address(project_endpoint(networks, &service.project)?.1)

@@ -1,5 +1,8 @@
 //! Lists the sockets on which a replica's processes listen, as evidence when a probe cannot connect. They are read from
 //! the kernel tables of the container's network namespace, which may require root.
+//!
+//! Each line of a table such as `/proc/net/tcp` describes one socket. Counted from 0, field 1 is its local address,
+//! field 2 its remote address, field 3 its state and field 9 its inode.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -22,7 +25,7 @@ impl Containers<'_> {
     /// [`None`] if the sockets cannot be read, or on the host network, where the tables include the sockets of all
     /// processes.
     pub async fn listening_addresses(self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
-        let (pid, is_on_host_network) = self.process(replica).await.ok()??;
+        let Ok(Some((pid, is_on_host_network))) = self.process(replica).await else { return None };
         if is_on_host_network {
             return None;
         }

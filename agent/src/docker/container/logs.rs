@@ -1,8 +1,12 @@
 //! The output of containers, as lines with their time and stream.
 //!
-//! Docker's `follow` option is not used for the data: when its reader is a whole file behind, it skips to the newest file without
-//! notifying the client. Orca reads Docker's [files] itself, or uses [repeated API requests](api) where it may not open them.
-//! Both report every gap.
+//! Docker's `follow` option is not used for the data: when its reader is a whole file behind, it skips to the newest
+//! file without notifying the client. Orca reads Docker's [files] itself, or uses [repeated API requests](api) where it
+//! may not open them. Both report every gap.
+//!
+//! A reader returns *pieces*. A piece is either a *record*, which is a line or a part of a long line as Docker stores
+//! it, or a *gap*, which marks records that were lost, for example in a rotation. An `Assembler` joins the pieces into
+//! lines.
 
 mod api;
 mod files;
@@ -80,6 +84,7 @@ impl Containers<'_> {
         let created = inspected.created.as_deref().and_then(timestamp).unwrap_or_default();
         let files = open_files(inspected.log_path, limits, request).await;
 
+        // A task reads the log and sends its pieces, until the log ends or the returned stream is dropped.
         let (sender, mut pieces) = mpsc::channel(READ_AHEAD);
         let (result_sender, result_receiver) = oneshot::channel();
         in_span::spawn(async move {
@@ -90,11 +95,13 @@ impl Containers<'_> {
             };
             let read = async {
                 let Some((reader, watch)) = files else {
+                    // The files are not accessible, so the API is used.
                     let mut reader = api::Reader::new(&client, &id, &sender);
                     reader.read(request.since, request.tail, limits).await.map_err(to_error)?;
                     return if request.follow { reader.follow(request.since).await.map_err(to_error) } else { Ok(()) };
                 };
-                read_files(reader, watch, async { wait_for_exit(&client, &id).await.map_err(to_error) }, &sender).await
+                let exited = async { wait_for_exit(&client, &id).await.map_err(to_error) };
+                read_files(reader, watch, exited, &sender).await
             };
             tokio::select! {
                 // The consumer may be gone by now.
@@ -103,6 +110,7 @@ impl Containers<'_> {
             }
         });
 
+        // If the task fails, its error is the last item of the stream.
         let error = stream::once(result_receiver)
             .filter_map(|result| std::future::ready(result.ok().and_then(Result::err).map(Err)));
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map(Ok).chain(error);
@@ -119,10 +127,13 @@ impl Containers<'_> {
         let Ok(client) = self.docker.client() else { return Vec::new() };
 
         let started = inspected.state.as_ref().and_then(|state| timestamp(state.started_at.as_deref()?));
-        let since = started
-            .map(|started| started - START_LATENCY)
-            .max(previous_exit.map(|previous_exit| previous_exit + MILLISECOND));
-        let pieces = api::records(&client, id, since, Some(LINES_READ), false).map_ok(Piece::Record);
+        let earliest_output = started.map(|started| started - START_LATENCY);
+        let after_previous_run = previous_exit.map(|previous_exit| previous_exit + MILLISECOND);
+        // The later of the two limits applies. `None` orders before every time.
+        let since = earliest_output.max(after_previous_run);
+
+        let follow = false;
+        let pieces = api::records(&client, id, since, Some(LINES_READ), follow).map_ok(Piece::Record);
         let mut lines = pin!(assemble(pieces, Assembler::new(Timestamp::default(), since)));
 
         let mut tail = Vec::new();
@@ -162,7 +173,8 @@ async fn open_files(
         let watch = request.follow.then(|| Watch::new(Arc::clone(&reader.backlog))).transpose()?;
         Ok((reader, watch))
     });
-    opened.await.ok()?.inspect_err(|error| debug!(%error, "reading a container log through Docker's API")).ok()
+    let opened = opened.await.ok()?;
+    opened.inspect_err(|error| debug!(%error, "reading a container log through Docker's API")).ok()
 }
 
 /// Sends the records that exist now and, with a watch, those that are written until the container has `exited`.
@@ -177,9 +189,11 @@ async fn read_files(
     let mut is_last_scan_due = false;
 
     loop {
+        // Reading blocks, so the reader moves to a blocking task and is returned with the result.
         let should_scan = std::mem::take(&mut is_last_scan_due);
         let reading = in_span::spawn_blocking(move || {
-            let read = if should_scan { reader.backlog.scan(None) } else { Ok(()) }.and_then(|()| reader.read());
+            let scanned = if should_scan { reader.backlog.scan(None) } else { Ok(()) };
+            let read = scanned.and_then(|()| reader.read());
             (reader, read)
         });
         let read;
@@ -194,6 +208,8 @@ async fn read_files(
                 () = reader.backlog.changed.notified() => {}
                 exited = &mut exited => {
                     exited?;
+                    // Nothing more is written. One last scan finds any file that the watch has not reported yet, and
+                    // the next empty read ends the loop.
                     watch = None;
                     is_last_scan_due = true;
                 }
@@ -220,10 +236,12 @@ async fn wait_for_exit(client: &bollard::Docker, container: &str) -> Result<(), 
     }
 }
 
+/// Joins pieces into lines and gaps.
 fn assemble<E: Send>(
     pieces: impl Stream<Item = Result<Piece, E>> + Send,
     mut assembler: Assembler,
 ) -> impl Stream<Item = Result<LogEntry, E>> + Send {
+    // A final `None` marks the end of the stream, at which the assembler returns what it still holds.
     pieces.map(Some).chain(stream::iter([None])).flat_map(move |piece| {
         stream::iter(match piece {
             Some(Ok(piece)) => assembler.add(piece).into_iter().map(Ok).collect(),

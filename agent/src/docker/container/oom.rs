@@ -43,6 +43,7 @@ pub(super) struct OomKills {
 }
 
 impl OomKills {
+    /// Adds a sample of [`kernel_count`]. Each kill since the previous sample is dated at the time of that sample.
     pub(super) fn record_count(&mut self, count: Option<u64>, now: Instant) {
         let previous = std::mem::replace(&mut self.last_kill_count, count.map(|count| (count, now)));
         if let (Some((previous, since)), Some(count)) = (previous, count) {
@@ -72,7 +73,12 @@ impl OomKills {
         let is_candidate =
             exit.code == EXIT_BY_SIGKILL && exit.has_memory_limit && !self.signalled_containers.contains(container);
         self.forget(container);
-        let is_counted = (is_reported || is_candidate) && self.unattributed_kills.pop_front().is_some();
+        if !is_reported && !is_candidate {
+            return false;
+        }
+
+        // A kill that Docker has reported is consumed too, so that it is not attributed to another container.
+        let is_counted = self.unattributed_kills.pop_front().is_some();
         is_reported || is_counted
     }
 }

@@ -1,9 +1,13 @@
-//! Pauses containers while a volume is copied, and guarantees that they are resumed. They resume when [`PausedContainers`] is
-//! dropped, and their IDs are written to disk before the first pause, for the [`guard()`] process and the next start. A
-//! container that a user paused stays paused.
+//! Pauses containers while a volume is copied, and guarantees that they are resumed. They resume when
+//! [`PausedContainers`] is dropped, and their IDs are written to a file, the *pause list*, before the first pause. If
+//! this process dies, the [`guard()`] process or the next Orca process resumes the containers in that list. A container
+//! that a user paused stays paused.
 //!
 //! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would
 //! be frozen while Docker holds the container's locks, and `docker unpause` would block forever.
+//!
+//! The engine completes a pause request even if its sender has timed out or died. A container that is not paused when
+//! Orca resumes it may therefore still become paused, and is checked again.
 
 mod guard;
 
@@ -48,11 +52,21 @@ const LATE_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Held during a pause. The state and the list on disk describe one pause, so concurrent operations take turns.
 static PAUSE_LOCK: Mutex<()> = Mutex::const_new(());
 
-/// The containers that this process has paused, with their names by ID.
+/// Selects the containers that [`Containers::writers`] considers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The containers that are running or paused.
+    Running,
+    /// Stopped containers too.
+    All,
+}
+
+/// The current pause of this process.
 #[derive(Debug, Default)]
 pub(super) struct PauseState {
+    /// The names of the containers that are paused or about to be, by ID.
     containers: SortedMap<String, String>,
-    /// The limit of the latest pause.
+    /// The maximum duration of the latest pause.
     limit: Duration,
     /// This process is exiting and pauses no more containers.
     is_shutting_down: bool,
@@ -65,6 +79,7 @@ pub struct PausedContainers {
     locations: Vec<Location>,
     /// The containers that a user has paused.
     paused_by_user: Vec<String>,
+    /// The time by which the caller must resume the containers.
     pub deadline: Instant,
     _pause_lock: MutexGuard<'static, ()>,
 }
@@ -126,14 +141,17 @@ impl Containers<'_> {
         let pause_lock = PAUSE_LOCK.lock().await;
         self.resume_leftover_pauses().await?;
 
-        let writers = self.writers(locations, false).await.map_err(PauseError::Engine)?;
+        let writers = self.writers(locations, Scope::Running).await.map_err(PauseError::Engine)?;
         let (paused_by_user, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
         let containers: SortedMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
 
+        // The list is written before any container is paused, so that a crash cannot leave one paused and unlisted.
         let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
         let pause_list_path = self.pause_list_path();
         file::replace(&pause_list_path, ids.join("\n").as_bytes())?;
 
+        // Publishing the containers keeps new commands from starting in them. The shutdown is checked in the same
+        // update, so that `ResumeGuard` either sees the containers or prevents the pause.
         let mut is_shutting_down = false;
         self.state.pause_state.send_modify(|state| {
             is_shutting_down = state.is_shutting_down;
@@ -147,6 +165,7 @@ impl Containers<'_> {
         }
 
         let paused_by_user = paused_by_user.into_iter().map(|writer| writer.id).collect();
+        // From here on, dropping `paused` resumes the containers. Its deadline is set when the pause begins.
         let mut paused = PausedContainers {
             docker: self.docker.clone(),
             locations: locations.to_vec(),
@@ -154,6 +173,8 @@ impl Containers<'_> {
             deadline: Instant::now(),
             _pause_lock: pause_lock,
         };
+
+        // Commands that are already starting must have started before their container is paused.
         let execs_started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
         let execs_started = match timeout(EXEC_START_TIMEOUT, execs_started).await {
             Ok(result) => result.map_err(PauseError::Engine),
@@ -177,13 +198,15 @@ impl Containers<'_> {
         Ok(paused)
     }
 
-    /// Returns when this process neither pauses the container nor is about to. A command calls it after it is created and
-    /// before it starts, so a pause that begins later finds the command in the container's list.
+    /// Returns when this process neither pauses the container nor is about to. A command calls it after it is created
+    /// and before it starts, so a pause that begins later finds the command in the container's list.
     pub(super) async fn wait_until_unpaused(self, id: &str) {
         // The sender is a part of `self`, so waiting cannot fail.
         let _ = self.state.pause_state.subscribe().wait_for(|state| !state.containers.contains_key(id)).await;
     }
 
+    /// Waits until each command in the container has started, or has not begun to start within
+    /// [`EXEC_REQUEST_TIMEOUT`].
     async fn wait_for_starting_execs(self, id: &str) -> Result<(), Cause> {
         let request_deadline = Instant::now() + EXEC_REQUEST_TIMEOUT;
         for exec in self.docker.inspect(id).await?.and_then(|inspected| inspected.exec_ids).unwrap_or_default() {
@@ -194,7 +217,8 @@ impl Containers<'_> {
                     Err(error) => return Err(self.docker.cause(error)),
                 };
                 let has_started = inspected.pid.is_some_and(|pid| pid != 0) || inspected.exit_code.is_some();
-                if has_started || (inspected.running != Some(true) && Instant::now() >= request_deadline) {
+                let is_starting = inspected.running == Some(true);
+                if has_started || (!is_starting && Instant::now() >= request_deadline) {
                     break;
                 }
                 sleep(EXEC_POLL_INTERVAL).await;
@@ -206,7 +230,8 @@ impl Containers<'_> {
     async fn pause(self, id: &str, name: &str) -> Result<(), PauseError> {
         let docker = self.docker.clone();
         let container_id = id.to_owned();
-        // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
+        // The engine completes the request even if the caller is cancelled, so a separate task awaits the response. If
+        // the pause has ended by then, that task resumes the container.
         let pausing = orca_task::spawn(async move {
             let client = docker.client().map_err(|cause| cause_message(&cause))?;
             let result = client.pause_container(&container_id).await;
@@ -228,14 +253,14 @@ impl Containers<'_> {
 
     /// Fails if any container, running or not, can write to these locations.
     pub async fn check_no_writers(self, locations: &[Location]) -> Result<(), PauseError> {
-        let writers = self.writers(locations, true).await.map_err(PauseError::Engine)?;
+        let writers = self.writers(locations, Scope::All).await.map_err(PauseError::Engine)?;
         writers.first().map_or(Ok(()), |writer| Err(PauseError::StillMounted(writer.name.clone())))
     }
 
     /// The running replicas of this cluster that can write to these locations.
     pub async fn writing_replicas(self, locations: &[Location]) -> Result<Vec<WritingReplica>, PauseError> {
         let mut replicas = Vec::new();
-        for writer in self.writers(locations, false).await.map_err(PauseError::Engine)? {
+        for writer in self.writers(locations, Scope::Running).await.map_err(PauseError::Engine)? {
             let Some(inspected) = self.docker.inspect(&writer.id).await.map_err(PauseError::Engine)? else { continue };
             let labels = inspected.config.and_then(|config| config.labels).unwrap_or_default();
 
@@ -250,8 +275,8 @@ impl Containers<'_> {
         Ok(replicas)
     }
 
-    async fn writers(self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
-        let options = ListContainersOptionsBuilder::default().all(include_stopped).build();
+    async fn writers(self, locations: &[Location], scope: Scope) -> Result<Vec<Writer>, Cause> {
+        let options = ListContainersOptionsBuilder::default().all(scope == Scope::All).build();
         let containers =
             self.docker.client()?.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
@@ -287,14 +312,18 @@ impl Containers<'_> {
         let pause_list_path = self.pause_list_path();
         let Ok(ids) = std::fs::read_to_string(&pause_list_path) else { return Ok(()) };
 
-        // The list then belongs to a newer pause, which needs it after a crash.
+        // While this process is pausing, the list belongs to that pause and must stay in case of a crash.
         if self.is_pausing() {
             return Ok(());
         }
 
         let not_paused = self.unpause(ids.lines()).await?;
-        if self.is_pausing() || (!not_paused.is_empty() && self.state.pause_state.borrow().is_shutting_down) {
-            // The pause may still be pending in the engine, so the next start checks again.
+        // A new pause may have begun during the requests.
+        if self.is_pausing() {
+            return Ok(());
+        }
+        // A pause request may still be pending in the engine, so the list is left for the next Orca process.
+        if !not_paused.is_empty() && self.state.pause_state.borrow().is_shutting_down {
             return Ok(());
         }
 
@@ -337,7 +366,7 @@ impl Containers<'_> {
     }
 
     /// Resumes each of these containers as soon as it is paused, unless this process has paused it. Returns after
-    /// [`LATE_PAUSE_TIMEOUT`] at the latest.
+    /// [`LATE_PAUSE_TIMEOUT`] at the latest, or as soon as `is_needed` returns false.
     pub(crate) async fn resume_when_paused(self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
         let deadline = Instant::now() + LATE_PAUSE_TIMEOUT;
         while !ids.is_empty() && Instant::now() < deadline && is_needed() {
@@ -347,7 +376,9 @@ impl Containers<'_> {
                 let is_done = match status {
                     _ if is_paused_by_this_process => true,
                     Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
+                    // A pending request may still pause it.
                     Ok(Some(ContainerStateStatusEnum::RUNNING)) | Err(_) => false,
+                    // It has exited or was removed.
                     Ok(_) => true,
                 };
                 if !is_done {
@@ -366,7 +397,12 @@ impl Containers<'_> {
                 Err(cause) => Err(PauseError::ResumeRefused { id: id.to_owned(), reason: cause_message(&cause) }),
             }
         }));
-        Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
+
+        let mut not_paused = Vec::new();
+        for result in resumed.await {
+            not_paused.extend(result?);
+        }
+        Ok(not_paused)
     }
 
     /// Resumes a container. Returns false if it was not paused.
@@ -374,6 +410,7 @@ impl Containers<'_> {
         let mut attempts = 1;
         loop {
             let Err(error) = self.docker.client()?.unpause_container(id).await else { return Ok(true) };
+            // The request also fails for a container that is not paused, so its status decides whether to retry.
             let state = self.status(id).await;
             match state {
                 Ok(state) if state != Some(ContainerStateStatusEnum::PAUSED) => return Ok(false),
@@ -392,6 +429,7 @@ impl Containers<'_> {
             return;
         }
 
+        // This runs in `drop`, which cannot await, so the requests use a thread with a runtime of its own.
         let docker = self.docker.clone();
         let resuming = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -448,19 +486,23 @@ impl PausedContainers {
         let not_paused = self.docker.containers().unpause(containers.keys().map(String::as_str)).await;
         self.docker.containers().state.pause_state.send_modify(|state| state.containers.clear());
 
-        // The engine may since have completed an earlier pause request.
+        // The containers that were not paused are resumed once more, because the engine may since have completed an
+        // earlier pause request.
         let retry_error = match &not_paused {
             Ok(not_paused) => self.docker.containers().unpause(not_paused.iter().copied()).await.err(),
             Err(_) => None,
         };
         self.docker.containers().finish_pause(not_paused.as_ref().err().or(retry_error.as_ref()));
 
+        // A container that was no longer paused may have written during the copy.
         let not_paused = not_paused?;
         if let Some(name) = not_paused.first().and_then(|id| containers.get(*id)) {
             return Err(PauseError::ResumedEarly(name.clone()));
         }
 
-        let writers = self.docker.containers().writers(&self.locations, false).await.map_err(PauseError::Engine)?;
+        // So may one that a user has resumed, or one that was started after the pause began.
+        let writers =
+            self.docker.containers().writers(&self.locations, Scope::Running).await.map_err(PauseError::Engine)?;
         let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
@@ -491,13 +533,14 @@ impl Drop for ResumeGuard {
 pub struct PauseWatcher(watch::Receiver<PauseState>);
 
 impl PauseWatcher {
-    /// Starts the period that [`was_paused_since_begin`](PauseWatcher::was_paused_since_begin) checks.
+    /// Starts the period that [`was_paused_since_begin`](PauseWatcher::was_paused_since_begin) checks. Returns whether
+    /// any containers are paused now.
     pub fn begin(&mut self) -> bool {
         !self.0.borrow_and_update().containers.is_empty()
     }
 
     /// Whether containers were paused at any time since [`begin`](PauseWatcher::begin); `was_paused` is whether they
-    /// were paused at that call. Returns once none is paused.
+    /// were paused at that call. Returns once none is paused, or returns false if the pause does not end in time.
     pub async fn was_paused_since_begin(&mut self, was_paused: bool) -> bool {
         if !was_paused && !self.0.has_changed().unwrap_or(false) {
             return false;

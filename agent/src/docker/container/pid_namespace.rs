@@ -39,7 +39,8 @@ fn read_status(proc: &Path, process: &str) -> Option<String> {
     fs::read_to_string(proc.join(process).join("status")).ok()
 }
 
-/// A process has one PID for each namespace, from that of `/proc` down to its own.
+/// Whether the process with this `status` file is in the PID namespace of `/proc`, and not in a nested one. `NSpid`
+/// lists one PID for each namespace, from that of `/proc` down to its own.
 pub(super) fn is_in_namespace_of_proc(status: &str) -> bool {
     field_values(status, "NSpid:").len() == 1
 }

@@ -80,15 +80,19 @@ impl Containers<'_> {
             Some(State::Unverified) | None => {
                 match timeout(CONFIRMATION_TIMEOUT, self.is_running_at(replica, probed_address)).await {
                     Ok(Ok(exists)) => exists,
+                    // Without a confirmation, a failure is still reported, but a success is not.
                     Ok(Err(_)) | Err(_) => return result.is_err().then_some(result),
                 }
             }
         };
 
-        let exited_failure =
-            || ProbeFailure::Error("its process has exited; waiting for Docker to report the exit code".into());
         // A failure is kept unchanged, because the diagnosis uses it to recognize a container that stopped with Docker.
-        Some(if exists { result } else { result.and(Err(exited_failure())) })
+        if exists || result.is_err() {
+            return Some(result);
+        }
+
+        // The success may have come from another container that now has the address.
+        Some(Err(ProbeFailure::Error("its process has exited; waiting for Docker to report the exit code".into())))
     }
 
     /// The main process of a replica's container, if it is known without the engine.
@@ -158,6 +162,7 @@ impl Processes {
         }
     }
 
+    /// Opens a pidfd for the PID that the engine reported, and verifies that the process is in this container's cgroup.
     fn observe_pid(&self, container: &str, pid: Option<u32>) -> State {
         let pid = pid.and_then(|pid| i32::try_from(pid).ok());
         let Some(pid) = pid.and_then(Pid::from_raw) else { return State::Unverified };
@@ -196,7 +201,10 @@ impl Processes {
         self.by_replica.send_if_modified(|by_replica| {
             let is_observed =
                 by_replica.get(&replica).is_some_and(|process| matches!(process.state, State::Observed(_)));
-            !is_observed && by_replica.remove(&replica).is_some()
+            if is_observed {
+                return false;
+            }
+            by_replica.remove(&replica).is_some()
         });
     }
 

@@ -19,8 +19,10 @@ const START_TIME_INDEX: usize = 19;
 /// How long an exited container ran, if it was started before the current boot.
 pub(super) fn uptime_before_reboot(state: &ContainerState, socket: &Path) -> Option<Duration> {
     // A reboot also restarts the engine. Without this test, a clock that was set forward would look like a reboot.
-    let started_at = state.started_at.as_deref().and_then(timestamp);
-    let started_at = started_at.filter(|_| interruption::precedes_engine_start(started_at, socket))?;
+    let started_at = state.started_at.as_deref().and_then(timestamp)?;
+    if !interruption::precedes_engine_start(Some(started_at), socket) {
+        return None;
+    }
 
     let age = init_age(&fs::read_to_string("/proc/uptime").ok()?, &fs::read_to_string("/proc/1/stat").ok()?)?;
     uptime_before(now() - age, started_at, state.finished_at.as_deref().and_then(timestamp))
@@ -35,7 +37,8 @@ fn init_age(uptime: &str, stat: &str) -> Option<Duration> {
     uptime.checked_sub(TICK * start_ticks)
 }
 
-/// After a power failure, the engine has no true finish time, so the boot is the best estimate.
+/// How long a container ran, if it started before `booted_at`. After a power failure, the engine has no true finish
+/// time, so the boot is the best estimate.
 fn uptime_before(booted_at: Timestamp, started_at: Timestamp, finished_at: Option<Timestamp>) -> Option<Duration> {
     let finished_at = finished_at.filter(|at| (started_at..booted_at).contains(at)).unwrap_or(booted_at);
     (started_at < booted_at).then(|| finished_at.since(started_at))
@@ -47,6 +50,7 @@ mod tests {
 
     #[test]
     fn the_boot_is_the_start_of_the_init_process() {
+        // The process started 2,550 ticks, or 25.5 seconds, after the kernel.
         let stat = "1 (an) init) S 0 1 1 0 -1 4194560 9 9 9 9 9 9 9 9 20 0 1 0 2550 170000 3000";
         assert_eq!(init_age("100.50 380.12\n", stat), Some(Duration::from_secs(75)));
 

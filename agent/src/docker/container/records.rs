@@ -1,8 +1,8 @@
 //! Records the running containers, so that the next Orca process can adopt them while the engine is unavailable. With
 //! `live-restore`, they keep serving during that time.
 //!
-//! A record is trusted only if the kernel confirms it: the process is in the container's cgroup, and its network namespace
-//! has the address. The file is in the runtime directory, which a reboot clears.
+//! A record is trusted only if the kernel confirms it: the process is in the container's cgroup, and its network
+//! namespace has the address. The file is in the runtime directory, which a reboot clears.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +70,8 @@ impl ContainerRecords {
         self.running.clear();
     }
 
-    /// An unprivileged process cannot write the file, and its successor then waits for the engine.
+    /// Writes the file. A failure is only logged: an unprivileged process cannot write it, and its successor then waits
+    /// for the engine.
     pub(super) fn save(&self) {
         if self.running.is_empty() && !self.path.exists() {
             return;
@@ -89,12 +90,18 @@ impl ContainerRecords {
         let records: Vec<ContainerRecord> = serde_json::from_slice(&json).unwrap_or_default();
 
         let processes = &docker.containers().state.processes;
-        records
-            .into_iter()
-            .filter(ContainerRecord::has_address)
-            .filter(|record| processes.adopt(record.replica, &record.container, record.pid, &record.started))
-            .map(ContainerRecord::into_discovered)
-            .collect()
+        let mut adopted = Vec::new();
+        for record in records {
+            if !record.has_address() {
+                continue;
+            }
+
+            let is_adopted = processes.adopt(record.replica, &record.container, record.pid, &record.started);
+            if is_adopted {
+                adopted.push(record.into_discovered());
+            }
+        }
+        adopted
     }
 }
 
@@ -118,7 +125,8 @@ impl ContainerRecord {
         })
     }
 
-    /// The container may have been connected to its network again while Orca was not running.
+    /// Whether the container still has the recorded address. It may have been connected to its network again while Orca
+    /// was not running.
     fn has_address(&self) -> bool {
         let Some(address) = self.address else { return true };
         fs::read_to_string(format!("/proc/{}/net/fib_trie", self.pid)).is_ok_and(|trie| is_local(&trie, address.ip()))

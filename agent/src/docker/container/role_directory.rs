@@ -1,8 +1,12 @@
 //! Gives a PostgreSQL container its role as a primary or a standby, through a directory that it mounts.
 //!
-//! The directory has a start script, which precedes the image's entry point, and the settings of the role. It is durable,
-//! so a server that starts without Orca still waits for its standby. The settings are not in the data directory, because a
-//! server on a backup of it would wait forever.
+//! The directory has a start script, which precedes the image's entry point, and the settings of the role. It is
+//! durable, so a server that starts without Orca still waits for its standby. The settings are not in the data
+//! directory, because a server on a backup of it would wait forever.
+//!
+//! The files are `start.sh`; `role`, which that script reads; `defaults.conf` and `role.conf`, which are settings of
+//! the server; `pg_service.conf`, with the connection to the primary; and `accepted`, which Orca uses to remember
+//! across its own restarts that the running server may accept clients.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -44,8 +48,9 @@ pub struct RoleSettings {
 }
 
 impl RoleDirectory {
-    /// Returns whether a running server must reload its settings.
+    /// Writes the files that have changed. Returns whether a running server must reload its settings.
     pub fn write(&self, settings: &RoleSettings) -> io::Result<bool> {
+        // `role` is written last, so the directory is complete if it exists.
         if !self.path.join("role").exists() {
             self.create()?;
         }
@@ -58,6 +63,7 @@ impl RoleDirectory {
         Ok(has_changed)
     }
 
+    /// The start time of the server that last accepted clients.
     pub fn accepted_start(&self) -> Option<String> {
         fs::read_to_string(self.path.join(ACCEPTED_START_FILE)).ok()
     }
@@ -157,7 +163,7 @@ pub fn plain_name(name: &StandbyName) -> String {
     name.0.replace(|character: char| !character.is_ascii_alphanumeric(), "_")
 }
 
-/// `orca.epoch` shows whether a server has loaded the file.
+/// The content of `role.conf`. `orca.epoch` shows whether a server has loaded the file.
 fn server_settings(desired: &DesiredPostgres) -> String {
     let is_standby = matches!(desired.role, DesiredRole::Standby { .. });
     format!(
@@ -170,6 +176,7 @@ fn server_settings(desired: &DesiredPostgres) -> String {
     )
 }
 
+/// The content of `role`: the role, the database's system identifier or `-`, and the path of the volume.
 fn script_settings(settings: &RoleSettings) -> String {
     let RoleSettings { desired, volume_path, .. } = settings;
     let role = match desired.role {
@@ -245,17 +252,20 @@ mod tests {
     fn an_interrupted_copy_is_repeated_or_completed_and_checked_at_every_start() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
+        // A copy from the primary was interrupted, so it is discarded and repeated.
         fs::create_dir_all(data.join(".orca-copy/stale")).unwrap();
 
         assert!(start(root.path(), &standby(true), Some(7)).unwrap().ends_with(" --max_connections=150\n"));
         assert!(data.join("standby.signal").exists() && !data.join("stale").exists());
 
+        // The copy is complete, but only some of its files were moved into place, so the move is finished.
         fs::create_dir(data.join(".orca-copied")).unwrap();
         fs::rename(data.join("global"), data.join(".orca-copied/global")).unwrap();
         fs::remove_file(data.join("standby.signal")).unwrap();
         assert!(start(root.path(), &standby(false), Some(7)).is_ok());
         assert!(data.join("standby.signal").exists() && !data.join(".orca-copied").exists());
 
+        // Data with another system identifier, or of another major version, is refused.
         assert_eq!(start(root.path(), &standby(false), Some(8)), Err(start_script::OTHER_DATABASE));
         fs::write(data.join("PG_VERSION"), "17\n").unwrap();
         assert_eq!(start(root.path(), &standby(false), Some(7)), Err(start_script::UNSUITABLE));

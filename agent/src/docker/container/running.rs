@@ -1,5 +1,7 @@
 //! Lists the running containers on project networks and announces each start, so that the tunnel can be attached to a
 //! container before it is reported ready.
+//!
+//! The *tunnel* carries traffic between containers on different nodes.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -48,7 +50,10 @@ impl Containers<'_> {
         inspected: &ContainerInspectResponse,
     ) {
         let sender = self.state.start_listener.lock().clone();
-        let Some(sender) = sender.filter(|_| !is_on_host_network(inspected)) else { return };
+        let Some(sender) = sender else { return };
+        if is_on_host_network(inspected) {
+            return;
+        }
         let Some(IpAddr::V4(address)) = ip(inspected) else { return };
         let Some(pid) = pid(inspected) else { return };
 

@@ -48,7 +48,7 @@ pub enum UnsealError {
 /// A container's `NAME=value` variables, secret files and command arguments.
 pub struct Environment {
     pub variables: Vec<Zeroizing<String>>,
-    /// One for each variable that is a secret.
+    /// With `secrets_as = "files"`, the name and value of each variable that contains a secret. Each becomes a file.
     pub secrets: Vec<(String, Zeroizing<Vec<u8>>)>,
     pub arguments: Vec<Zeroizing<String>>,
     pub entrypoint: Option<Vec<Zeroizing<String>>>,
@@ -56,7 +56,8 @@ pub struct Environment {
     pub files: Vec<(File, Zeroizing<Vec<u8>>)>,
 }
 
-/// Substitutes the secrets of a replica in values that are in memory together, within one limit.
+/// Replaces the references to a replica's secrets with their values. All results are in memory together, so they share
+/// one size limit, `budget`.
 struct Resolver<'a> {
     desired: &'a DesiredReplica,
     unseal: UnsealSecret<'a>,
@@ -143,6 +144,7 @@ impl<'a> Resolver<'a> {
     }
 
     fn resolve_bytes(&self, template: &Template) -> Result<Zeroizing<Vec<u8>>, Cause> {
+        // The callback can only report a secret as missing, so the reason for a failed decryption is kept separately.
         let mut decryption_error = None;
         let resolved =
             template.resolve_bytes(&self.budget, |name| match (self.unseal)(self.desired.secrets.get(name)?) {
@@ -240,6 +242,7 @@ impl Containers<'_> {
             mounts.push((SECRETS_PATH.to_owned(), directory));
         }
 
+        // The secrets share one mount, but each file of the specification has its own, and is named by its index.
         let directory = secrets_root.join(files_directory_name(replica));
         for (number, (file, content)) in files.iter().enumerate() {
             create_directory(&directory, 0o755).map_err(write_error)?;

@@ -102,7 +102,8 @@ impl Sampler {
             let options = StatsOptionsBuilder::default().stream(false).one_shot(true).build();
             let response = std::pin::pin!(client.stats(&id, Some(options))).next().await;
             // A container that has just exited has no statistics.
-            Some((replica, Sample::from_response(&response?.ok()?)?))
+            let Some(Ok(response)) = response else { return None };
+            Some((replica, Sample::from_response(&response)?))
         });
         let samples: Vec<Option<(ReplicaId, Sample)>> = samples.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
         let samples: SortedMap<ReplicaId, Sample> = samples.into_iter().flatten().collect();
@@ -149,6 +150,7 @@ mod tests {
         Sample { memory: 1, cpu, at }
     }
 
+    /// Checks the usage, in thousandths of a core, of a container that has used 1 s of CPU time at second 4.
     #[track_caller]
     fn check(previous: Option<Sample>, expected: u32) {
         assert_eq!(sample(1_000_000_000, 4_000_000_000).usage(previous.as_ref()).cpu, Cpu(expected));
@@ -158,6 +160,7 @@ mod tests {
     fn cpu_usage_is_the_difference_between_two_samples() {
         check(None, 0);
         check(Some(sample(500_000_000, 2_000_000_000)), 250);
+        // A restart, an unchanged clock and a clock that was set back give no usage.
         check(Some(sample(2_000_000_000, 2_000_000_000)), 0);
         check(Some(sample(0, 4_000_000_000)), 0);
         check(Some(sample(0, 5_000_000_000)), 0);

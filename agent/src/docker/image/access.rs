@@ -2,6 +2,9 @@
 //!
 //! The records are tags of the image itself, so they hold for each of its names and are removed with it. An image that
 //! Orca added is restricted until it is recorded as shared, so an interruption never exposes a private image.
+//!
+//! A *shared* image may be used by all projects, and a *restricted* one only by its owners. An image that an operator
+//! added or named outside Orca is shared, unless it has a recorded owner.
 
 use std::time::Duration;
 
@@ -44,11 +47,13 @@ impl Images<'_> {
             return Ok(true);
         }
 
-        // A public image that was pulled before cluster version 3 is not recorded as shared.
-        let Some(digest) = reference.digest_of(&image).filter(|_| !is_engine_reference(&name)) else {
+        // The project has no recorded access, so the registry decides. That needs a registry name and a digest.
+        if is_engine_reference(&name) {
             return Ok(false);
-        };
+        }
+        let Some(digest) = reference.digest_of(&image) else { return Ok(false) };
         let pinned = reference.to_string_with_digest(&digest);
+        // A public image that was pulled before cluster version 3 is not yet recorded as shared.
         if self.is_public(&pinned).await {
             return self.share(&image).await.map(|()| true);
         }
@@ -72,8 +77,8 @@ impl Images<'_> {
         is_recorded || container.image_user.as_deref().is_none_or(|user| self.may_use(image, user))
     }
 
-    /// Records that a project has pulled the image `requested`. `is_unconfirmed` means that the engine may have completed
-    /// the pull from its cache, without the registry's authorization.
+    /// Records that a project has pulled the image `requested`. `is_unconfirmed` means that the engine may have
+    /// completed the pull from its cache, without the registry's authorization.
     pub(in crate::docker) async fn record_pull(
         self,
         container: &Container,
@@ -93,7 +98,9 @@ impl Images<'_> {
             return Ok(());
         }
 
-        if !login.has_credentials() && !is_unconfirmed || self.is_public(requested).await {
+        // An anonymous pull that the registry has authorized proves that the image is public.
+        let is_proven_public = !login.has_credentials() && !is_unconfirmed;
+        if is_proven_public || self.is_public(requested).await {
             return self.share(&image).await;
         }
         if is_unconfirmed && !self.is_served(requested, login.to_engine_credentials(), LOGIN_CHECK_TIMEOUT).await {
@@ -133,6 +140,7 @@ impl Images<'_> {
         user.may_use(&LocalImage { id, digests, content: content_id(image), access, ..LocalImage::default() })
     }
 
+    /// Whether a registry confirms within `limit` that it serves this name to these credentials.
     async fn is_served(self, name: &str, credentials: Option<DockerCredentials>, limit: Duration) -> bool {
         if !is_registry_name(name) {
             return false;
@@ -143,6 +151,7 @@ impl Images<'_> {
         matches!(timeout(limit, client.inspect_registry_image(&name, credentials)).await, Ok(Ok(_)))
     }
 
+    /// Records the image as shared, and removes the records of its owners.
     async fn share(self, image: &ImageInspect) -> Result<(), Cause> {
         self.mark(image, Marker::Shared, image.id.as_deref().unwrap_or_default()).await?;
 
@@ -228,6 +237,7 @@ mod tests {
         let owner = owner_tag("one", &Label::new("shop").unwrap(), "sha256:1");
         let built = "build.orca.invalid/blog/web:1";
 
+        // `web:1` is the name that the `named` marker refers to. `mine:1` and `alias:1` are names from an operator.
         let cases: [(&[&str], ImageAccess); 10] = [
             (&[], ImageAccess::Shared),
             (&["web:1", &named, &content], ImageAccess::Shared),

@@ -33,7 +33,8 @@ impl Images<'_> {
         Ok(self.docker.api().inspect_image(name).await?.as_ref().and_then(content_id).is_some())
     }
 
-    /// bollard's model of this response lacks the field that engines before version 29 use.
+    /// Lists the cache records that are not in use. The JSON is read directly, because bollard's model of it lacks the
+    /// field that engines before version 29 use.
     pub async fn build_cache(self) -> Result<Vec<CacheRecord>, Cause> {
         let usage = self.docker.api().get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
         let usage = usage.map_err(|error| self.docker.cause(error))?;
@@ -64,11 +65,15 @@ impl Images<'_> {
 }
 
 fn cache_record(record: &Value) -> Option<CacheRecord> {
-    // An empty pattern would match every record.
-    let id = record["ID"].as_str().filter(|id| !id.is_empty() && record["InUse"] != true)?.to_owned();
+    // An empty ID would match every record in the filter of `prune_build_cache`.
+    let id = record["ID"].as_str().filter(|id| !id.is_empty())?.to_owned();
+    if record["InUse"] == true {
+        return None;
+    }
+
     let created_at = timestamp(record["CreatedAt"].as_str()?)?;
     let last_used_at = record["LastUsedAt"].as_str().and_then(timestamp).unwrap_or(created_at);
-    let bytes = record["Size"].as_u64().filter(|_| record["Shared"] != true).unwrap_or_default();
+    let bytes = if record["Shared"] == true { 0 } else { record["Size"].as_u64().unwrap_or_default() };
 
     Some(CacheRecord { id, bytes, created_at, last_used_at })
 }

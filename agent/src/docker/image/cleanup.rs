@@ -102,6 +102,7 @@ impl Images<'_> {
 /// [`None`] for an image that is needed or has no tag of this cluster. `keep` has IDs, digests, content IDs and the
 /// digests of names.
 fn plan_removal(image: &ImageSummary, cluster: &str, keep: &SortedSet<String>) -> Option<Removal> {
+    // Split the references into this cluster's markers, names such as `web:1`, and pinned ones such as `web@sha256:…`.
     let (markers, mut names): (Vec<String>, Vec<String>) =
         image.repo_tags.iter().cloned().partition(|tag| is_marker(tag, cluster));
 
@@ -124,14 +125,17 @@ fn plan_removal(image: &ImageSummary, cluster: &str, keep: &SortedSet<String>) -
     }
 
     let is_pulled = !marked_digests(image, cluster, Marker::Pulled).is_empty();
-    // Of two builds with the same content, only the later one has the content marker.
+    // Of two builds with the same content, only the later one has the `Content` marker, so a build is recognized by its
+    // `Name` marker. An image with `Used` was on the node before Orca named it.
     let is_built = !marked_digests(image, cluster, Marker::Name).is_empty()
         && marked_digests(image, cluster, Marker::Used).is_empty();
     let is_owned = markers.iter().any(|tag| owner_in(tag, cluster).is_some());
     let is_added_by_orca =
         is_pulled || is_built || is_owned || !marked_digests(image, cluster, Marker::Content).is_empty();
-    // The tags of another cluster count as names that Orca did not set.
-    if !is_added_by_orca || !name_digests.is_subset(&marked_digests(image, cluster, Marker::Name)) {
+
+    // A name without a `Name` marker was set by an operator, or is a tag of another cluster. The image then stays.
+    let has_only_orca_names = name_digests.is_subset(&marked_digests(image, cluster, Marker::Name));
+    if !is_added_by_orca || !has_only_orca_names {
         // An image that stays keeps its owners.
         let markers: Vec<String> = markers.into_iter().filter(|tag| owner_in(tag, cluster).is_none()).collect();
         return (!markers.is_empty()).then_some(Removal::Markers { markers, has_name: !names.is_empty() });

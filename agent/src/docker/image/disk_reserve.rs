@@ -65,6 +65,7 @@ impl Reserve {
         }
     }
 
+    /// The free space and the reserve of the disk, whether or not it is low on space.
     fn measure(self, directory: &Path) -> Option<LowDiskSpace> {
         let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
         let free = Memory(disk.f_bavail.saturating_mul(disk.f_frsize));
@@ -83,7 +84,9 @@ impl FreeSpaceHistory {
         }
 
         self.highest = self.highest.max(free);
-        self.highest - free >= USAGE_MIN && free < reserve.saturating_add(recent_usage)
+        let total_usage = self.highest - free;
+        let is_near_reserve = free < reserve.saturating_add(recent_usage);
+        total_usage >= USAGE_MIN && is_near_reserve
     }
 }
 
@@ -175,6 +178,7 @@ mod tests {
 
     #[test]
     fn faster_work_is_aborted_further_from_the_reserve() {
+        // The threshold is the reserve of 1,024 MiB plus the usage of six intervals: 1,030 and 1,324 MiB.
         assert_eq!(free_space_at_abort(2000, 1, 2000), Some(1029));
         assert_eq!(free_space_at_abort(2000, 50, 2000), Some(1300));
         assert_eq!(free_space_at_abort(2000, 1, 900), None);
@@ -182,6 +186,7 @@ mod tests {
 
     #[test]
     fn only_small_work_may_use_a_disk_whose_reserve_is_gone() {
+        // Work is aborted once it has used `USAGE_MIN`, which is 32 MiB.
         assert_eq!(free_space_at_abort(500, 1, 30), None);
         assert_eq!(free_space_at_abort(500, 1, 100), Some(468));
     }

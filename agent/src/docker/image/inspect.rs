@@ -17,8 +17,8 @@ use crate::in_span;
 const LABEL_INSPECTION: &str = "orca.inspection";
 
 impl Images<'_> {
-    /// The image's entry point, followed by `command`, or by the image's command if that is empty. [`None`] if the image
-    /// is missing.
+    /// The image's entry point, followed by `command`, or by the image's command if that is empty. [`None`] if the
+    /// image is missing.
     pub(in crate::docker) async fn command_line(
         self,
         name: &str,
@@ -31,7 +31,8 @@ impl Images<'_> {
             return Ok(Some(config.entrypoint.into_iter().chain(command.or(config.cmd)).flatten().collect()));
         }
 
-        // The task removes the container even if the caller is cancelled.
+        // The image is incomplete, so its command line is read from a temporary container. A separate task does that,
+        // so that the container is removed even if the caller is cancelled.
         let docker = self.docker.clone();
         let name = name.to_owned();
         let task = in_span::spawn(async move { docker.images().container_command_line(name, command).await });

@@ -1,5 +1,5 @@
-//! Gets the credentials for a pull: the service's own, or else those that `[[registry]]` grants to its project. They are
-//! read again for every pull, because the tokens of some registries expire within hours.
+//! Gets the credentials for a pull: the service's own, or else those that `[[registry]]` grants to its project. They
+//! are read again for every pull, because the tokens of some registries expire within hours.
 //!
 //! If the granted credentials are unavailable, the pull is anonymous, so that public images still run. The problem is
 //! reported if the registry then refuses the pull.
@@ -64,6 +64,7 @@ impl PullLogin {
                 }
             }
         } else if ConfigFile::read(&config_file::path()).await.is_ok_and(|config| config.mentions(&host)) {
+            // The node has a `docker login` for this registry, but the project may not use it.
             login.problem = Some(LoginProblem::DockerLoginNotGranted);
         }
 
@@ -107,13 +108,14 @@ impl PullLogin {
 
     /// Adds the reason for an anonymous pull to a failure that credentials could have prevented.
     pub fn explain(&self, cause: Cause) -> Cause {
-        let is_granted = self.problem.as_ref().is_some_and(|problem| *problem != LoginProblem::DockerLoginNotGranted);
+        let is_granted_login_unavailable =
+            self.problem.as_ref().is_some_and(|problem| *problem != LoginProblem::DockerLoginNotGranted);
         let login = self.problem.clone();
         match cause {
             Cause::ImageDenied { image, .. } => Cause::ImageDenied { image, login },
             // Some registries hide private images from anonymous clients, and most limit those clients first.
-            Cause::ImageMissing { image, .. } if is_granted => Cause::ImageDenied { image, login },
-            Cause::PullFailed { image, reason, .. } if is_granted && is_rate_limit(&reason) => {
+            Cause::ImageMissing { image, .. } if is_granted_login_unavailable => Cause::ImageDenied { image, login },
+            Cause::PullFailed { image, reason, .. } if is_granted_login_unavailable && is_rate_limit(&reason) => {
                 Cause::ImageDenied { image, login }
             }
             other => other,

@@ -1,5 +1,8 @@
 //! Pulls images. A local copy is used unless the desired state requires a registry check. Once a digest is known, it
 //! determines the image that runs.
+//!
+//! An image without a registry, such as one that Orca built, is identified by a *content ID* instead and is never
+//! pulled. A *foreign* image is one on this node that the container's project may not use.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -41,6 +44,7 @@ impl Images<'_> {
         self.try_fetch(desired, unseal, &mut progress).await.unwrap_or_else(ActionResult::Failed)
     }
 
+    /// Looks for a local image, pulls one if there is none or the registry must be checked, and reports the result.
     async fn try_fetch(
         self,
         desired: &DesiredReplica,
@@ -60,12 +64,16 @@ impl Images<'_> {
             let message = foreign_image_message(&container.image);
             return Err(Cause::Refused { reason: format!("{message}; build, push or pull it for this project") });
         }
+
         if must_check_registry && let Some(digest) = running_digest(container) {
-            // If the pull fails, the service keeps its image. The tag may have been moved for another project.
+            // If the pull fails, the service must keep the image that it runs. That image is looked up by its digest,
+            // because a pull for another project may have moved the tag.
             let running = Container { digest: Some(digest.to_owned()), ..container.clone() };
             found = self.find_local_image(&running, &reference.to_string_with_digest(digest)).await?;
         }
 
+        // `pulled` is set after a successful pull. `fallback` is the reason why a failed one left the local image in
+        // use.
         let mut pulled = None;
         let mut fallback = None;
         if found.is_none() || must_check_registry {
@@ -84,15 +92,19 @@ impl Images<'_> {
             let previous = self.docker.api().inspect_image(&requested).await?;
             let login = PullLogin::resolve(desired, container, unseal).await?;
             let pull = Box::pin(self.pull(container, &reference, &login, progress));
+            // A lack of disk space fails at once. The match handles the result of the pull itself.
             match self.keep_disk_reserve(Reserve::Minimal, None, pull).await? {
-                Ok(result) => {
-                    pulled = Some(result);
+                Ok(summary) => {
+                    pulled = Some(summary);
                     found = self.docker.api().inspect_image(&requested).await?;
-                    if let Some(image) =
-                        found.as_ref().filter(|image| previous.is_none_or(|previous| previous.id != image.id))
+
+                    // Only an image that this pull has added is marked, so a cleanup never removes one of an operator.
+                    if let Some(image) = &found
+                        && previous.is_none_or(|previous| previous.id != image.id)
                     {
-                        let name =
-                            (container.digest.is_none() && reference.digest.is_none()).then_some(requested.as_str());
+                        // A pull by digest sets no name.
+                        let is_pulled_by_tag = container.digest.is_none() && reference.digest.is_none();
+                        let name = is_pulled_by_tag.then_some(requested.as_str());
                         if let Err(cause) = self.mark_pulled(image, name).await {
                             warn!(
                                 image = container.image,
@@ -102,9 +114,12 @@ impl Images<'_> {
                         }
                     }
 
+                    // The engine may complete a pull by digest from its cache, which proves no access to a foreign
+                    // image.
                     let is_unconfirmed = is_foreign && reference.digest.is_some();
                     Box::pin(self.record_pull(container, &requested, &login, is_unconfirmed)).await?;
                 }
+                // The pull was only a check for a newer image, so the local one may still be usable.
                 Err(cause) if must_check_registry => {
                     let Some(image) = &found else { return Err(cause) };
                     let is_local = container.registry.is_none()
@@ -120,6 +135,8 @@ impl Images<'_> {
 
         let Some(image) = found else { return Err(image_missing(container.image.clone())) };
         self.check_architecture(container, &image).await?;
+
+        // Without a marker of this cluster, the cleanup of another cluster on this engine would remove the image.
         if container.content.is_none()
             && self.is_pulled_by_other_cluster(&image)
             && let Err(cause) = self.mark_pulled(&image, None).await
@@ -128,7 +145,8 @@ impl Images<'_> {
         }
 
         let id = image.id.clone().unwrap_or_default();
-        // A registry that has the same content changes nothing.
+        // The reported digest is the first that exists of: the container's digest, its content ID if the image still
+        // has that content, the registry's digest, and the image's ID.
         let content = container.content.clone().filter(|content| content_id(&image).as_ref() == Some(content));
         let digest =
             container.digest.clone().or(content).or_else(|| reference.digest_of(&image)).unwrap_or_else(|| id.clone());
@@ -169,8 +187,8 @@ impl Images<'_> {
         }
     }
 
-    /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of an
-    /// image without a registry.
+    /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of
+    /// an image without a registry.
     async fn find_local_image(self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
         if let Some(content) = &container.content {
             return self.find_content(content, Some(&container.image)).await;
@@ -246,11 +264,11 @@ impl Images<'_> {
     fn pull_cause(self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
         let image = container.image.clone();
         let status = error::status(&error);
-        match (self.docker.cause(error), container) {
-            (Cause::Refused { reason }, _) => {
+        match self.docker.cause(error) {
+            Cause::Refused { reason } => {
                 login.explain(pull_cause(image, restore_code(reason, status), login.is_configured()))
             }
-            (other, _) => other,
+            other => other,
         }
     }
 
@@ -329,19 +347,18 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
         return image_missing(image);
     }
 
-    if contains_any(
-        &lower,
-        &[
-            "unauthorized",
-            "denied",
-            "no basic auth credentials",
-            "authentication required",
-            "403 forbidden",
-            "authorization failed",
-            "incorrect username or password",
-        ],
-    ) && !lower.contains("connect: permission denied")
-    {
+    let denial_phrases = [
+        "unauthorized",
+        "denied",
+        "no basic auth credentials",
+        "authentication required",
+        "403 forbidden",
+        "authorization failed",
+        "incorrect username or password",
+    ];
+    // This error comes from the node's own system, and not from the registry.
+    let is_connection_denied = lower.contains("connect: permission denied");
+    if contains_any(&lower, &denial_phrases) && !is_connection_denied {
         return Cause::ImageDenied { image, login: None };
     }
 
@@ -366,7 +383,11 @@ fn has_registry(container: &Container) -> bool {
 
 /// The digest of the registry image that the service ran before this container's revision.
 fn running_digest(container: &Container) -> Option<&str> {
-    let user = container.image_user.as_deref().filter(|_| container.content.is_none())?;
+    if container.content.is_some() {
+        return None;
+    }
+
+    let user = container.image_user.as_deref()?;
     user.digests.first().map(String::as_str)
 }
 
@@ -395,8 +416,8 @@ fn allows_fallback(cause: &Cause, is_local: bool) -> bool {
     ];
     match cause {
         Cause::PullFailed { reason, .. } => {
-            is_local
-                || !is_rate_limit(reason) && NO_RESPONSE.iter().any(|phrase| reason.to_lowercase().contains(phrase))
+            let is_unreachable = !is_rate_limit(reason) && contains_any(&reason.to_lowercase(), &NO_RESPONSE);
+            is_local || is_unreachable
         }
         Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local,
         _ => false,

@@ -1,5 +1,8 @@
 //! A node's part in an [image transfer](orca_wire::message::image). The receiver holds only a few chunks in memory, and
 //! receives an image once for all its replicas.
+//!
+//! The sender offers an image by its content ID and its layers. Unless the receiver has the image, it requests an
+//! archive without the lowest layers that it already has, and passes that archive to the engine.
 
 use std::io;
 use std::time::Instant;
@@ -53,14 +56,15 @@ impl<'a> Images<'a> {
         Export::from_image(self.find_content(content, None).await?)
     }
 
-    /// Sends an image for a backup. The classic store first writes all of it to its own disk, and cannot be interrupted.
+    /// Sends an image for a backup. The classic store first writes all of it to its own disk, and cannot be
+    /// interrupted.
     pub async fn stream_content(self, content: &str, stream: &mut Stream) -> Result<(), TransferError> {
         let export = self.export_content(content).await?;
         self.check_space_for_export(export.size).await?;
         self.image_sender().stream(&export, stream).await
     }
 
-    /// Receives an image, and returns the number of bytes received.
+    /// Receives an image, records its `owner` and tags it as `name`. Returns the number of bytes received.
     pub async fn receive_image(
         self,
         name: Option<&str>,
@@ -74,6 +78,8 @@ impl<'a> Images<'a> {
             other => return Err(other.into()),
         };
 
+        // Wait for any other receiver of the same image, and report its progress meanwhile. If it succeeds,
+        // `find_content` below finds the image.
         let download = self.state.downloads.get(&offer.content_id);
         let mut updates = download.progress.subscribe();
         let mut acquiring = std::pin::pin!(download.lock.lock());
@@ -96,8 +102,9 @@ impl<'a> Images<'a> {
         let (image, received) = match self.find_content(&offer.content_id, name).await? {
             Some(image) => (image, 0),
             None => {
-                let download = Box::pin(self.download(&offer, stream, &mut report));
-                self.keep_disk_reserve(Reserve::Minimal, None, download).await??
+                let downloading = Box::pin(self.download(&offer, stream, &mut report));
+                let downloaded = self.keep_disk_reserve(Reserve::Minimal, None, downloading).await?;
+                downloaded?
             }
         };
 
@@ -117,6 +124,7 @@ impl<'a> Images<'a> {
         Ok(received)
     }
 
+    /// Requests the image without the layers that this node has, and once more with all layers if that fails to load.
     async fn download(
         self,
         offer: &ImageOffer,
@@ -149,7 +157,8 @@ impl<'a> Images<'a> {
         Ok((image, bytes))
     }
 
-    /// Passes one archive to the engine. After the inner error, the stream is ready for another archive.
+    /// Passes one archive to the engine. The outer error means that the transfer has failed. The inner error means that
+    /// the engine did not load the image, and the stream is then ready for another archive.
     async fn load(
         self,
         offer: &ImageOffer,
@@ -162,6 +171,7 @@ impl<'a> Images<'a> {
             other => return Err(other.into()),
         };
 
+        // `forward` moves the chunks from the stream into this channel, which is the body of the request in `import`.
         let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE_CAPACITY);
         let body = futures_util::stream::poll_fn(move |context| {
             receiver.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, io::Error>))
@@ -171,7 +181,9 @@ impl<'a> Images<'a> {
             let mut bytes = 0;
             loop {
                 let item = timeout(TRANSFER_IDLE_TIMEOUT, stream.next_item::<ImageMessage>()).await;
-                match item.map_err(|_| StreamError::Deadline(TRANSFER_IDLE_TIMEOUT))??.ok_or(StreamError::Ended)? {
+                let item = item.map_err(|_elapsed| StreamError::Deadline(TRANSFER_IDLE_TIMEOUT))?;
+                let item = item?;
+                match item.ok_or(StreamError::Ended)? {
                     Item::Bytes(chunk) => {
                         bytes += chunk.len() as u64;
                         progress(PullProgress::transfer(bytes, total));

@@ -41,6 +41,7 @@ pub(in crate::docker) struct PendingStart<'a> {
 }
 
 impl AddressOwners {
+    /// The start is recorded only from the first call of [`PendingStart::set_address`].
     pub(in crate::docker) fn begin_start(&self, owner: Owner) -> PendingStart<'_> {
         PendingStart { records: &self.0, owner }
     }
@@ -56,7 +57,14 @@ impl AddressOwners {
             let is_replica = records.is_replica_of(address, service, is_replica_in_tables);
             let mut unidentified = records.starting.values().filter(|(_, address)| address.is_none());
 
-            !unidentified.any(|(other, _)| other == service || (is_replica && other.project == service.project))
+            // A starting container whose address is unknown may get this one. That could make the answer true if it
+            // belongs to this service, or false if it belongs to another service on the project's network.
+            let answer_may_change = unidentified.any(|(other, _)| {
+                let may_become_replica = other == service;
+                let may_replace_replica = is_replica && other.project == service.project;
+                may_become_replica || may_replace_replica
+            });
+            !answer_may_change
         });
         // After a timeout, the current records are the best information.
         let _ = timeout(IDENTIFICATION_TIMEOUT, is_certain).await;

@@ -60,14 +60,15 @@ impl Networks<'_> {
         }
     }
 
-    /// Omits the bridges in another network namespace.
+    /// Docker's bridges in this network namespace; `None` if Docker did not list its networks.
     async fn list_bridges(self) -> Option<Vec<Bridge>> {
         if bridge_devices().is_empty() {
             return Some(Vec::new());
         }
 
         let client = self.docker.client().ok()?;
-        let networks = timeout(LIST_TIMEOUT, client.list_networks(None::<ListNetworksOptions>)).await.ok()?.ok()?;
+        let response = timeout(LIST_TIMEOUT, client.list_networks(None::<ListNetworksOptions>)).await.ok()?;
+        let networks = response.ok()?;
         let devices = bridge_devices();
 
         let listed = networks.into_iter().filter_map(|network| to_bridge(network, &self.docker.config().cluster));
@@ -78,7 +79,10 @@ impl Networks<'_> {
 }
 
 fn to_bridge(network: Network, cluster: &str) -> Option<Bridge> {
-    network.driver.filter(|driver| driver == "bridge")?;
+    if network.driver.as_deref() != Some("bridge") {
+        return None;
+    }
+
     let options = network.options.unwrap_or_default();
     let default_device = format!("{BRIDGE_PREFIX}{}", network.id?.get(..ID_LENGTH)?);
     let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();

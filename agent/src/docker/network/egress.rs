@@ -1,8 +1,12 @@
 //! Enforces `internet = false` with [nftables rules](orca_dataplane::egress) for the addresses of those containers. The
-//! rules are derived from Docker's list of containers, and installed before a container starts; otherwise it does not start.
+//! rules are derived from Docker's list of containers, and installed before a container starts; otherwise it does not
+//! start.
 //!
-//! An address that Docker assigns is known only after the start. Until then, the rules apply to the project's whole subnet,
-//! which delays the new external connections of its other containers by one retransmission.
+//! An address that Docker assigns is known only after the start. Until then, the rules apply to the project's whole
+//! subnet, which delays the new external connections of its other containers by one retransmission.
+//!
+//! A container with `internet = false` is called *restricted*. Orca's DNS resolver also asks this module whether a
+//! query comes from one.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -32,13 +36,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_millis(2500);
 /// An unresponsive engine must not delay DNS queries for long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node without restricted containers lists them only once in this many checks. During a handover, the previous process
-/// may have started one.
+/// A node without restricted containers lists them only once in this many checks. During a handover, the previous
+/// process may have started one.
 const CHECKS_PER_SCAN: u32 = 30;
 
 #[derive(Debug, Default)]
 pub(super) struct EgressState {
-    /// `None` until this process has listed the containers. The lock is held during an update.
+    /// The rules in effect. With `None` they are unknown, and the next refresh lists the containers. The lock is held
+    /// during an update.
     installed: tokio::sync::Mutex<Option<EgressRules>>,
     /// The restricted containers that are being started.
     starting: Mutex<SortedSet<ReplicaId>>,
@@ -51,6 +56,7 @@ pub(super) struct EgressState {
 struct Sources {
     /// This process is listing the containers for the first time.
     is_loading: bool,
+    /// The addresses of restricted containers, and whole subnets while one with an unknown address is starting.
     blocked: SortedSet<Ipv4Net>,
 }
 
@@ -76,7 +82,8 @@ impl Drop for RestrictedStart<'_> {
 }
 
 impl Sources {
-    /// `None` while it is uncertain.
+    /// Whether a restricted container has this address. `None` while that is unknown: before the first listing, or
+    /// while the address is only part of a blocked subnet.
     fn is_blocked(&self, address: Ipv4Addr) -> Option<bool> {
         if self.blocked.contains(&Ipv4Net::from(address)) {
             return Some(true);
@@ -101,6 +108,9 @@ impl<'a> Networks<'a> {
                     networks.state.egress.sources.send_modify(|sources| sources.is_loading = false);
                     sleep(CHECK_INTERVAL).await;
                 }
+
+                // A refresh does nothing while the rules are empty. Forgetting them makes the next one list the
+                // containers.
                 networks.state.egress.installed.lock().await.take_if(|rules| rules.blocked.is_empty());
             }
         }
@@ -117,11 +127,13 @@ impl<'a> Networks<'a> {
         let mut sources = self.state.egress.sources.subscribe();
 
         let determined = sources.wait_for(|sources| sources.is_blocked(address).is_some());
-        let determined = timeout(IDENTIFICATION_TIMEOUT, determined).await.ok()?.ok()?;
-        determined.is_blocked(address)
+        let waited = timeout(IDENTIFICATION_TIMEOUT, determined).await.ok()?;
+        let current_sources = waited.ok()?;
+        current_sources.is_blocked(address)
     }
 
-    /// Updates the rules for a container that is about to start. An unrestricted one may reuse a blocked address.
+    /// Updates the rules for a container that is about to start. An unrestricted one needs the update too, because it
+    /// may reuse an address that is still blocked.
     pub(in crate::docker) async fn prepare_egress(
         self,
         replica: ReplicaId,
@@ -139,6 +151,7 @@ impl<'a> Networks<'a> {
         let dns_mode = self.dns_mode().await;
         let mut installed = state.installed.lock().await;
         let rules = self.desired_egress_rules(dns_mode).await?;
+        // If no device here has one of the subnets, the rules would never see the container's packets.
         if !rules.subnets.is_empty() && rules.subnets.iter().all(|subnet| routes::device_of(*subnet).is_none()) {
             return Err(enforcement_failure("Docker's networks are not in the network namespace of Orca"));
         }
@@ -165,7 +178,8 @@ impl<'a> Networks<'a> {
             }
         };
 
-        // Until the service range is known, the rules of the previous process are more accurate.
+        // Until the DNS mode is known, these rules lack the service range, so those of the previous process stay in the
+        // kernel. Only the resolver is updated.
         if dns_mode == DnsMode::Pending && !rules.blocked.is_empty() {
             self.state.egress.sources.send_modify(|sources| sources.blocked = rules.blocked);
             return;

@@ -2,6 +2,8 @@
 //! during its start, and a periodic scan covers a host that gains IPv6 or loses a setting later.
 //!
 //! Only containers with a label are connected, so those of earlier releases stay unchanged until they are replaced.
+//!
+//! To *connect* a container means to add an IPv6 address and routes to its network namespace and its bridge.
 
 mod namespace;
 mod start;
@@ -62,8 +64,11 @@ impl Networks<'_> {
                 networks.change_host(|networks| networks.update_existing_rules()).await;
 
                 let processes = if host_has_ipv6() { networks.ipv6_processes().await } else { Vec::new() };
-                if !processes.is_empty() && networks.change_host(|networks| networks.enable_forwarding()).await {
-                    networks.connect_processes(processes).await;
+                if !processes.is_empty() {
+                    let is_forwarding = networks.change_host(|networks| networks.enable_forwarding()).await;
+                    if is_forwarding {
+                        networks.connect_processes(processes).await;
+                    }
                 }
 
                 sleep(SCAN_INTERVAL).await;
@@ -81,12 +86,17 @@ impl Networks<'_> {
     ) -> T {
         let is_needed =
             self.state.ipv6.is_maintained.load(Ordering::Relaxed) && host_has_ipv6() && self.has_ipv6_label(id).await;
-        if !is_needed || !self.change_host(|networks| networks.enable_forwarding()).await {
+        let is_forwarding =
+            if is_needed { self.change_host(|networks| networks.enable_forwarding()).await } else { false };
+        if !is_forwarding {
             return start.await;
         }
 
         let container = id.to_owned();
         let engine_directory = self.engine_directory().await;
+
+        // A blocking task waits for the container's network to appear. Dropping `sender` tells it that the start has
+        // ended.
         let (sender, start_end) = mpsc::channel();
         let connecting =
             spawn_blocking(move || start::connect_before_command(&container, engine_directory.as_deref(), &start_end));
@@ -94,7 +104,9 @@ impl Networks<'_> {
         let started = start.await;
         drop(sender);
 
-        if !connecting.await.unwrap_or_default() {
+        // If the task has not connected the container during the start, it is connected now.
+        let is_connected = connecting.await.unwrap_or_default();
+        if !is_connected {
             let process = self.container_process(replica, id.to_owned()).await;
             self.connect_processes(process.into_iter().collect()).await;
         }
@@ -135,7 +147,10 @@ impl Networks<'_> {
     async fn container_process(self, replica: ReplicaId, container: String) -> Option<ContainerProcess> {
         let pid = match self.docker.containers().observed_pid(replica) {
             Some(pid) => pid,
-            None => crate::docker::pid(&self.docker.inspect(&container).await.ok()??)?,
+            None => {
+                let Ok(Some(inspected)) = self.docker.inspect(&container).await else { return None };
+                crate::docker::pid(&inspected)?
+            }
         };
         Some(ContainerProcess { container, pid })
     }
@@ -150,7 +165,8 @@ impl Networks<'_> {
         matches!(changing.await, Ok(Ok(())))
     }
 
-    /// The rules stay necessary without containers, and after the host has lost IPv6.
+    /// Keeps the firewall rules current on a host that was configured earlier. They stay necessary without containers,
+    /// and after the host has lost IPv6.
     fn update_existing_rules(self) -> io::Result<()> {
         let mut installed = self.state.ipv6.installed.lock();
         if ipv6::is_host_configured() { self.install_ipv6_rules(&mut installed) } else { Ok(()) }
@@ -187,14 +203,15 @@ impl Networks<'_> {
 impl Ipv6State {
     fn log_failure(&self, error: &io::Error) {
         let message = error.to_string();
-        if self.last_failure.lock().replace(message.clone()) != Some(message) {
+        let previous = self.last_failure.lock().replace(message.clone());
+        if previous != Some(message) {
             warn!(%error, "cannot give containers IPv6, which needs root and the modules nft_ct and nft_masq; retrying");
         }
     }
 }
 
-/// The rules of `internet = false` match IPv4 addresses. A container that can configure its network, such as a VPN client,
-/// may have such rules of its own.
+/// Whether a container gets IPv6. The rules of `internet = false` match only IPv4 addresses, so IPv6 would bypass them.
+/// A container that can configure its network, such as a VPN client, may have such rules of its own.
 pub(in crate::docker) fn gets_ipv6(container: &Container) -> bool {
     let options = &container.options;
     let configures_network =

@@ -1,8 +1,9 @@
 //! The `/etc/resolv.conf` of containers. Docker's own file names only its embedded DNS server, which stops with dockerd
-//! although `live-restore` keeps the containers running. This file names Orca's resolver first, and Docker's as a fallback.
+//! although `live-restore` keeps the containers running. This file names Orca's resolver first, and Docker's as a
+//! fallback.
 //!
-//! Each container has its own file, because some images edit it. The files are in the data directory, so that a container
-//! also starts after a downgrade and a reboot. Where Docker cannot mount them, containers use Docker's file.
+//! Each container has its own file, because some images edit it. The files are in the data directory, so that a
+//! container also starts after a downgrade and a reboot. Where Docker cannot mount them, containers use Docker's file.
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -51,6 +52,7 @@ impl Networks<'_> {
         let path = self.resolv_conf_path(replica)?;
         let nameserver = (*self.state.resolv_conf.nameserver.borrow())?;
         let host = body.host_config.as_ref()?;
+        // Only a container that uses Orca's resolver has search domains.
         let search = host.dns_search.as_ref()?;
         if host.mounts.iter().flatten().any(is_resolv_conf) || !self.supports_resolv_conf().await {
             return None;

@@ -1,4 +1,7 @@
 //! Docker volumes for restored data, and the temporary container that checks them or replays WAL on them.
+//!
+//! A *drill* tests a backup: it restores the data into new *scratch* volumes, and runs the service's check command on
+//! them in a *check container*.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -41,8 +44,8 @@ pub enum CheckError {
 }
 
 impl Storage<'_> {
-    /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
-    /// before it has the data.
+    /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would be taken for that
+    /// volume before it has the data.
     pub async fn create_scratch_volume(self, volume: &VolumeName) -> Result<Location, Cause> {
         let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), next_scratch_number());
         let labels = HashMap::from([
@@ -59,9 +62,9 @@ impl Storage<'_> {
         removed.map_err(|error| self.docker.cause(error))
     }
 
-    /// Runs the command with the restored copies in place of the volumes, and with `scratch` at its path. Returns the end
-    /// of its output. After a failure, the caller [removes](Storage::remove_check_containers) the container, which may
-    /// still be running.
+    /// Runs the command with the restored copies in place of the volumes, and with `scratch`, a path and a location, as
+    /// an additional mount. Returns the end of its output. After a failure, the caller
+    /// [removes](Storage::remove_check_containers) the container, which may still be running.
     pub async fn run_restore_check(
         self,
         check: &Check,
@@ -138,7 +141,8 @@ impl Storage<'_> {
         let client = self.docker.client()?;
         let mut containers = client.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
         containers.retain(|container| {
-            !container.mounts.iter().flatten().any(|mount| mount.name.as_deref().is_some_and(is_in_use))
+            let mut volumes = container.mounts.iter().flatten().filter_map(|mount| mount.name.as_deref());
+            !volumes.any(is_in_use)
         });
 
         for id in containers.into_iter().filter_map(|container| container.id) {

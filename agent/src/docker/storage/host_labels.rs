@@ -1,8 +1,9 @@
 //! Stores the [labels](super::labels) of host directories. A host directory and its parent belong to the user, so the
 //! labels are in Docker's data directory, which outlives that of Orca.
 //!
-//! Such a label is not deleted with its record, so that of another volume is replaced. One of the same volume is kept if
-//! the desired state does not include it.
+//! A label outlives the cluster's record of its volume, so a later volume at the same path finds the label of another
+//! volume, and replaces it. A label of the same volume is kept if the desired label does not *include* it, which means
+//! that the desired label was written without knowledge of it and is outdated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use super::Storage;
 
 const DIRECTORY: &str = "orca-host-labels";
 
-/// Serializes the updates of a scan and a start.
+/// Held from reading a label until it is replaced, because a volume scan and a container start both update labels.
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -61,9 +62,11 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
     copies.collect()
 }
 
-/// Stores `desired`, unless the directory has a label of the same volume that it does not include. Returns that label.
+/// Stores `desired` as the label of the host directory `path`, in a file in `directory`. If the stored label is of the
+/// same volume and `desired` does not include it, the stored label is kept and returned.
 pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, desired: &CopyLabel) -> Option<CopyLabel> {
     let _lock = UPDATE_LOCK.lock();
+    // The ID serves only as a file name for the path, so the node in it is irrelevant.
     let file = directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))));
     let label = HostLabel { cluster: cluster.to_owned(), path: path.to_owned(), label: desired.clone() };
 

@@ -1,8 +1,13 @@
-//! Stores the [label](orca_model::volume::label) of each copy in its Docker volume, beside the directory that containers
-//! mount. The label therefore outlives Orca's data directory, and is deleted with the volume.
+//! Stores the [label](orca_model::volume::label) of each copy in its Docker volume, beside the directory that
+//! containers mount. The label therefore outlives Orca's data directory, and is deleted with the volume.
 //!
-//! Labels come from the desired state. One that the desired state does not include is kept, because it is the only
-//! evidence that the cluster state is outdated.
+//! A *copy* is the data of a volume at one location; a move or a restore leaves several. Its label has the history of
+//! the volume, and says whether this copy is the current one. A *staged* copy is one that a restore is still working
+//! on.
+//!
+//! Labels come from the desired state. A label *includes* another if it was written with knowledge of it. A stored
+//! label that the desired one does not include is kept, because it is the only evidence that the cluster state is
+//! outdated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -119,7 +124,9 @@ impl LabelFile {
     fn update(&self, desired: &CopyLabel) -> Option<CopyLabel> {
         let _lock = LABEL_LOCK.lock();
         let stored = self.read();
-        if self.is_staged() || stored.as_ref().is_some_and(|stored| stored == desired || !desired.includes(stored)) {
+        let is_up_to_date = stored.as_ref() == Some(desired);
+        let is_desired_outdated = stored.as_ref().is_some_and(|stored| !desired.includes(stored));
+        if self.is_staged() || is_up_to_date || is_desired_outdated {
             return stored;
         }
 
@@ -154,6 +161,7 @@ pub(super) fn scan_copy(volume: &Volume, cluster: &str, desired: &DesiredVolumes
         None => label_file.read(),
     };
 
+    // A copy without a label file is recognized by the Docker label that Orca set when it created the volume.
     let name = match &label {
         Some(label) => label.volume.clone(),
         None => volume.labels.get(LABEL_COPY)?.parse().ok()?,

@@ -3,6 +3,10 @@
 //!
 //! A single file is mounted through a hard link beside the volume's directory. The engine would follow a symbolic link
 //! inside that directory, which any container of the volume can create.
+//!
+//! Each deploy uploads its files into a read-only volume, a *version*. A *merge* copies a version into the volume that
+//! the container writes to. A *conflict* is a file that the merge did not update, because a container may have changed
+//! it.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -29,7 +33,7 @@ const CONFLICTS_FILE: &str = "orca-conflicts.json";
 /// The conflicts of a merge that are reported. They are part of the node's reports.
 const CONFLICTS_MAX: usize = 10;
 
-/// Services that share a volume start at the same time.
+/// Serializes the merges, because services that share a volume may start at the same time.
 static MERGE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The conflicting paths of a volume, by the subpath that was merged into.
@@ -67,7 +71,8 @@ impl Storage<'_> {
         Ok(mounts)
     }
 
-    /// Only a new container merges. Otherwise the restart of an old one would undo the merge of another service.
+    /// Merges the deployed files and links the single files. Only a container that `is_new`, and so has never run,
+    /// merges. Otherwise the restart of an old one would undo the merge of another service.
     pub(crate) async fn update_volumes(
         spec: &Container,
         inspected: &ContainerInspectResponse,
@@ -85,8 +90,10 @@ impl Storage<'_> {
 impl MountedContainer {
     fn update_volumes(&self, is_new: bool) -> Result<(), Cause> {
         let _lock = MERGE_LOCK.lock();
-        for entry in self.spec.options.merges.iter().filter(|_| is_new) {
-            self.merge_version(entry).map_err(|error| refusal(&entry.into, &error))?;
+        if is_new {
+            for entry in &self.spec.options.merges {
+                self.merge_version(entry).map_err(|error| refusal(&entry.into, &error))?;
+            }
         }
 
         for (path, volume_path) in &self.spec.options.volume_files {
@@ -98,11 +105,15 @@ impl MountedContainer {
     }
 
     fn merge_version(&self, entry: &Merge) -> io::Result<()> {
-        let Some(directory) = self.named_volume(&entry.into).and(self.sources.get(&entry.into)) else { return Ok(()) };
+        if self.named_volume(&entry.into).is_none() {
+            return Ok(());
+        }
+        let Some(directory) = self.sources.get(&entry.into) else { return Ok(()) };
         let source = self.sources.get(&entry.from).ok_or(io::ErrorKind::NotFound)?;
         let source_volume = self.named_volume(&entry.from).and_then(Volume::name);
 
-        // The engine has created an empty volume in place of the version, as for one that was never uploaded.
+        // The cluster has no location for the version, for example because it was never uploaded. The mounted volume is
+        // then an empty substitute, which must not be merged.
         if source_volume.is_some() && !self.spec.mounts.contains_key(&entry.from) {
             return Ok(());
         }
@@ -155,7 +166,8 @@ fn link_file(directory: &Path, path: &str, read_only: bool) -> io::Result<()> {
     let content = directory.join(CONTENT_FILE);
     let link = directory.with_file_name(LINK_FILE);
     if !read_only {
-        // The container's user is unknown, but Traefik refuses a certificate store that others can read.
+        // The container's user is unknown, so everyone may write the file. The exception is Traefik's certificate
+        // store, which Traefik refuses if others can read it.
         create_empty_file(&content, if path.ends_with("acme.json") { 0o600 } else { 0o666 })?;
     }
 
@@ -175,6 +187,8 @@ fn link_file(directory: &Path, path: &str, read_only: bool) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+
+    // The link is made from the descriptor that was checked, because a container may have replaced the path since.
     let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
     Ok(rustix::fs::linkat(CWD, opened, CWD, &link, AtFlags::SYMLINK_FOLLOW)?)
 }

@@ -1,7 +1,7 @@
 //! Kills a command that has timed out, with every process that it started. The engine has no API for this.
 //!
-//! The container runtime makes the command a session leader. The session includes orphans and other process groups, such
-//! as the one that `timeout` creates. A child that has started its own session is found through its parent.
+//! The container runtime makes the command a session leader. The session includes orphans and other process groups,
+//! such as the one that `timeout` creates. A child that has started its own session is found through its parent.
 
 use std::fs;
 
@@ -18,6 +18,7 @@ struct Process {
     session: i64,
 }
 
+/// Kills the session whose leader has the PID `leader`, in the container with this ID.
 pub(super) fn kill_session(leader: i64, container: &str) {
     // The engine reports 0 for a command that it could not start.
     if leader <= 0 {
@@ -54,6 +55,7 @@ fn parse_stat(stat: &str) -> Option<Process> {
     Some(Process { pid, parent, session })
 }
 
+/// The leader, the processes of its session, and all of their descendants.
 fn session_members(processes: &[Process], leader: i64) -> SortedSet<i64> {
     let mut members = SortedSet::from([leader]);
     loop {
@@ -87,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_session_includes_orphans_and_descendants_but_not_the_application() {
-        // The application, the command, an orphan, a grandchild, and a child with its own session.
+        // The PID, parent and session of the application, the command, an orphan, a grandchild, and a child with its
+        // own session.
         let processes = [(10, 5, 10), (20, 5, 20), (21, 10, 20), (3, 22, 22), (22, 20, 22)];
         let processes = processes.map(|(pid, parent, session)| Process { pid, parent, session });
         assert_eq!(session_members(&processes, 20), SortedSet::from([3, 20, 21, 22]));

@@ -62,10 +62,12 @@ impl Containers<'_> {
     pub async fn run(self, replica: ReplicaId, argv: &[String], limit: Duration) -> Result<ExecResult, RunError> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let started = timeout(limit.max(ENGINE_TIMEOUT), self.exec(replica, request)).await;
-        let mut exec = started.map_err(|_| no_response())??;
+        let started = started.map_err(|_elapsed| no_response())?;
+        let mut exec = started?;
 
         let mut guard = KillOnDrop(Some(exec.control.clone()));
         let result = timeout(limit, read_result(&mut exec)).await;
+        // The caller was not cancelled, so the guard is disarmed. A command that failed is killed below.
         guard.0.take();
 
         let error = match result {
@@ -91,7 +93,8 @@ impl Drop for KillOnDrop {
 }
 
 async fn kill_command(control: &ExecControl) -> Result<(), RunError> {
-    let inspected = timeout(ENGINE_TIMEOUT, inspect_started(control)).await.map_err(|_| no_response())??;
+    let inspection = timeout(ENGINE_TIMEOUT, inspect_started(control)).await.map_err(|_elapsed| no_response())?;
+    let inspected = inspection?;
     if let Some((pid, container)) = inspected.pid.zip(inspected.container_id) {
         // The task fails only if the runtime is shutting down.
         let _ = in_span::spawn_blocking(move || kill::kill_session(pid, &container)).await;

@@ -1,7 +1,11 @@
 //! Reads a log through Docker's API, where this process cannot open the [files](super::files).
 //!
-//! A response without `follow` has no gaps, because Docker opens all files before it reads them. A log is therefore followed
-//! with one such request after another. Each response must contain the last record of the one before, or a gap is reported.
+//! A response without `follow` has no gaps, because Docker opens all files before it reads them. A log is therefore
+//! followed with one such request after another. Each response must contain the last record of the one before, or a gap
+//! is reported.
+//!
+//! A *record* is a line, or a part of a line that is longer than 16 KiB. A *gap* marks records that were rotated away.
+//! The *tail* of a request is the number of newest records that it returns.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -23,6 +27,9 @@ const LINE_TAIL_MAX: u32 = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The bytes that the JSON syntax, the stream and the time add to the text of a record.
 const RECORD_OVERHEAD: u64 = 70;
+/// The values of the `follow` argument of [`records`].
+const FOLLOW: bool = true;
+const NO_FOLLOW: bool = false;
 
 pub struct Reader<'a> {
     client: &'a bollard::Docker,
@@ -32,11 +39,12 @@ pub struct Reader<'a> {
     last_read: Option<Position>,
 }
 
-/// Identifies a record. The records of one long line have the same time, so they are counted.
+/// Identifies a record. All records of one long line have the same time and stream.
 #[derive(Debug, Clone, Copy)]
 struct Position {
     time: jiff::Timestamp,
     source: Source,
+    /// The number of records of this line up to and including this one; at least 1.
     count: usize,
 }
 
@@ -56,14 +64,15 @@ impl<'a> Reader<'a> {
             Some(lines @ 1..=LINE_TAIL_MAX) => self.records_of_tail(lines).await?,
             other => other,
         };
+        // A log that is read from its start begins with a gap if Docker may have deleted its oldest file.
         if let (None, Some(limits)) = (tail, limits)
             && self.may_be_incomplete(since, limits).await?
         {
             self.send(Piece::Gap(None)).await;
         }
 
-        // An empty tail still needs a position to continue from.
-        let mut records = pin!(records(self.client, self.container, since, tail.map(|tail| tail.max(1)), false));
+        // With a tail of 0, the newest record is read but not sent, so that `follow` has a position to continue from.
+        let mut records = pin!(records(self.client, self.container, since, tail.map(|tail| tail.max(1)), NO_FOLLOW));
         while let Some(record) = records.try_next().await? {
             self.advance(&record);
             if tail != Some(0) {
@@ -78,14 +87,19 @@ impl<'a> Reader<'a> {
     async fn records_of_tail(&self, lines: u32) -> Result<Option<u32>, Error> {
         let mut count = lines + 1;
         loop {
-            let records = records(self.client, self.container, None, Some(count), false);
+            let records = records(self.client, self.container, None, Some(count), NO_FOLLOW);
             let ends: Vec<bool> = records.map_ok(|record| record.ends_line()).try_collect().await?;
-            // The newest line may be unfinished.
-            let mut last_records =
-                (0_u32..).zip(ends.iter().rev()).filter(|(newer_records, is_end)| *newer_records == 0 || **is_end);
-            if let Some((newer_records, _)) = last_records.nth(lines as usize) {
+
+            // Search backwards for the last record of each line, and count the records that are newer than it. The
+            // newest record always counts as the end of a line, because that line may be unfinished.
+            let newest_first = (0_u32..).zip(ends.iter().rev());
+            let mut line_ends = newest_first.filter(|(newer_records, is_end)| *newer_records == 0 || **is_end);
+            // After `lines` ends comes the end of the line that precedes the tail.
+            if let Some((newer_records, _)) = line_ends.nth(lines as usize) {
                 return Ok(Some(newer_records));
             }
+
+            // Unless the response was the whole log, try again with more records.
             if ends.len() < count as usize {
                 return Ok(None);
             }
@@ -96,9 +110,10 @@ impl<'a> Reader<'a> {
     /// Sends new records until the container exits.
     pub async fn follow(&mut self, since: Option<Timestamp>) -> Result<(), Error> {
         loop {
-            // Docker's own `follow` only signals that there is a new record.
+            // Docker's own `follow` is used only to wait for an unread record. Its response starts with the newest
+            // existing record, and ends when the container exits.
             let is_running = {
-                let mut records = pin!(records(self.client, self.container, None, Some(1), true));
+                let mut records = pin!(records(self.client, self.container, None, Some(1), FOLLOW));
                 match records.try_next().await? {
                     Some(record) if self.is_already_read(&record, since) => records.try_next().await?.is_some(),
                     first => first.is_some(),
@@ -118,13 +133,17 @@ impl<'a> Reader<'a> {
 
     /// Sends the records after `last_read`, preceded by a gap if that record no longer exists.
     async fn read_after(&mut self, last_read: Position) -> Result<(), Error> {
+        // Usually `last_read` is among the newest records, so short tails are searched first.
         for tail in TAIL_LENGTHS {
-            let records: Vec<_> = records(self.client, self.container, None, Some(tail), false).try_collect().await?;
-            // A tail that starts with the line may lack its first records.
+            let records: Vec<_> =
+                records(self.client, self.container, None, Some(tail), NO_FOLLOW).try_collect().await?;
+
+            // If the tail starts with the line of `last_read`, it may lack the first records of that line, and counting
+            // them would find the wrong one.
             let has_whole_line =
                 records.len() < tail as usize || records.first().is_some_and(|first| !last_read.is_same_line(first));
             let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last_read.is_same_line(record));
-            if let Some((index, _)) = last_line_records.nth(last_read.count - 1).filter(|_| has_whole_line) {
+            if has_whole_line && let Some((index, _)) = last_line_records.nth(last_read.count - 1) {
                 for record in records.into_iter().skip(index + 1) {
                     self.advance(&record);
                     self.send(Piece::Record(record)).await;
@@ -133,8 +152,10 @@ impl<'a> Reader<'a> {
             }
         }
 
+        // Otherwise request everything since the time of `last_read`, and skip the records up to and including it.
+        // `to_skip` counts the records of its line that have not been passed yet.
         let since = Timestamp(u64::try_from(last_read.time.as_millisecond()).unwrap_or_default());
-        let mut records = pin!(records(self.client, self.container, Some(since), None, false));
+        let mut records = pin!(records(self.client, self.container, Some(since), None, NO_FOLLOW));
         let mut to_skip = last_read.count;
         while let Some(record) = records.try_next().await? {
             if to_skip > 0 {
@@ -144,6 +165,7 @@ impl<'a> Reader<'a> {
                     to_skip -= usize::from(last_read.is_same_line(&record));
                     continue;
                 }
+                // A later record has arrived before `last_read` was found, so that one was rotated away.
                 to_skip = 0;
                 self.send(Piece::Gap(None)).await;
             }
@@ -156,8 +178,9 @@ impl<'a> Reader<'a> {
 
     /// Whether the log starts after `since` and fills all of its files. The API does not show whether one was deleted.
     async fn may_be_incomplete(&self, since: Option<Timestamp>, limits: Limits) -> Result<bool, Error> {
+        // The newest file may be nearly empty, so only the others count.
         let full_bytes = limits.file_bytes.saturating_mul(u64::from(limits.files.saturating_sub(1).max(1)));
-        let mut records = pin!(records(self.client, self.container, None, None, false));
+        let mut records = pin!(records(self.client, self.container, None, None, NO_FOLLOW));
         let mut bytes = 0;
         while let Some(record) = records.try_next().await? {
             if since.is_some_and(|since| record.at() <= since) {
@@ -177,6 +200,7 @@ impl<'a> Reader<'a> {
             || since.is_some_and(|since| record.at() < since)
     }
 
+    /// Makes this record the last one read.
     fn advance(&mut self, record: &Record) {
         let previous_count =
             self.last_read.filter(|last_read| last_read.is_same_line(record)).map_or(0, |last_read| last_read.count);

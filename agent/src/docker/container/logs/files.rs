@@ -1,9 +1,13 @@
 //! Reads the files of Docker's `json-file` log driver.
 //!
-//! Docker writes to `NAME`. When that is full, it deletes the oldest file, renames `NAME.1` to `NAME.2` and `NAME` to `NAME.1`,
-//! and creates a new `NAME`. A [`Reader`] opens each file as soon as it exists, however far behind its consumer is, so a
-//! rotation cannot take lines away. It loses lines in two cases and reports both: it discards files above a backlog limit, and
-//! counts their lines; and it cannot open files that were created and deleted while this process was not running.
+//! Docker writes to `NAME`. When that is full, it deletes the oldest file, renames `NAME.1` to `NAME.2` and `NAME` to
+//! `NAME.1`, and creates a new `NAME`. A [`Reader`] opens each file as soon as it exists, however far behind its
+//! consumer is, so a rotation cannot take lines away. It loses lines in two cases and reports both: it discards files
+//! above a backlog limit, and counts their lines; and it cannot open files that were created and deleted while this
+//! process was not running.
+//!
+//! Each line of a file is a *record*: a JSON object with one line of output, or with a part of a long line. A *gap*
+//! marks the place of lost records. The *backlog* is the queue of open files that follow the one being read.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -45,12 +49,26 @@ pub struct Backlog {
 
 #[derive(Debug)]
 struct State {
-    /// Kept open, so that no other file gets its inode number.
+    /// The newest file seen so far, at which the next scan stops. It is kept open, so that no other file gets its inode
+    /// number.
     newest: OpenFile,
-    /// The gap before the first of `files`: `Some(None)` if its size is unknown.
-    gap: Option<Option<u64>>,
-    /// Oldest first. `None` stands for files that were never opened.
-    files: VecDeque<Option<Arc<File>>>,
+    /// The files that were discarded from the front of `files`, because the backlog exceeded its limit.
+    gap: Option<Gap>,
+    /// Oldest first.
+    files: VecDeque<QueuedFile>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Gap {
+    /// The number of lost lines, if it is known.
+    lines: Option<u64>,
+}
+
+#[derive(Debug)]
+enum QueuedFile {
+    Open(Arc<File>),
+    /// Stands for files that may have been deleted before they could be opened.
+    Missed,
 }
 
 #[derive(Debug, Clone)]
@@ -87,19 +105,23 @@ struct JsonRecord {
 impl Reader {
     /// Starts at the last `tail` lines, or at the oldest. Files that were last written before `since` are skipped.
     pub fn open(path: PathBuf, limits: Limits, since: Option<Duration>, tail: Option<u32>) -> io::Result<Reader> {
-        let log_files = list(&path, limits, None)?.0;
+        let (log_files, _) = list(&path, limits, None)?;
         let newest = log_files.last().ok_or(io::ErrorKind::NotFound)?.clone();
 
-        let skipped =
-            log_files[..log_files.len() - 1].iter().take_while(|opened| was_last_written_before(opened, since)).count();
-        let start = match tail {
+        // The newest file is never skipped, because Docker continues to write to it.
+        let rotated_files = &log_files[..log_files.len() - 1];
+        let skipped = rotated_files.iter().take_while(|opened| was_last_written_before(opened, since)).count();
+
+        // The index of a file and an offset in it; `None` if all remaining files are read from their start.
+        let tail_start = match tail {
             Some(lines) => find_tail(&log_files[skipped..], lines)?.map(|(index, offset)| (skipped + index, offset)),
             None => None,
         };
-        let starts_with_gap = start.is_none() && skipped == 0 && is_incomplete(&log_files, limits);
-        let (index, offset) = start.unwrap_or((skipped, 0));
+        let reads_whole_log = tail_start.is_none() && skipped == 0;
+        let starts_with_gap = reads_whole_log && is_incomplete(&log_files, limits);
+        let (index, offset) = tail_start.unwrap_or((skipped, 0));
 
-        let files = log_files[index + 1..].iter().map(|opened| Some(Arc::clone(&opened.file))).collect();
+        let files = log_files[index + 1..].iter().map(|opened| QueuedFile::Open(Arc::clone(&opened.file))).collect();
         let state = Mutex::new(State { newest, gap: None, files });
         let backlog = Arc::new(Backlog { path, limits, state, changed: Notify::new() });
         Ok(Reader { backlog, current: Cursor::at(Arc::clone(&log_files[index].file), offset), starts_with_gap })
@@ -112,10 +134,12 @@ impl Reader {
         let mut start = self.current.offset;
         let mut end = file.metadata()?.len();
 
+        // This is a binary search. `start` is always the start of a record, and only old records are skipped to reach
+        // it.
         while end.saturating_sub(start) > 2 * CHUNK_SIZE as u64 {
             let middle = start + (end - start) / 2;
             let mut probe = Cursor::at(Arc::clone(file), middle);
-            // The first piece is the end of a record.
+            // The probe usually starts within a record, so its first piece is ignored.
             let pieces = probe.read()?;
             let is_old = |piece: &Piece| matches!(piece, Piece::Record(record) if record.at() < since);
             if pieces.len() > 1 && pieces[1..].iter().all(is_old) {
@@ -143,13 +167,14 @@ impl Reader {
                 return Ok(pieces);
             }
 
+            // The current file is exhausted, so continue with the next one, after any gap before it.
             let mut state = self.backlog.state.lock();
-            if let Some(lines) = state.gap.take() {
-                return Ok(vec![Piece::Gap(lines)]);
+            if let Some(gap) = state.gap.take() {
+                return Ok(vec![Piece::Gap(gap.lines)]);
             }
-            match state.files.pop_front().flatten() {
-                Some(file) => self.current = Cursor::at(file, 0),
-                None => return Ok(vec![Piece::Gap(None)]),
+            match state.files.pop_front() {
+                Some(QueuedFile::Open(file)) => self.current = Cursor::at(file, 0),
+                Some(QueuedFile::Missed) | None => return Ok(vec![Piece::Gap(None)]),
             }
         }
     }
@@ -160,18 +185,32 @@ impl Backlog {
     pub fn scan(&self, created: Option<usize>) -> io::Result<()> {
         let mut state = self.state.lock();
         let (new_files, found_known_file) = list(&self.path, self.limits, Some(state.newest.inode))?;
-        if !found_known_file && created.map_or(!new_files.is_empty(), |created| created != new_files.len()) {
-            state.files.push_back(None);
+
+        // If the previously newest file still exists, so do all files after it. Otherwise only the number of created
+        // files can show that none was missed.
+        let may_be_incomplete = match created {
+            Some(created) => created != new_files.len(),
+            None => !new_files.is_empty(),
+        };
+        if !found_known_file && may_be_incomplete {
+            state.files.push_back(QueuedFile::Missed);
         }
         for opened in new_files {
-            state.files.push_back(Some(Arc::clone(&opened.file)));
+            state.files.push_back(QueuedFile::Open(Arc::clone(&opened.file)));
             state.newest = opened;
         }
 
-        let files_max = (BACKLOG_BYTES_MAX / self.limits.file_bytes.max(1)).min(BACKLOG_FILES_MAX);
-        while state.files.len() as u64 > files_max.max(u64::from(self.limits.files) + 1) {
-            let lines = state.files.pop_front().flatten().and_then(|file| count_lines(file).ok());
-            state.gap = Some(state.gap.unwrap_or(Some(0)).zip(lines).map(|(lost, lines)| lost + lines));
+        // Discard the oldest files above the limit, and add their lines to the gap.
+        let backlog_files_max = (BACKLOG_BYTES_MAX / self.limits.file_bytes.max(1)).min(BACKLOG_FILES_MAX);
+        let files_max = backlog_files_max.max(u64::from(self.limits.files) + 1);
+        while state.files.len() as u64 > files_max {
+            let discarded_lines = match state.files.pop_front() {
+                Some(QueuedFile::Open(file)) => count_lines(file).ok(),
+                Some(QueuedFile::Missed) | None => None,
+            };
+            let earlier_lines = state.gap.map_or(Some(0), |gap| gap.lines);
+            let lines = earlier_lines.zip(discarded_lines).map(|(earlier, discarded)| earlier + discarded);
+            state.gap = Some(Gap { lines });
         }
         Ok(())
     }
@@ -267,8 +306,8 @@ fn list(path: &Path, limits: Limits, known_inode: Option<u64>) -> io::Result<(Ve
         let mut files: Vec<OpenFile> = Vec::new();
         let mut found_known_file = false;
 
-        // A rotation moves files in the direction of this loop, so it may see a file twice but misses none. Docker 20.10 keeps
-        // `NAME.1` even with `max-file=1`.
+        // A rotation moves files in the direction of this loop, so it may see a file twice but misses none. Docker
+        // 20.10 keeps `NAME.1` even with `max-file=1`.
         for opened in [Ok(first.clone())].into_iter().chain(rotated) {
             let Some(opened) = opened? else { continue };
             found_known_file = Some(opened.inode) == known_inode;
@@ -280,6 +319,7 @@ fn list(path: &Path, limits: Limits, known_inode: Option<u64>) -> io::Result<(Ve
             }
         }
 
+        // If `NAME` is still the same file, no rotation has completed during the listing.
         if inode(&open_numbered(path, 0)?) == inode(&first) {
             files.reverse();
             return Ok((files, found_known_file));
@@ -300,6 +340,9 @@ fn open_numbered(path: &Path, number: u32) -> io::Result<Option<OpenFile>> {
 }
 
 /// The file and the offset at which the last `lines` lines start; `None` if there are no more than that.
+///
+/// The files are read backwards in chunks. A *boundary* is the offset at which a record starts: 0, or the offset after
+/// a newline. Two adjacent boundaries enclose one record.
 fn find_tail(files: &[OpenFile], lines: u32) -> io::Result<Option<(usize, u64)>> {
     let mut remaining = lines;
     let mut chunk = vec![0; CHUNK_SIZE];
@@ -313,14 +356,22 @@ fn find_tail(files: &[OpenFile], lines: u32) -> io::Result<Option<(usize, u64)>>
             file.read_exact_at(chunk, start)?;
 
             let mut rest = &chunk[..];
-            let mut ends = Vec::new();
+            let mut boundaries = Vec::new();
+            if start == 0 {
+                boundaries.push(0);
+            }
             while rest.skip_until(b'\n')? > 0 {
-                ends.extend(Some(chunk.len() - rest.len()).filter(|end| chunk[end - 1] == b'\n'));
+                let consumed = chunk.len() - rest.len();
+                // `skip_until` also stops at the end of the chunk.
+                if chunk[consumed - 1] == b'\n' {
+                    boundaries.push(start + consumed as u64);
+                }
             }
 
-            for boundary in ends.iter().rev().map(|end| start + *end as u64).chain((start == 0).then_some(0)) {
+            for boundary in boundaries.into_iter().rev() {
+                // The last boundary of a file has no complete record after it.
                 let Some(record_end) = next_boundary.replace(boundary) else { continue };
-                // The newest line may be unfinished.
+                // The newest record always counts as the end of a line, because that line may be unfinished.
                 if remaining == lines || ends_line(file, boundary..record_end)? {
                     if remaining == 0 {
                         return Ok(Some((index, record_end)));
@@ -346,13 +397,17 @@ fn ends_line(file: &File, position: Range<u64>) -> io::Result<bool> {
     Ok(parse(&record).is_none_or(|record| record.ends_line()))
 }
 
-/// Whether the first file of the log has been deleted. Docker creates that file before the container starts, and every other
-/// file in order to write a record that it has already received and timestamped.
+/// Whether the first file of the log has been deleted.
+///
+/// Docker creates that file before the container starts, so its first record is newer than the file. It creates every
+/// other file for a record that it has already timestamped, so that record is older than the file. The log is therefore
+/// incomplete if the first record of its oldest file is not newer than that file.
 fn is_incomplete(files: &[OpenFile], limits: Limits) -> bool {
-    // During a rotation one file is missing.
-    let Some(OpenFile { file, .. }) = files.first().filter(|_| files.len() + 1 >= limits.files as usize) else {
+    // Docker deletes a file only when the log has the maximum number of them. During a rotation one file is missing.
+    if files.len() + 1 < limits.files as usize {
         return false;
-    };
+    }
+    let Some(OpenFile { file, .. }) = files.first() else { return false };
 
     let pieces = Cursor::at(Arc::clone(file), 0).read().unwrap_or_default();
     let Some(Piece::Record(first)) = pieces.first() else { return false };
@@ -399,6 +454,7 @@ mod tests {
         }
 
         /// The first line is dated long after its file was created, and every other line before its file was created.
+        /// This is the pattern by which [`is_incomplete`] recognizes the first file.
         fn write(&mut self, count: u64) {
             for _ in 0..count {
                 self.lines += 1;
@@ -438,6 +494,7 @@ mod tests {
             self.append(format!("{record}\n").as_bytes());
         }
 
+        /// With files of 64 MiB, the backlog holds four files.
         fn reader(&self, tail: Option<u32>) -> Reader {
             Reader::open(self.path(0), Limits { file_bytes: 64 << 20, files: self.files }, None, tail).unwrap()
         }
@@ -460,6 +517,7 @@ mod tests {
             let seconds: Vec<u64> = read(&mut reader).split_whitespace().map(|text| text.parse().unwrap()).collect();
             let first = RECORDS - seconds.len() as u64;
             assert!(seconds.into_iter().eq(first..RECORDS));
+            // The search stops within two chunks, which hold fewer than 600 of these records.
             assert!(first <= since && since - first < 600, "{first} for {since}");
         }
     }
@@ -494,6 +552,7 @@ mod tests {
 
             writer.fill_and_scan(&reader, 4);
             assert_eq!(read(&mut reader), "1 2 3 4 5 6 7 8 9 10");
+            // Seven files exceed the backlog by three, which have two lines each.
             writer.fill_and_scan(&reader, 7);
             assert_eq!(read(&mut reader), "[6 lost] 17 18 19 20 21 22 23 24");
         }

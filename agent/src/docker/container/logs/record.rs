@@ -83,6 +83,7 @@ impl Record {
         let at = self.at();
         let Record { source, mut bytes, .. } = self;
 
+        // Remove the line ending.
         bytes.truncate(bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1));
         let text = String::from_utf8(bytes);
         let text = text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
@@ -91,7 +92,8 @@ impl Record {
 }
 
 impl LogEntry {
-    /// A gap becomes a notice. It is dated before the next line, so a reader that resumes at that line does not get it again.
+    /// A gap becomes a notice. It is dated before the next line, so a reader that resumes at that line does not get it
+    /// again.
     pub fn into_line(self) -> LogLine {
         match self {
             LogEntry::Line(line) => line,
@@ -114,11 +116,12 @@ impl Assembler {
         let record = match piece {
             Piece::Record(record) => record,
             Piece::Gap(lines) => {
-                // These lines end in the gap, and are counted there.
+                // The unfinished lines end in the gap, so they are discarded and count as lost.
                 self.unfinished_lines = [None, None];
                 let from = self.last_record_at.max(self.since.unwrap_or_default());
                 let gap =
                     Loss { lines: lines.unwrap_or_default(), is_count_incomplete: lines.is_none(), from, until: from };
+                // Consecutive gaps are reported as one.
                 self.gap = Some(gap.with(self.gap));
                 return Vec::new();
             }
@@ -129,8 +132,8 @@ impl Assembler {
         let since = self.since;
         let ends_line = record.ends_line();
 
-        let unfinished_lines = &mut self.unfinished_lines[record.source as usize];
-        let line = match unfinished_lines.take() {
+        let unfinished_line = &mut self.unfinished_lines[record.source as usize];
+        let line = match unfinished_line.take() {
             Some(mut line) if line.time == record.time => {
                 line.bytes.extend(record.bytes);
                 line
@@ -146,7 +149,7 @@ impl Assembler {
         if ends_line || line.bytes.len() > LINE_LENGTH_MAX {
             entries.extend(line.into_line_since(since));
         } else {
-            *unfinished_lines = Some(line);
+            *unfinished_line = Some(line);
         }
         entries
     }
@@ -159,6 +162,7 @@ impl Assembler {
         lines.filter_map(|line| line.into_line_since(since)).chain(gap).collect()
     }
 
+    /// Ends the pending gap at `until`. Returns it unless it is known to be empty or does not extend beyond `since`.
     fn close_gap(&mut self, until: Timestamp) -> Option<LogEntry> {
         let gap = self.gap.take().filter(|gap| gap.lines > 0 || gap.is_count_incomplete)?;
         self.since.is_none_or(|since| until > since).then(|| LogEntry::Lost(Loss { until: until.max(gap.from), ..gap }))

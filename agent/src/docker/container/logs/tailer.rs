@@ -1,5 +1,5 @@
-//! Reads the files of a container's log for as long as the container exists, across its restarts and those of Docker. The
-//! caller decides when to read, and no connection to Docker stays open.
+//! Reads the files of a container's log for as long as the container exists, across its restarts and those of Docker.
+//! The caller decides when to read, and no connection to Docker stays open.
 
 use std::io;
 use std::sync::Arc;
@@ -47,10 +47,15 @@ impl Containers<'_> {
             return Ok(LogAccess::Api);
         };
 
-        let skipping =
-            in_span::spawn_blocking(move || since.map_or(Ok(()), |since| reader.skip_before(since)).map(|()| reader));
-        let reader = skipping.await.map_err(io::Error::other).and_then(|reader| reader);
-        let reader = reader.map_err(|error| Error::LogUnreadable(error.to_string()))?;
+        let skipping = in_span::spawn_blocking(move || -> io::Result<files::Reader> {
+            if let Some(since) = since {
+                reader.skip_before(since)?;
+            }
+            Ok(reader)
+        });
+        let skipped = skipping.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let reader = skipped.map_err(|error| Error::LogUnreadable(error.to_string()))?;
+
         Ok(LogAccess::Files(Box::new(LogTailer { reader, assembler: Assembler::new(created, None), _watch: watch })))
     }
 }
@@ -65,8 +70,8 @@ impl LogTailer {
         Ok(Some(pieces.into_iter().flat_map(|piece| self.assembler.add(piece)).collect()))
     }
 
-    /// Looks for new files now, instead of waiting for their notification. Returns whether the container still exists. It
-    /// blocks.
+    /// Looks for new files now, instead of waiting for their notification. Returns whether the container still exists.
+    /// It blocks.
     pub fn rescan(&self) -> io::Result<bool> {
         let backlog = &self.reader.backlog;
         backlog.scan(None)?;

@@ -1,5 +1,5 @@
-//! Notifies log readers of writes and rotations. One thread and one inotify instance serve the whole process: a user may have
-//! only 128 instances, and the thread opens new files promptly even when the async runtime is busy.
+//! Notifies log readers of writes and rotations. One thread and one inotify instance serve the whole process: a user
+//! may have only 128 instances, and the thread opens new files promptly even when the async runtime is busy.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -72,6 +72,7 @@ impl Drop for Watch {
     }
 }
 
+/// The thread's main function. It reads events in batches, and notifies the readers after each batch.
 fn run(instance: &OwnedFd) {
     let mut buffer = Vec::<u8>::with_capacity(BUFFER_SIZE);
     let mut events = inotify::Reader::new(instance, buffer.spare_capacity_mut());
@@ -97,20 +98,22 @@ fn run(instance: &OwnedFd) {
     }
 }
 
+/// Wakes the readers of the directories that had events, and opens their new files. After an overflow of the kernel's
+/// queue, every directory may have had events.
 fn notify(created_files: &SortedMap<i32, usize>, has_overflowed: bool) {
     let mut affected = Vec::new();
     for (descriptor, readers) in &WATCHER.lock().readers {
-        let created_files = created_files.get(descriptor).copied();
-        if has_overflowed || created_files.is_some() {
-            affected
-                .extend(readers.iter().map(|backlog| (Arc::clone(backlog), created_files.filter(|_| !has_overflowed))));
+        // The number of created files is unknown after an overflow.
+        let created_count = if has_overflowed { None } else { created_files.get(descriptor).copied() };
+        if has_overflowed || created_count.is_some() {
+            affected.extend(readers.iter().map(|backlog| (Arc::clone(backlog), created_count)));
         }
     }
 
-    for (backlog, created_files) in affected {
+    for (backlog, created_count) in affected {
         // After a failure, the next scan opens the files or reports the gap.
-        if created_files != Some(0)
-            && let Err(error) = backlog.scan(created_files)
+        if created_count != Some(0)
+            && let Err(error) = backlog.scan(created_count)
         {
             warn!(%error, file = %backlog.path.display(), "cannot open a container log after its rotation");
         }

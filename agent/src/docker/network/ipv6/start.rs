@@ -1,5 +1,5 @@
-//! Connects a container while Docker starts it, because a job may open its only connection immediately. Docker reports the
-//! process only after the command has started, but the container's cgroup lists it before its network is set up.
+//! Connects a container while Docker starts it, because a job may open its only connection immediately. Docker reports
+//! the process only after the command has started, but the container's cgroup lists it before its network is set up.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -19,10 +19,11 @@ const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/pids"];
 /// Docker writes this line near the start of every container's `/etc/hosts`.
 const LOOPBACK_ENTRY: &str = "\n::1\tlocalhost ";
 const LOOPBACK_ENTRY_WITHOUT_LOCALHOST: &str = "\n::1\t          ";
-/// The container can write to the file.
+/// Limits the read of the hosts file, because the container can write to it.
 const HOSTS_READ_MAX: u64 = 4096;
 
-/// Returns whether the container was connected before the sender of `start_end` was dropped.
+/// Polls until the container has a network, and then connects it. Returns whether that succeeded before the sender of
+/// `start_end` was dropped.
 pub(super) fn connect_before_command(
     container: &str,
     engine_directory: Option<&Path>,
