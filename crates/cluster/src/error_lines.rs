@@ -1,4 +1,9 @@
 //! Counts the error lines in the output of a node's replicas, and collects them into the [`ErrorLines`] of its reports.
+//!
+//! The node periodically takes a *sample*: the counts of the lines that a replica has logged since the previous sample.
+//! A *series* starts with a sample that has an error, and ends after `SERIES_GAP_MAX` without one. Its report covers
+//! the last minute, or a longer time if errors are rare. It also has the counts of the service's previous revision, for
+//! comparison. A *system error* is a failure of a dependency or of the system, such as a refused connection.
 
 mod classify;
 
@@ -13,13 +18,13 @@ use orca_model::time::Timestamp;
 use self::classify::{LineKind, classify};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// The number of error lines that are counted if the last minute had fewer.
+/// A series keeps samples from before the last minute if it would otherwise have fewer error lines than this.
 const LATEST_ERRORS_MIN: u64 = 10;
 /// A series ends after this long without an error line.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(10 * 60);
 /// A replica that logs nothing for this long after an error is reported.
 const IDLE_MIN: Duration = Duration::from_secs(30);
-/// A canary, the stable revision, and the one before it.
+/// The revisions that are kept for each service: a canary, the stable revision, and the one before it.
 const REVISIONS_MAX: usize = 3;
 
 /// The lines that a running replica has logged since the last sample.
@@ -41,6 +46,7 @@ pub struct LineSeries {
     pub idle_since: SortedMap<ReplicaId, Timestamp>,
 }
 
+/// The recent output of one node, by replica and by revision.
 #[derive(Debug, Default)]
 pub struct ErrorLineHistory {
     replicas: SortedMap<ReplicaId, ReplicaHistory>,
@@ -53,9 +59,11 @@ struct ReplicaHistory {
     /// The time of the last line, if it is an error or a warning.
     last_problem_at: Option<Timestamp>,
     errors: ReplicaLines,
+    /// The same as `errors`, with warnings counted as errors.
     warnings: ReplicaLines,
 }
 
+/// The output of all local replicas of one revision, from its `first` sample to its `last`.
 #[derive(Debug)]
 struct RevisionHistory {
     first: Timestamp,
@@ -63,15 +71,20 @@ struct RevisionHistory {
     counts: LineCounts,
 }
 
+/// The current series of one replica. There is none while `samples` is empty.
 #[derive(Debug, Default)]
 struct ReplicaLines {
     /// The start of the observation, or the last system error.
     clean_from: Timestamp,
+    /// How long the replica ran without a system error before its current ones.
     clean_secs: u64,
+    /// The first error of the series.
     since: Timestamp,
     /// The samples with errors. Each includes the lines since the previous one.
     samples: VecDeque<(Timestamp, LineCounts)>,
+    /// The number of lines since the last sample with errors.
     lines_after: u64,
+    /// The number of error lines in all series of the replica.
     errors_total: u64,
 }
 
@@ -108,12 +121,20 @@ impl ErrorLineHistory {
             if counts.lines > 0 {
                 replica.last_problem_at = counts.ends_with_problem.then_some(now);
             }
-            let idle_since = replica.last_problem_at.filter(|at| now.since(*at) >= IDLE_MIN);
-            series.idle_since.extend(idle_since.map(|at| (output.replica, at)));
+            if let Some(at) = replica.last_problem_at
+                && now.since(at) >= IDLE_MIN
+            {
+                series.idle_since.insert(output.replica, at);
+            }
 
-            let warnings = replica.warnings.series(previous).filter(|lines| lines.counts.warnings > 0);
-            series.warnings.extend(warnings.map(|lines| (output.replica, lines)));
-            series.errors.extend(replica.errors.series(previous).map(|lines| (output.replica, lines)));
+            if let Some(lines) = replica.warnings.series(previous)
+                && lines.counts.warnings > 0
+            {
+                series.warnings.insert(output.replica, lines);
+            }
+            if let Some(lines) = replica.errors.series(previous) {
+                series.errors.insert(output.replica, lines);
+            }
         }
 
         self.replicas.retain(|_, replica| replica.sampled_at == now);
@@ -127,7 +148,7 @@ impl ErrorLineHistory {
         totals.filter(|(_, total)| *total > 0).collect()
     }
 
-    /// Returns the output of the previous revision.
+    /// Adds a sample to the totals of its revision. Returns the totals of the previous revision, if they are known.
     fn add_to_revision(&mut self, output: &ReplicaOutput<'_>, now: Timestamp) -> Option<RevisionLines> {
         if !self.revisions.contains_key(output.service) {
             self.revisions.insert(output.service.clone(), SortedMap::new());
@@ -166,7 +187,9 @@ impl ReplicaLines {
         }
 
         if counts.system_errors > 0 {
-            // Errors during a start must not make later ones look usual.
+            // System errors less than a minute apart belong together, so they keep the clean time before the first.
+            // After a longer pause it is measured again, so that errors during a start do not make later ones look
+            // usual.
             let clean_time = now.since(self.clean_from);
             if clean_time >= MINUTE {
                 self.clean_secs = clean_time.as_secs();
@@ -181,6 +204,7 @@ impl ReplicaLines {
         }
         self.samples.push_back((now, LineCounts { lines: counts.lines.saturating_add(lines_between), ..counts }));
 
+        // Drop the samples from before the last minute, as long as enough errors remain.
         let mut errors: u64 = self.samples.iter().map(|(_, counts)| counts.errors).sum();
         while let Some((at, oldest)) = self.samples.front()
             && now.since(*at) >= MINUTE

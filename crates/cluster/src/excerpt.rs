@@ -26,14 +26,19 @@ pub fn is_frame(line: &str) -> bool {
     const FRAME_PREFIXES: [&str; 7] = ["at ", "File \"", "from /", "from <", "... ", "goroutine ", "created by "];
     let line = line.trim();
     let first = line.split(' ').next().unwrap_or_default();
+
+    // For example, `#3 /app/index.php(7): run()` in PHP, or `3: main` in Rust.
     let is_numbered = first.strip_prefix('#').or_else(|| first.strip_suffix(':')).is_some_and(is_number);
+
+    // For example, `main.run(0x1)` and `/app/main.go:12`. With `: `, such a line is an error message instead.
     let is_go_call = line.ends_with(')') && first.split_once('(').is_some_and(|(function, _)| function.contains('.'));
     let is_location = first.starts_with('/') && (first.contains(".go:") || first.contains(".rb:"));
+    let is_call_or_location = (is_go_call || is_location) && !line.contains(": ");
 
-    FRAME_PREFIXES.iter().any(|prefix| line.starts_with(prefix))
-        || is_numbered
-        || (is_go_call || is_location) && !line.contains(": ")
-        || !line.is_empty() && line.chars().all(|c| matches!(c, '^' | '~'))
+    // Python underlines the failing expression with `~~~^^^`.
+    let is_underline = !line.is_empty() && line.chars().all(|c| matches!(c, '^' | '~'));
+
+    FRAME_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) || is_numbered || is_call_or_location || is_underline
 }
 
 fn is_number(text: &str) -> bool {

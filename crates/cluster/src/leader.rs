@@ -8,6 +8,9 @@
 //! Inputs are only recorded. When the output is polled, one *decision* processes them, however many have arrived. It
 //! covers only the *active* services: those that have [changed](crate::plan::changes) or are not
 //! [steady](crate::plan::steady).
+//!
+//! An *announcement* is an event for the cluster's history that the leader derives from reports, such as the exit of a
+//! replica. The *tables* are the routing tables of the nodes' proxies, which are part of each desired state.
 
 mod announcement;
 mod desired_state;
@@ -53,6 +56,7 @@ const IDLE_DECISION_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Leader {
     term: u64,
     state: Arc<State>,
+    /// Describes the cause of a failure for users.
     explain: Explain,
     /// The `min_healthy_secs` of containers that do not set it.
     default_min_healthy: Duration,
@@ -65,6 +69,7 @@ pub struct Leader {
     change_tracker: ChangeTracker,
     /// The services that were not steady at the last decision.
     active: SortedSet<ServiceName>,
+    /// See [`Leader::compare_with_full_plan`].
     compares_with_full_plan: bool,
     /// The version and generation of the desired state last sent to each node.
     sent: SortedMap<NodeId, (DesiredStateVersion, Generation)>,
@@ -78,7 +83,7 @@ pub struct Leader {
     pending_proposal: Option<PendingProposal>,
     /// The traffic counters of the last minute, oldest first.
     samples: VecDeque<Arc<TrafficSample>>,
-    /// The oldest sample, if there is one.
+    /// The oldest sample, from which the traffic of the last minute is measured. Empty until there is a sample.
     recent: Arc<dyn RecentTraffic>,
     last_decision: Timestamp,
     waiting: SortedMap<ServiceName, Vec<WaitReason>>,
@@ -183,6 +188,7 @@ impl Leader {
             return;
         }
 
+        // Contact affects the plan only if it ends a period of unreachability.
         if self.inventory.is_unreachable(node, at) {
             self.decision_due = self.decision_due.max(Some(at));
         }
@@ -196,7 +202,8 @@ impl Leader {
 
     /// Records the voting servers. A leaving server is not removed until it has lost its vote.
     pub fn handle_voters(&mut self, voters: SortedSet<NodeId>, now: Timestamp) {
-        if self.inventory.record_voters(voters) {
+        let has_changed = self.inventory.record_voters(voters);
+        if has_changed {
             self.decision_due = Some(now);
         }
     }
@@ -210,8 +217,10 @@ impl Leader {
         let node_report = self.inventory.to_leader_time(node, node_report, now);
 
         // The first report of a node, and the first one after it was unreachable, always count as a change.
-        let before = self.inventory.node_report(node).filter(|_| !self.inventory.is_unreachable(node, now));
-        let has_changed = before.is_none_or(|before| node_report.differs_for_planning(before));
+        let has_changed = match self.inventory.node_report(node) {
+            Some(before) => self.inventory.is_unreachable(node, now) || node_report.differs_for_planning(before),
+            None => true,
+        };
 
         self.inventory.record(node, node_report, now);
         self.sample(now);
@@ -360,6 +369,8 @@ impl Leader {
         if cfg!(debug_assertions) || self.compares_with_full_plan {
             self.assert_matches_full_tables(now);
         }
+
+        // The simulator checks the incremental update below against desired states that are built from scratch.
         let expected = self.compares_with_full_plan.then(|| self.full_desired_states(now));
 
         self.send_desired_states(&changes, &active, now);
@@ -384,6 +395,7 @@ impl Leader {
             return;
         }
 
+        // The cluster version is raised once every node supports a newer one.
         if let Some(to) = version::next(self.view(now)) {
             let command = Command::RaiseVersion { parent: self.state.generation, to };
             self.propose(command, PendingProposal::WithoutAnnouncements);
@@ -405,6 +417,8 @@ impl Leader {
         let active = self.active_services(&state);
         let tables = self.table_cache.tables();
         let planned = plan_active(self.view(now), &active, tables, self.explain, self.default_min_healthy);
+
+        // A partial plan has not looked at the services, so their previous wait reasons remain.
         if !planned.is_partial {
             self.waiting = planned.waiting;
         }
@@ -421,6 +435,7 @@ impl Leader {
 
         steps.extend(planned.steps);
 
+        // `announcements` marks its results in `self.announced`, so the earlier value is saved in case they are lost.
         let announced_before = self.announced.clone();
         let announcements = self.announcements(&active, now);
         let pending = if announcements.is_empty() {
@@ -468,12 +483,14 @@ impl Leader {
         Some(Command::ApplyPlan { parent: self.state.generation, steps, announcements: Vec::new() })
     }
 
+    /// Whether every node has reported or timed out. Once this is true, it is remembered for the rest of the term.
     fn has_initial_reports(&mut self, now: Timestamp) -> bool {
         self.has_initial_reports = self.has_initial_reports || self.view(now).has_initial_reports();
         self.has_initial_reports
     }
 
-    /// A replica's drain time starts when the proxies stop routing to it, not when the drain was decided.
+    /// Records the draining replicas that no reachable proxy routes to anymore. A replica's drain time starts then, and
+    /// not when the drain was decided.
     fn note_drains(&mut self, active: &ServiceList<'_>, now: Timestamp) {
         let view = self.view(now);
         let drains = drains(&self.state, active).into_iter();
@@ -628,6 +645,7 @@ mod tests {
 
     #[test]
     fn exits_beyond_the_limit_of_one_proposal_are_each_announced_once() {
+        // The leader searches only `EVENTS_SEARCHED` events of the history for the announcements of a proposal.
         const COUNT: usize = 3 * EVENTS_SEARCHED;
         let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
         let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| fixture.place()).collect();
@@ -686,6 +704,7 @@ mod tests {
         symptoms.host_network.repairs.push(Repair { subject: RepairSubject::FirewallRules, at: fixture.now });
         let report = NodeReport { symptoms: Some(Arc::new(symptoms)), ..empty_report(fixture.now) };
 
+        // The second leader finds the announcement of the first in the history.
         for expected_count in [1, 0] {
             let mut leader = fixture.leader();
             leader.handle_report(NODE, report.clone(), fixture.now);
@@ -751,6 +770,7 @@ mod tests {
         assert_eq!(secrets_after_grant(&own_login, "shop"), ["KEY"]);
     }
 
+    /// A report of a replica of `shop/web`. A change of its memory usage alone does not affect planning.
     fn report(phase: Phase, memory: u64) -> ReplicaReport {
         ReplicaReport {
             address: Some("172.18.0.2:8080".parse().unwrap()),
@@ -861,6 +881,8 @@ mod tests {
         let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
         let start = fixture.now;
         let mut leader = fixture.leader();
+
+        // Returns the number of replicas, and the time and the request count of the rollout's baseline.
         let mut send_report = |at: Timestamp, requests: u64, phase: Phase| {
             let counters = Counters { requests, ..Counters::default() };
             let counted = ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() };

@@ -12,16 +12,20 @@ use orca_model::state::NodeRole;
 
 use crate::view::View;
 
-/// The mesh port of a node behind NAT, at the address from which it connects.
+/// The public mesh address of a node behind NAT: the IP address from which it connects, with its advertised port.
+/// `None` if the node is not behind NAT, or has not reported.
 pub fn translated_address(view: View<'_>, node: NodeId) -> Option<SocketAddr> {
     let record = view.state.nodes.get(&node).filter(|record| record.role == NodeRole::Agent)?;
+
+    // The stored address of an agent is the IP address from which it connects.
     let source = record.address.parse::<IpAddr>().ok().filter(|source| !source.is_loopback())?;
     let advertised = view.inventory.node_report(node)?.facts.mesh_address?;
 
     (source != advertised.ip().to_canonical()).then_some(SocketAddr::new(source, advertised.port()))
 }
 
-/// Those of a node's `mesh_peers` that NAT separates from it.
+/// Those of a node's `mesh_peers` that NAT separates from it, because either of the two is behind NAT. Each has its
+/// public address, and the servers that can relay traffic to it.
 pub fn nat_peers(
     view: View<'_>,
     node: NodeId,
@@ -30,8 +34,11 @@ pub fn nat_peers(
     let is_behind_nat = translated_address(view, node).is_some();
     let mut peers = SortedMap::new();
     for (peer, advertised) in mesh_peers {
-        let public_address = translated_address(view, *peer).or(is_behind_nat.then_some(*advertised));
-        let Some(public_address) = public_address else { continue };
+        let public_address = match translated_address(view, *peer) {
+            Some(translated) => translated,
+            None if is_behind_nat => *advertised,
+            None => continue,
+        };
 
         // A relay can read the traffic. Only servers are trusted with the data of other nodes.
         let servers = view.state.nodes.iter().filter(|(_, record)| record.role == NodeRole::Server);

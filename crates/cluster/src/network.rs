@@ -1,5 +1,5 @@
-//! Checks of network settings and aliases against the cluster. They run before a command is proposed, and not when it is
-//! applied, because they depend on reports and on rules that may change.
+//! Checks of network settings and aliases against the cluster. They run before a command is proposed, and not when it
+//! is applied, because they depend on reports and on rules that may change.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,7 +23,8 @@ pub struct Conflict {
     pub hint: &'static str,
 }
 
-/// Checks the values that `new` changes. Values in effect are never refused, so that an unrelated change can be deployed.
+/// Checks the values that `new` changes. Values in effect are never refused, so that an unrelated change can be
+/// deployed.
 pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
     // An older cluster has no overlay, and cannot follow the hints.
     if state.version < ClusterVersion::V2 {
@@ -43,7 +44,7 @@ pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> R
     Ok(())
 }
 
-/// Each node also checks its other addresses, which it does not report.
+/// Refuses a floating address that is a known address of a node. Each node checks its unreported addresses itself.
 fn check_floating_address(state: &State, inventory: &Inventory, address: IpAddr) -> Result<(), Conflict> {
     for (id, node) in &state.nodes {
         let mesh = inventory.node_report(*id).and_then(|report| report.facts.mesh_address);
@@ -56,7 +57,10 @@ fn check_floating_address(state: &State, inventory: &Inventory, address: IpAddr)
     Ok(())
 }
 
+/// Checks that the range for containers overlaps neither the range for services nor a route of a node, and that it has
+/// an address block for every node.
 fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
+    // The settings yield no range if it would overlap `service_cidr`.
     let Some(range) = new.container_cidr() else {
         let services = new.service_cidr();
         let containers = new.container_cidr.unwrap_or(CONTAINER_CIDR);
@@ -78,6 +82,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
         }
     }
 
+    // Allocate the blocks in a copy, to find out whether they suffice.
     let mut overlay = state.overlay.clone();
     overlay.allocate_blocks(Some(range), &workers);
     if overlay.blocks.len() < workers.len() {
@@ -90,6 +95,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
     Ok(())
 }
 
+/// Checks that neither Orca itself nor a service uses the UDP port of the tunnel.
 fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Conflict> {
     let hint = "set `[network] tunnel_port` to a UDP port that is free on every node";
     for (id, node) in &state.nodes {
@@ -110,8 +116,8 @@ fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Con
     Ok(())
 }
 
-/// Checks that names and aliases are unique among the put's services and the project's other services. Conflicts
-/// within one file are found when it is read.
+/// Checks that the deployed services (`put`) use no name or alias of a service that stays in the project without being
+/// part of this deploy. Conflicts within one file are found when it is read.
 pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
     let others = state.services.iter().filter(|(name, deployed)| {
         let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
@@ -138,6 +144,7 @@ pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
     Ok(())
 }
 
+/// All names by which other services can reach this one.
 fn names(service: &Service) -> impl Iterator<Item = &str> {
     let labels = std::iter::once(&service.name).chain(&service.aliases).map(Label::hyphenated);
     labels.chain(service.dotted_aliases.iter().map(DottedAlias::as_str))

@@ -2,8 +2,8 @@
 //!
 //! Preview `pr-123` of project `shop` is the project `shop-pr-123`, and its `api.example.com` is
 //! `pr-123.api.example.com`. [`copy`] derives the preview's specifications from the original's. Volumes belong to their
-//! project, so a preview starts with empty volumes or with [copies](data). Their data is deleted only with the preview: an
-//! update never drops a service that has data.
+//! project, so a preview starts with empty volumes or with [copies](data). Their data is deleted only with the preview:
+//! an update never drops a service that has data.
 //!
 //! Secrets are not copied: a preview reads them through its [link to the original](orca_model::state::preview).
 
@@ -46,41 +46,15 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
     if state.is_permanent_preview(&project) {
         return Err(PreviewError::Taken(project));
     }
-    let originals: Vec<_> = active_services(state, from).collect();
-    if originals.is_empty() {
-        return Err(PreviewError::NoProject(from.clone()));
-    }
 
     let mut notes = Vec::new();
-    let mut services = SortedMap::new();
-    for (original, deployed) in originals {
-        // Stopping the original does not affect a running preview.
-        if deployed.stopped && !active_services(state, &project).any(|(name, _)| name.service == original.service) {
-            notes.push(format!("{original} is stopped and is left out"));
-            continue;
-        }
-        // A revision that is still rolling out may never serve.
-        let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
-        if !spec.requested_host_access().is_empty() {
-            notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
-            continue;
-        }
-        services.insert(original.service.clone(), spec.clone());
-    }
-
+    let mut services = select_services(state, from, &project, &mut notes)?;
     if services.is_empty() {
         return Err(PreviewError::Empty { from: from.clone(), notes });
     }
+    override_images(&mut services, from, images)?;
 
-    for (service, image) in images {
-        let name = || ServiceName::new(from.clone(), service.clone());
-        match services.get_mut(service).map(|spec| &mut spec.source) {
-            Some(Source::Image(current)) => current.clone_from(image),
-            Some(Source::Module(_)) => return Err(PreviewError::Module(name())),
-            None => return Err(PreviewError::NoService(name())),
-        }
-    }
-
+    // Adapt each service, so that it refers to the preview's services and hosts instead of the original's.
     let hosts = services.values().flat_map(|spec| &spec.routes).filter_map(|route| match &route.host {
         Host::Exact(host) => Some(host.clone()),
         Host::Wildcard(_) | Host::Any => None,
@@ -97,17 +71,25 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
             notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
             spec.schedules.clear();
         }
-        // A rule that names its own project follows the copy, like one that omits the project.
+
+        // A `forward_auth` rule without a project refers to its own. Removing the original's name therefore makes the
+        // rule use the preview's copy of the authentication service.
         if let Some(auth) = spec.edge.forward_auth.as_mut().filter(|auth| included.contains(&auth.service)) {
             auth.project.take_if(|project| *project == *from);
         }
-        names.rename(spec, &mut notes);
+
+        reduce_to_one_replica(spec);
+        names.close_exposed_ports(spec, &mut notes);
+        names.rename_routes(spec, &mut notes);
+        names.rename_host_references(spec, &mut notes);
+
         let rewritten = Vec::from_iter(addresses.rewrite_service(spec)).join(", ");
         if !rewritten.is_empty() {
             notes.push(format!("{} uses the preview's addresses instead of the original's in {rewritten}", spec.name));
         }
     }
 
+    // The changes may have made a service invalid, so each is validated again.
     for (service, spec) in &services {
         if let Some(error) = check::service(spec).first() {
             let service = ServiceName::new(from.clone(), service.clone());
@@ -115,14 +97,68 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         }
     }
 
-    for (name, deployed) in active_services(state, &project).filter(|(name, _)| state.is_pinned(name)) {
-        if !services.contains_key(&name.service) {
+    // In an update, a service of the preview that has data stays without replicas, even if it is no longer copied.
+    for (name, deployed) in active_services(state, &project) {
+        let has_data = state.is_pinned(name);
+        if has_data && !services.contains_key(&name.service) {
             notes.push(format!("{name} is stopped; its data is kept until the preview is removed"));
             services.insert(name.service.clone(), without_workload(deployed.spec()));
         }
     }
 
     Ok(PreviewServices { project: Project { name: project, services }, notes })
+}
+
+/// The unchanged specifications of the services of `from` that the preview `project` includes. Adds a note for each
+/// service that is left out.
+fn select_services(
+    state: &State,
+    from: &Label,
+    project: &Label,
+    notes: &mut Vec<String>,
+) -> Result<SortedMap<Label, Service>, PreviewError> {
+    let originals: Vec<_> = active_services(state, from).collect();
+    if originals.is_empty() {
+        return Err(PreviewError::NoProject(from.clone()));
+    }
+
+    let mut services = SortedMap::new();
+    for (original, deployed) in originals {
+        // Stopping the original does not affect a preview that already has the service.
+        if deployed.stopped && !active_services(state, project).any(|(name, _)| name.service == original.service) {
+            notes.push(format!("{original} is stopped and is left out"));
+            continue;
+        }
+
+        // A revision that is still rolling out may never serve, so the last settled one is preferred.
+        let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
+        if !spec.requested_host_access().is_empty() {
+            notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
+            continue;
+        }
+
+        services.insert(original.service.clone(), spec.clone());
+    }
+
+    Ok(services)
+}
+
+/// Replaces the image of each service that `images` names.
+fn override_images(
+    services: &mut SortedMap<Label, Service>,
+    from: &Label,
+    images: &SortedMap<Label, String>,
+) -> Result<(), PreviewError> {
+    for (service, image) in images {
+        let name = || ServiceName::new(from.clone(), service.clone());
+        match services.get_mut(service).map(|spec| &mut spec.source) {
+            Some(Source::Image(current)) => current.clone_from(image),
+            Some(Source::Module(_)) => return Err(PreviewError::Module(name())),
+            None => return Err(PreviewError::NoService(name())),
+        }
+    }
+
+    Ok(())
 }
 
 /// The host at which this preview serves the routes that have no domain in the original.
@@ -136,6 +172,18 @@ fn active_services<'a>(
     project: &'a Label,
 ) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
     state.services.iter().filter(move |(name, deployed)| name.project == *project && deployed.removal.is_none())
+}
+
+/// Limits a service to one replica, without autoscaling or canary deploys.
+fn reduce_to_one_replica(spec: &mut Service) {
+    spec.replicas = spec.replicas.min(1);
+    spec.autoscale = None;
+
+    // No user would promote a preview's canary.
+    if matches!(spec.deploy.strategy, Strategy::Canary { .. }) {
+        spec.deploy.strategy = Strategy::Rolling;
+        spec.deploy.auto_promote = None;
+    }
 }
 
 /// The service with no workload and no routes, so that only its volumes remain.
@@ -165,20 +213,13 @@ struct PreviewNames<'a> {
 }
 
 impl PreviewNames<'_> {
+    /// Prefixes a host with the name of the preview: `api.example.com` becomes `pr-123.api.example.com`.
     fn host(&self, host: &str) -> String {
         format!("{}.{host}", self.preview.hyphenated())
     }
 
-    /// Gives the service one replica and its own addresses.
-    fn rename(&self, spec: &mut Service, notes: &mut Vec<String>) {
-        spec.replicas = spec.replicas.min(1);
-        spec.autoscale = None;
-        // No user would promote a preview's canary.
-        if matches!(spec.deploy.strategy, Strategy::Canary { .. }) {
-            spec.deploy.strategy = Strategy::Rolling;
-            spec.deploy.auto_promote = None;
-        }
-
+    /// Removes the ports that the service exposes on the nodes, because the original occupies them.
+    fn close_exposed_ports(&self, spec: &mut Service, notes: &mut Vec<String>) {
         if !spec.expose.is_empty() {
             let ports: Vec<String> = spec.expose.keys().map(ToString::to_string).collect();
             notes.push(format!(
@@ -194,7 +235,10 @@ impl PreviewNames<'_> {
             }
             spec.expose.clear();
         }
+    }
 
+    /// Moves the service's routes to the preview's hosts, and adapts its TLS settings to them.
+    fn rename_routes(&self, spec: &mut Service, notes: &mut Vec<String>) {
         let had_routes = !spec.routes.is_empty();
         // A custom certificate covers only the original's names.
         if matches!(spec.edge.tls, Tls::Custom { .. }) {
@@ -210,10 +254,16 @@ impl PreviewNames<'_> {
 
         let routes = std::mem::take(&mut spec.routes);
         spec.routes = routes.into_iter().filter_map(|route| self.route(spec, route, notes)).collect();
+
+        // If no route remains, the settings for routed requests are reset.
         if had_routes && spec.routes.is_empty() {
             spec.edge = Edge { protocol: spec.edge.protocol, ..Edge::default() };
         }
+    }
 
+    /// Renames the hosts in the main domain, probes, port routes and redirects. The routes must be renamed first,
+    /// because a port route is kept only if one of them covers its domain.
+    fn rename_host_references(&self, spec: &mut Service, notes: &mut Vec<String>) {
         spec.main_domain = spec.main_domain.as_deref().map(|host| self.host(host));
         for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
             probe.http.host = probe.http.host.take().map(|host| self.preview_host_of(&host).unwrap_or(host));
@@ -234,6 +284,7 @@ impl PreviewNames<'_> {
             }
             is_served
         });
+
         for redirect in &mut spec.edge.redirects {
             if let RedirectFrom::Host(host) = &mut redirect.from {
                 *host = self.host(host);
@@ -244,6 +295,7 @@ impl PreviewNames<'_> {
         }
     }
 
+    /// The preview's counterpart of a route, or `None` if the preview cannot serve it.
     fn route(&self, spec: &Service, Route { host, path }: Route, notes: &mut Vec<String>) -> Option<Route> {
         let host = match host {
             Host::Exact(host) => Host::Exact(self.host(&host)),
@@ -262,7 +314,7 @@ impl PreviewNames<'_> {
         Some(Route { host, path })
     }
 
-    /// The preview's name for a host of the original.
+    /// The preview's name for a host, or `None` if that is not a host of the original.
     fn preview_host_of(&self, host: &str) -> Option<String> {
         self.hosts.contains(host).then(|| self.host(host))
     }
@@ -329,7 +381,7 @@ mod tests {
         assert_eq!(auth.service_name(&copied.name).to_string(), "shop-pr-1/auth");
     }
 
-    /// No secrets exist in this test. Checking for required secrets is the job of the put.
+    /// Removes the reference to a secret, which does not exist in these tests.
     fn without_secrets(text: &str) -> String {
         text.replace("env = { KEY = \"${secrets.KEY}\" }\n", "")
     }
@@ -424,6 +476,7 @@ mod tests {
         let PreviewParams { from, name, lifetime, .. } = default_params();
         state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
         state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
+        // The preview owns the backups from its creation, at 70, up to the newest one in the state, at 90.
         assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
     }
 

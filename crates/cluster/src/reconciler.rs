@@ -14,6 +14,10 @@
 //! entry could send requests to the wrong container. The node therefore corrects the tables with its own observations:
 //! a container that has exited or left its network is removed immediately, and one with a new address returns once it
 //! has responded there.
+//!
+//! After a restart, the node must first *discover* which containers of its checkpoint still exist, by asking the
+//! container *engine*. In an upgrade, the previous Orca process, the *predecessor*, may keep routing requests for a
+//! while. A *run* is one execution of a replica's cron schedule, and a *scan* is an inspection of the node's volumes.
 
 mod action;
 pub mod backoff;
@@ -64,8 +68,8 @@ use crate::inventory::REPORT_INTERVAL;
 /// unready would remove them from the routes.
 pub const DISCOVERY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a restarting node waits for its modules to load before it applies its first tables. After an upgrade, each
-/// module may need recompiling, which takes about a second. This limit applies only if the delay is harmless, because
-/// connections are queued or the previous Orca process serves them.
+/// module may need recompiling, which takes about a second. The node waits this long only if that delays no requests to
+/// containers, because it has none or the predecessor serves them. Otherwise it waits for [`DISCOVERY_WAIT_MAX`].
 const MODULE_WAIT_MAX: Duration = Duration::from_secs(45);
 /// See [`Reconciler::report_interval`].
 const DRAIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -251,6 +255,7 @@ impl Reconciler {
         self.reconcile(now);
     }
 
+    /// Records the result of an action that either applied tables or operated on a replica.
     fn record_result(&mut self, id: ActionId, result: ActionResult, now: Timestamp) {
         if self.apply_action == Some(id) {
             self.apply_action = None;
@@ -331,6 +336,7 @@ impl Reconciler {
 
     /// Records the counters of the predecessor proxy.
     pub fn handle_predecessor_counters(&mut self, counters: HandoverCounters, now: Timestamp) {
+        // This flag decides whether the node acknowledges its tables, so a change must be reported.
         self.changed |= counters.is_routing != self.is_predecessor_routing();
         self.predecessor_counters = Some(counters);
         self.reconcile(now);
@@ -349,9 +355,10 @@ impl Reconciler {
         let apply = self.apply_after.map(|at| (at, "applying the tables is retried"));
         let discovery = (!self.has_discovered).then_some((self.discovery_deadline, "the first report is due"));
         let holds_tables = self.waits_for_modules() || self.waits_for_addresses();
-        let modules = holds_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
-        let node_deadlines = [self.runs.deadline(), discovery, modules, apply].into_iter().flatten();
+        let tables = holds_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
+        let node_deadlines = [self.runs.deadline(), discovery, tables, apply].into_iter().flatten();
 
+        // A suspended replica is left to the shutdown of the machine, so its own deadlines do not apply.
         let active = self.replicas.active().filter(|replica| !self.is_suspended(replica));
         let replica_deadlines = active.filter_map(Replica::deadline).chain(self.replicas.idle_deadlines());
 
@@ -409,6 +416,7 @@ impl Reconciler {
         ReplicaReport { runs: self.runs.reports(replica.id), ..replica.report() }
     }
 
+    /// The version and generation of the tables that the node confirms to the leader. See [`Reconciler::report`].
     fn acknowledged(&self) -> (DesiredStateVersion, Generation) {
         if self.is_predecessor_routing() { Default::default() } else { self.applied_tables }
     }
@@ -430,6 +438,7 @@ impl Reconciler {
         if is_draining || self.is_shutting_down() { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
     }
 
+    /// Whether a replica could serve requests but is not in the tables, so that it only finishes those in flight.
     fn is_draining(&self, replica: &Replica) -> bool {
         replica.phase() == Phase::Ready && replica.is_routable() && !self.serving.contains(&replica.id)
     }
@@ -607,6 +616,7 @@ impl Reconciler {
         self.scans.invalidate_unrecorded(id);
         let Some(replica) = self.replicas.get_mut(&id) else { return };
 
+        // An exit that the node has caused itself, for example by a restart, needs no reaction.
         if replica.consume_expected_exit(&exited) {
             return;
         }

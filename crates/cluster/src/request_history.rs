@@ -1,5 +1,9 @@
 //! Collects the samples of a node's workers into the [`ServiceRequests`] of its reports. The entry of a service without
 //! traffic does not change, so it is not sent again.
+//!
+//! A *worker* is a thread of the node's proxy, and a *sample* has the requests that one worker has finished since its
+//! previous sample. For each service, the history keeps the last minute and the latest requests of each replica, the
+//! totals of each revision, and the results by path. Revisions that share their containers count as one.
 
 mod path_history;
 
@@ -20,11 +24,11 @@ use orca_model::time::Timestamp;
 use self::path_history::PathHistory;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Long enough to span the night of a quiet site.
+/// How long requests are remembered. It is long enough to span the night of a quiet site.
 const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-/// A canary, the stable revision, and the one before it.
+/// The revisions that are kept for each service: a canary, the stable revision, and the one before it.
 const REVISIONS_MAX: usize = 3;
-/// Each takes about 3 KiB.
+/// The replicas that are kept for each service. Each takes about 3 KiB.
 const REPLICAS_MAX: usize = 64;
 /// Bounds the history of removed services, such as previews.
 const SERVICES_MAX: usize = 2000;
@@ -36,6 +40,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10 * 60);
 #[derive(Debug, Default)]
 pub struct RequestHistory {
     services: SortedMap<ServiceName, ServiceHistory>,
+    /// The result of the last [`advance`](RequestHistory::advance), whose unchanged entries are shared with the next.
     reported: CowMap<ServiceName, Arc<ServiceRequests>>,
 }
 
@@ -43,7 +48,7 @@ pub struct RequestHistory {
 struct ServiceHistory {
     /// The key `None` has the requests that reached no replica.
     replicas: SortedMap<Option<ReplicaId>, ReplicaHistory>,
-    /// The time of each template's last request, and its counts.
+    /// The time of each revision's last request, and its counts.
     totals: SortedMap<Revision, (Timestamp, RequestCounts)>,
     paths: PathHistory,
     last_request_at: Timestamp,
@@ -100,6 +105,8 @@ impl RequestHistory {
                 self.reported.insert(name.clone(), Arc::new(requests));
             }
         }
+
+        // Changing the map would stop it from being shared, so it is touched only if a service was removed.
         if self.reported.len() > self.services.len() {
             self.reported.retain(|name, _| self.services.contains_key(name));
         }
@@ -112,6 +119,8 @@ impl ServiceHistory {
         self.last_request_at = now;
         self.refresh_at = now;
 
+        // A health endpoint often succeeds on a broken site, so its successes are left out. Those of scripts and style
+        // sheets are also counted separately.
         let mut asset_successes = 0;
         for (endpoint, counts) in &sample.paths {
             if endpoint.path.is_health_endpoint() {
@@ -132,12 +141,14 @@ impl ServiceHistory {
             }
         }
 
+        // A client error such as a 404 is more significant for a path that used to work.
         for request in sample.latest.iter_mut().filter(|request| request.is_client_error()) {
             request.earlier_successes = u32::try_from(self.paths.successes(request.endpoint())).unwrap_or(u32::MAX);
         }
         self.replicas.entry(replica.map(|(id, _)| id)).or_default().add(sample, now);
     }
 
+    /// Removes expired data, and builds the service's entry for the report.
     fn refresh(&mut self, now: Timestamp) -> ServiceRequests {
         for replica in self.replicas.values_mut() {
             replica.refresh(now);
@@ -147,6 +158,7 @@ impl ServiceHistory {
         self.totals.retain(|_, (last_request_at, _)| now.since(*last_request_at) < RETENTION);
         retain_newest(&mut self.totals, REVISIONS_MAX, |(last_request_at, _)| *last_request_at);
 
+        // While the last minute has requests, the entry changes with time alone, so every report refreshes it.
         let is_active = now.since(self.last_request_at) < MINUTE;
         self.refresh_at = if is_active { now } else { now + EXPIRY_INTERVAL };
 
@@ -199,6 +211,7 @@ impl ReplicaHistory {
         latest.drain(..latest.len().saturating_sub(LATEST_REQUESTS_MAX));
     }
 
+    /// Removes expired samples and requests, and updates `recent` from the remaining ones.
     fn refresh(&mut self, now: Timestamp) {
         self.samples.retain(|(at, _)| now.since(*at) < MINUTE);
         let mut last_minute = RequestCounts::default();
@@ -209,6 +222,8 @@ impl ReplicaHistory {
         let recent = &mut self.recent;
         recent.latest.retain(|request| now.since(request.at) < RETENTION);
 
+        // A series of failures or slow responses lasts while the latest requests or the last minute contain one. It
+        // keeps its start time even after its first request has left both.
         let has_failures = last_minute.failures > 0;
         let has_slow = last_minute.waits.count_from(SLOW_WAIT_MIN) > 0;
         let first_failure = first_time(&recent.latest, RequestRecord::is_failure).or(has_failures.then_some(now));
@@ -216,6 +231,7 @@ impl ReplicaHistory {
         recent.failing_since = first_failure.map(|first| recent.failing_since.unwrap_or(first));
         recent.slow_since = first_slow.map(|first| recent.slow_since.unwrap_or(first));
 
+        // The first request after the last success. If no success is among the latest requests, a known time is kept.
         recent.unsuccessful_since = match recent.latest.iter().rposition(RequestRecord::is_success) {
             Some(success) => recent.latest.get(success + 1).map(|request| request.at),
             None => recent.unsuccessful_since.or(recent.latest.first().map(|request| request.at)),

@@ -1,5 +1,13 @@
 //! A combined view of the replicated state and the latest reports: acknowledged routing tables, requests in flight, and
 //! traffic over an interval. Plans, diagnoses and statuses are all computed from it.
+//!
+//! Every node except a *witness*, which only votes, runs a proxy. The proxy's routing *tables* are derived from one
+//! *generation* (version) of the state, and the node *acknowledges* that generation once they are in use.
+//!
+//! A proxy's counters only grow, so the traffic of an interval is the difference from a *baseline*: the counters of
+//! each proxy at its start. A *handover* to a new process continues the counters, and any other restart resets them to
+//! zero. The counters' `started` time identifies such a run of processes, and `gaps` counts the times that it lost
+//! counts.
 
 mod recent;
 mod routing;
@@ -73,11 +81,17 @@ impl View<'_> {
         let Some(record) = nodes.get(&node).filter(|record| record.availability == Availability::Leave) else {
             return false;
         };
-        let server_count = nodes.values().filter(|node| node.role == NodeRole::Server).count();
-        let is_needed =
-            record.role == NodeRole::Server && (self.inventory.is_voter(node) != Some(false) || server_count == 1);
-        !is_needed
-            && self.state.services_pinned_to(node).next().is_none()
+
+        if record.role == NodeRole::Server {
+            // If the voters are not known yet, any server may be one.
+            let may_be_voter = self.inventory.is_voter(node).unwrap_or(true);
+            let server_count = nodes.values().filter(|node| node.role == NodeRole::Server).count();
+            if may_be_voter || server_count == 1 {
+                return false;
+            }
+        }
+
+        self.state.services_pinned_to(node).next().is_none()
             && placements.values().all(|placement| placement.node != node)
     }
 
@@ -121,6 +135,7 @@ impl View<'_> {
     pub fn in_flight(&self, replica: ReplicaId) -> u64 {
         let busy = self.open_traffic(replica);
         let requests = u64::from(busy.requests) + u64::from(busy.upgraded);
+
         let service =
             self.state.placements.get(&replica).and_then(|placement| self.state.services.get(&placement.service));
         let records = service.into_iter().flat_map(|deployed| deployed.schedules.values());
@@ -163,7 +178,7 @@ impl View<'_> {
         self.baseline_of(|traffic| traffic.total(service))
     }
 
-    /// The counters of the requests that replicas of one template have served.
+    /// The counters of the requests that replicas of one template, the revision of their containers, have served.
     pub fn baseline_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
         self.baseline_of(|traffic| traffic.template_counters(service, template))
     }
@@ -191,8 +206,8 @@ impl View<'_> {
         reports: &SortedMap<NodeId, Arc<NodeReport>>,
         at: Timestamp,
     ) -> TrafficDelta {
+        // In a large cluster, most services are idle most of the time, so that case avoids building a baseline.
         if self.has_no_new_traffic(service, reports) {
-            // In a large cluster, most services are idle most of the time.
             let is_lower_bound = reports
                 .keys()
                 .any(|node| !self.state.is_witness(*node) && self.inventory.is_unreachable(*node, self.now));
@@ -210,24 +225,36 @@ impl View<'_> {
         self.traffic_since(service, &proxy_counters, at)
     }
 
-    /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
+    /// Whether the same proxies report now as in `reports`, and the service's counters are unchanged. Consecutive
+    /// reports share the entries that have not changed, so comparing pointers suffices.
     fn has_no_new_traffic(&self, service: &ServiceName, reports: &SortedMap<NodeId, Arc<NodeReport>>) -> bool {
-        let mut current = self.inventory.all();
-        let is_same = |(node, earlier): (&NodeId, &Arc<NodeReport>)| {
-            let Some((_, node_report)) = current.next().filter(|(other, _)| other == node) else { return false };
-            let earlier = &earlier.traffic;
-            let node_report = &node_report.traffic;
-            let shares_counters = match (earlier.services.get(service), node_report.services.get(service)) {
-                (Some(earlier), Some(node_report)) => Arc::ptr_eq(earlier, node_report),
+        // Both sequences are ordered by node, so they are compared pairwise.
+        let mut current_reports = self.inventory.all();
+        for (node, earlier_report) in reports {
+            let Some((current_node, current_report)) = current_reports.next() else { return false };
+            if current_node != *node {
+                return false;
+            }
+
+            let earlier = &earlier_report.traffic;
+            let current = &current_report.traffic;
+            let shares_counters = match (earlier.services.get(service), current.services.get(service)) {
+                (Some(earlier), Some(current)) => Arc::ptr_eq(earlier, current),
                 (None, None) => true,
                 (Some(_), None) | (None, Some(_)) => false,
             };
-            shares_counters
-                && (earlier.started, earlier.gaps) == (node_report.started, node_report.gaps)
-                && self.inventory.exited_proxy_traffic(*node).all(|traffic| traffic.started < earlier.started)
-        };
+            if !shares_counters || (earlier.started, earlier.gaps) != (current.started, current.gaps) {
+                return false;
+            }
 
-        reports.iter().all(is_same) && current.next().is_none()
+            let has_restarted =
+                self.inventory.exited_proxy_traffic(*node).any(|exited| exited.started >= earlier.started);
+            if has_restarted {
+                return false;
+            }
+        }
+
+        current_reports.next().is_none()
     }
 
     /// The traffic of one template since a baseline.
@@ -241,6 +268,7 @@ impl View<'_> {
         self.traffic_delta(proxy_counters, at, |traffic| traffic.template_counters(service, template))
     }
 
+    /// The traffic since a baseline that was taken at `at`. `count` selects the counters of interest from a report.
     fn traffic_delta(
         &self,
         proxy_counters: &TrafficBaseline,
@@ -253,6 +281,7 @@ impl View<'_> {
             let proxy_processes = self.inventory.exited_proxy_traffic(node).chain([&node_report.traffic]);
             for traffic in proxy_processes {
                 match base {
+                    // The baseline has this proxy. Counts are missing if it has exited since, or has a new gap.
                     Some(base) if traffic.started == base.started => {
                         counted.counters.add(&count(traffic).since(&base.counted));
                         counted.is_lower_bound |=
@@ -260,10 +289,12 @@ impl View<'_> {
                     }
                     // This proxy exited before the baseline.
                     Some(base) if traffic.started < base.started => {}
+                    // This proxy replaced the one in the baseline, whose final requests were never reported.
                     Some(_) => {
                         counted.counters.add(&count(traffic));
                         counted.is_lower_bound = true;
                     }
+                    // The baseline lacks this node, and its proxy started afterwards, so all its requests are new.
                     None if traffic.started >= at => counted.counters.add(&count(traffic)),
                     // This proxy was running but had not reported, so it is unknown how much of its count is new.
                     None => counted.is_lower_bound = true,
@@ -272,6 +303,7 @@ impl View<'_> {
             counted.is_lower_bound |= self.inventory.is_unreachable(node, self.now);
         }
 
+        // A node in the baseline may not have reported to this leader yet.
         counted.is_lower_bound |= proxy_counters
             .0
             .keys()
@@ -289,6 +321,7 @@ impl View<'_> {
         self.state.nodes.iter().filter(|(_, node)| !node.witness)
     }
 
+    /// The nodes whose proxies are in contact with the leader.
     fn serving_nodes(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.workers();
         let serving = nodes.filter(|(id, node)| match node.dead {

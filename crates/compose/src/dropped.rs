@@ -1,7 +1,10 @@
-//! Refuses a new service if a key that Orca drops changes where its data is stored or what it can reach, unless the service
-//! [acknowledges](crate::acknowledge) the key. A deployed service already runs without the key, so it gets a warning.
+//! Orca has no equivalent for some Compose keys, and *drops* them: it converts the service without them. Usually that
+//! only causes a warning. A use of such a key is *harmful* if dropping it changes where the service's data is stored or
+//! what the service can reach. An example is `network_mode: service:vpn`, without which traffic bypasses the VPN.
 //!
-//! The table of [keys](crate::keys) lists the harmful uses, and this module recognizes them.
+//! A new service with a harmful use is refused, unless it [acknowledges](crate::acknowledge) the key. A deployed
+//! service already runs without the key, so it gets a warning. The table of [keys](crate::keys) lists the harmful uses,
+//! and this module recognizes them.
 
 use orca_config::toml::Kind;
 use orca_model::collections::SortedSet;
@@ -27,13 +30,14 @@ const VOLUME_CONSEQUENCE: &str = "the data would be stored in a new volume on on
 struct DroppedKey {
     section: Section,
     name: &'static str,
-    /// The key path of the note that this replaces.
+    /// The key's path, such as `services.web.ipc`. It identifies the general warning that the conversion has added.
     path: String,
     span: SourceSpan,
     consequence: String,
 }
 
-/// Runs after the conversion, whose notes show which volumes were not converted.
+/// Replaces the general warnings about harmful uses with specific notes or errors. It must run after the conversion,
+/// whose notes show which volumes were not converted.
 pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, report: &mut Report) {
     let proxy_networks = find_proxy_networks(services, networks);
     for name in &proxy_networks {
@@ -51,9 +55,16 @@ pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, 
         dropped_keys.extend(keys.into_iter().map(|key| (*service, key)));
     }
 
+    // Remove the general warnings. All mounts of a service have the same path, so the span distinguishes them.
     for (_, key) in &dropped_keys {
-        report.notes.retain(|note| note.key != key.path || (key.section == Section::Mount && note.span != key.span));
+        report.notes.retain(|note| {
+            let is_other_mount = key.section == Section::Mount && note.span != key.span;
+            note.key != key.path || is_other_mount
+        });
     }
+
+    // An acknowledgement silences the warnings about a top-level key for all services. The harmful uses are reported
+    // afterwards, so that each service has to acknowledge its own.
     for service in services {
         acknowledge::apply(service, report);
     }
@@ -80,7 +91,7 @@ fn report_dropped_key(service: &Entry, key: &DroppedKey, request: &Request, repo
     }
 }
 
-/// Removes the warnings about values that Orca uses anyway.
+/// Downgrades the warnings about keys whose values are the ones that Orca uses anyway.
 fn accept_defaults(service: &Entry, report: &mut Report) {
     for name in ["security_opt", "ipc", "runtime"] {
         let values = service.node.get(name).map(Node::strings).unwrap_or_default();
@@ -148,6 +159,7 @@ fn describe_service_key(name: &str, value: &str) -> Option<String> {
     }
 }
 
+/// The harmful uses in a service's mounts: a mounted image, or a volume whose driver or options were not converted.
 fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec<DroppedKey> {
     let Some(Value::List(items)) = service.node.get("volumes").map(|node| &node.value) else { return Vec::new() };
 
@@ -163,6 +175,7 @@ fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec
                 consequence: "the files of the mounted image would be missing".to_owned(),
             });
         } else if let Some(text) = mount.text() {
+            // The short syntax is `SOURCE:TARGET`.
             volumes.extend(text.split_once(&[':']).map(|(source, _)| source));
         } else {
             volumes.extend(mount.get_string("source"));
@@ -176,6 +189,7 @@ fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec
     keys
 }
 
+/// The key `name` of a top-level volume, if the conversion has warned that it is dropped.
 fn find_volume_key(volume: &str, name: &'static str, report: &Report) -> Option<DroppedKey> {
     let path = format!("volumes.{volume}.{name}");
     let note = report.notes.iter().find(|note| note.key == path && note.severity == NoteSeverity::ToDo)?;
@@ -184,6 +198,7 @@ fn find_volume_key(volume: &str, name: &'static str, report: &Report) -> Option<
     Some(DroppedKey { section: Section::Volume, name, path, span: note.span, consequence })
 }
 
+/// The harmful uses in a service's networks. The `proxy_networks` are harmless, because Orca's proxy replaces them.
 fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &SortedSet<&str>) -> Vec<DroppedKey> {
     let mut keys = Vec::new();
     for network in memberships(&service.node) {
@@ -206,7 +221,7 @@ fn find_network_keys(service: &Entry, networks: Networks<'_>, proxy_networks: &S
     keys
 }
 
-/// The external networks whose name or members show that they connect services to a reverse proxy.
+/// The declared networks whose name or members show that they connect services to a reverse proxy.
 fn find_proxy_networks<'a>(services: &[&'a Entry], networks: Networks<'_>) -> SortedSet<&'a str> {
     let mut proxy_networks = SortedSet::new();
     for &service in services {

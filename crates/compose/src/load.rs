@@ -1,5 +1,9 @@
 //! Loads Compose files into one project: substitutes variables, reads included files and extended services, and merges
 //! the results.
+//!
+//! `include` adds everything in another file to the project, and `extends` copies the keys of one service into another.
+//! In both cases, the keys of the referring file take precedence. A `directory` parameter is the base of a file's
+//! relative paths. It is relative to the project's directory, and is either empty or ends in a slash.
 
 use std::rc::Rc;
 
@@ -15,8 +19,9 @@ use crate::variables::{Variables, assignments};
 use crate::yaml::{self, Entry, Node, Value};
 use crate::{Files, PathKind, normalize_text};
 
-/// The limit on a project's files and on the length of an `extends` chain, which may be cyclic.
+/// The limit on a project's files. It also ends a cycle of `include`.
 const FILES_MAX: usize = 64;
+/// The limit on the length of an `extends` chain, which may be cyclic.
 const EXTENDS_DEPTH_MAX: usize = 16;
 
 pub struct Loader<'a> {
@@ -48,10 +53,14 @@ impl<'a> Loader<'a> {
     pub fn load_variables(&mut self, env_files: &[EnvFile]) -> Result<(), ImportError> {
         for EnvFile { path, is_required } in env_files {
             let is_absent = matches!(self.files.kind(path), PathKind::Missing | PathKind::Directory);
-            if !is_absent || *is_required && !self.has_stored_variables(path) {
-                let pairs = self.read_env_file(path, SourceSpan::default())?;
-                self.variables.add_file(path, pairs);
+            let may_be_absent = !*is_required || self.has_stored_variables(path);
+            if is_absent && may_be_absent {
+                continue;
             }
+
+            // For a required file that is absent, this returns the error.
+            let pairs = self.read_env_file(path, SourceSpan::default())?;
+            self.variables.add_file(path, pairs);
         }
         Ok(())
     }
@@ -88,7 +97,7 @@ impl<'a> Loader<'a> {
         Ok(project)
     }
 
-    /// Adds the variables of a file. Existing variables take precedence.
+    /// Adds the variables of the `env_file` of an `include`. Existing variables take precedence.
     fn load_env_file(&mut self, path: &str, span: SourceSpan) -> Result<(), ImportError> {
         if !self.has_stored_variables(path) {
             let mut pairs = self.read_env_file(path, span)?;
@@ -106,6 +115,7 @@ impl<'a> Loader<'a> {
         match assignments(&source.text, &lookup, &variables.budget) {
             Ok(pairs) => Ok(pairs.into_iter().collect()),
             Err((line, reason)) => {
+                // The error points to the start of the line, whose number is one-based.
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
                 let span = SourceSpan { file: self.register_file(source, ""), start, end: start };
                 Err(ImportError::new(span, Kind::Syntax, format!("this line cannot be read: {reason}"), None))
@@ -113,6 +123,7 @@ impl<'a> Loader<'a> {
         }
     }
 
+    /// Counts a node's size against the project's budget, which bounds how much a small file can expand.
     fn charge_node(&self, node: &Node) -> Result<(), ImportError> {
         self.variables.budget.charge(node.bytes()).map_err(|exceeded| limit_error(exceeded, node.span))
     }
@@ -125,7 +136,8 @@ impl<'a> Loader<'a> {
 
     /// Loads a file, and resolves its `include` and `extends`.
     fn load_file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
-        let root = self.parse_file(source, directory)?;
+        let mut root = self.parse_file(source, directory)?;
+
         let mut merged = Node::new(root.span, Value::Map(Vec::new()));
         if let Some(include) = root.get("include") {
             let items = match &include.value {
@@ -138,6 +150,17 @@ impl<'a> Loader<'a> {
             }
         }
 
+        let extended = self.extend_services(&root)?;
+        if let Value::Map(entries) = &mut root.value {
+            entries.retain(|entry| entry.key != "include");
+            replace_services(entries, extended);
+        }
+
+        Ok(merge(merged, root, ""))
+    }
+
+    /// All services of a file by name, each merged with the service that it extends.
+    fn extend_services(&mut self, root: &Node) -> Result<SortedMap<String, Node>, ImportError> {
         let names: Vec<String> = match root.get("services").and_then(Node::map) {
             Some(services) => services.iter().map(|entry| entry.key.clone()).collect(),
             None => Vec::new(),
@@ -150,25 +173,12 @@ impl<'a> Loader<'a> {
 
         let mut extended = SortedMap::new();
         for name in names {
-            let service = self.resolve_extends(&root, &name, SourceSpan::default(), 0)?;
+            let service = self.resolve_extends(root, &name, SourceSpan::default(), 0)?;
             self.charge_node(&service)?;
             extended.insert(name, service);
         }
 
-        let mut root = root;
-        if let Value::Map(entries) = &mut root.value {
-            entries.retain(|entry| entry.key != "include");
-            let services = entries.iter_mut().find(|entry| entry.key == "services");
-            if let Some(Entry { node: Node { value: Value::Map(services), .. }, .. }) = services {
-                for entry in services {
-                    if let Some(service) = extended.remove(&entry.key) {
-                        entry.node = service;
-                    }
-                }
-            }
-        }
-
-        Ok(merge(merged, root, ""))
+        Ok(extended)
     }
 
     /// Parses a file, substitutes variables and normalizes its services for merging.
@@ -185,6 +195,7 @@ impl<'a> Loader<'a> {
             ));
         }
 
+        // A file may have several YAML documents, which are merged like separate files.
         let documents = yaml::parse(&self.loaded_files[file].source.text, file)?;
         let mut root = Node::new(SourceSpan { file, ..SourceSpan::default() }, Value::Map(Vec::new()));
         for mut document in documents {
@@ -204,15 +215,7 @@ impl<'a> Loader<'a> {
 
             self.charge_node(&document)?;
             self.variables.substitute(&mut document)?;
-            if let Value::Map(entries) = &mut document.value {
-                let services = entries.iter_mut().filter(|entry| entry.key == "services");
-                for entry in services {
-                    if let Value::Map(services) = &mut entry.node.value {
-                        services.iter_mut().for_each(|service| normalize_service(&mut service.node));
-                    }
-                }
-            }
-
+            normalize_services(&mut document);
             root = merge(root, document, "");
         }
 
@@ -244,6 +247,7 @@ impl<'a> Loader<'a> {
             ));
         }
 
+        // Relative paths in all files of the entry start at `project_directory`, or else at the first file's directory.
         let base_directory = match project_directory {
             Some(project_directory) => format!("{}/", join(directory, project_directory.trim_end_matches('/'))),
             None => parent(&join(directory, &paths[0])),
@@ -263,7 +267,8 @@ impl<'a> Loader<'a> {
         Ok(merged)
     }
 
-    /// Merges a service over the one that it extends.
+    /// Merges the service `name` of the file `root` over the one that it extends. `reference_span` is the `extends`
+    /// that led to this service, for errors.
     fn resolve_extends(
         &mut self,
         root: &Node,
@@ -285,6 +290,7 @@ impl<'a> Loader<'a> {
             return Err(ImportError::new(extends.span, Kind::Conflict, message, None));
         }
 
+        // The value is either the name of a service in the same file, or a mapping with `service` and `file`.
         let (target, file) = match &extends.value {
             Value::Text(text) => (text.expanded(), None),
             _ => (extends.get_string("service").unwrap_or_else(|| name.to_owned()), extends.get_string("file")),
@@ -293,19 +299,7 @@ impl<'a> Loader<'a> {
         let base = match file {
             None => self.resolve_extends(root, &target, extends.span, depth + 1)?,
             Some(file) => {
-                let directory =
-                    self.loaded_files.get(extends.span.file).map_or("", |loaded| &loaded.directory).to_owned();
-                let path = join(&directory, &file);
-                let other_root = match self.extended_files.get(&path) {
-                    Some(other_root) => Rc::clone(other_root),
-                    None => {
-                        let source =
-                            self.files.read(&path).map_err(|reason| unreadable(&path, &reason, extends.span))?;
-                        let other_root = Rc::new(self.parse_file(source, &parent(&path))?);
-                        self.extended_files.insert(path, Rc::clone(&other_root));
-                        other_root
-                    }
-                };
+                let other_root = self.load_extended_file(&file, extends.span)?;
                 self.resolve_extends(&other_root, &target, extends.span, depth + 1)?
             }
         };
@@ -316,6 +310,42 @@ impl<'a> Loader<'a> {
         }
 
         Ok(merge(base, overrides, ""))
+    }
+
+    /// The file that the `extends` at `span` refers to. Each file is parsed once, however many services refer to it.
+    fn load_extended_file(&mut self, file: &str, span: SourceSpan) -> Result<Rc<Node>, ImportError> {
+        let directory = self.loaded_files.get(span.file).map_or("", |loaded| &loaded.directory).to_owned();
+        let path = join(&directory, file);
+        if let Some(root) = self.extended_files.get(&path) {
+            return Ok(Rc::clone(root));
+        }
+
+        let source = self.files.read(&path).map_err(|reason| unreadable(&path, &reason, span))?;
+        let root = Rc::new(self.parse_file(source, &parent(&path))?);
+        self.extended_files.insert(path, Rc::clone(&root));
+        Ok(root)
+    }
+}
+
+/// Replaces the definitions under `services` in the top-level entries of a file.
+fn replace_services(entries: &mut [Entry], mut replacements: SortedMap<String, Node>) {
+    let Some(entry) = entries.iter_mut().find(|entry| entry.key == "services") else { return };
+    let Value::Map(services) = &mut entry.node.value else { return };
+
+    for service in services {
+        if let Some(node) = replacements.remove(&service.key) {
+            service.node = node;
+        }
+    }
+}
+
+fn normalize_services(document: &mut Node) {
+    let Value::Map(entries) = &mut document.value else { return };
+
+    for entry in entries.iter_mut().filter(|entry| entry.key == "services") {
+        if let Value::Map(services) = &mut entry.node.value {
+            services.iter_mut().for_each(|service| normalize_service(&mut service.node));
+        }
     }
 }
 
@@ -349,6 +379,7 @@ pub fn format_path(path: &str) -> String {
     if path.starts_with(['/', '~']) || path.starts_with("../") { path.to_owned() } else { format!("./{path}") }
 }
 
+/// The directory of a path with its final slash, or an empty string if the path has no directory.
 fn parent(path: &str) -> String {
     path.rfind('/').map(|slash| path[..=slash].to_owned()).unwrap_or_default()
 }

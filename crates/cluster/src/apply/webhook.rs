@@ -1,4 +1,12 @@
-//! Commands about webhooks.
+//! Applies the commands that configure [webhooks](orca_model::webhook) and track their work.
+//!
+//! A push takes two commands. `AcceptPush` stores it as *pending*, so that it survives a change of leader, and `Finish`
+//! records the result once a leader has deployed it. The time of acceptance, `since`, identifies the pending push. Pull
+//! requests follow the same pattern.
+//!
+//! The *polled repository* is the one in the `[gitops]` settings. It has no webhook, so a command refers to it with an
+//! `id` of `None`. A *confirmed* webhook is one that an admin of the cluster has allowed to redeploy its service with
+//! an admin's rights. A result of `Ok(None)` means that the command has changed nothing.
 
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -6,6 +14,7 @@ use orca_model::secret::TokenId;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
+use orca_model::webhook::delivery::Push;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::status::StatusReporting;
 use orca_model::webhook::{
@@ -30,25 +39,8 @@ impl StateChange<'_> {
                 self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
                 Ok(Some(CommandDetail::None))
             }
-            WebhookUpdate::AcceptPush { id, delivery, mut push } => {
-                let at = self.at;
-                let wall_time = self.wall_time();
-                let version = self.state.version;
-                // A commit dated in the future would make all later commits appear older.
-                push.commit.at = push.commit.at.min(wall_time);
-                let awaits_image = version >= ClusterVersion::V2 && self.follows_tag(&id);
-                let webhook = self.state.webhooks.hooks.get(&id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
-                // Of two concurrent pushes, the second is checked against the result of the first.
-                if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall_time).is_err() {
-                    return Ok(None);
-                }
-                let webhook = self.webhook(&id)?;
-                if awaits_image {
-                    webhook.progress.await_image(push.commit.id.clone(), wall_time);
-                }
-                webhook.progress.accept(delivery, push, at);
-                Ok(Some(CommandDetail::None))
-            }
+            WebhookUpdate::AcceptPush { id, delivery, push } => self.accept_push(&id, delivery, push),
+            // A registry has announced a new image. A repeated announcement has the same fingerprint.
             WebhookUpdate::Publish { id, fingerprint } => {
                 let at = self.at;
                 let progress = &mut self.webhook(&id)?.progress;
@@ -61,7 +53,8 @@ impl StateChange<'_> {
             WebhookUpdate::AcceptPullRequest { id, event } => {
                 let at = self.at;
                 let Webhook { repo, branch, progress, .. } = self.webhook(&id)?;
-                if progress.pull_requests.accept((&*repo, &*branch), event, at).is_err() {
+                let is_ignored = progress.pull_requests.accept((&*repo, &*branch), event, at).is_err();
+                if is_ignored {
                     return Ok(None);
                 }
                 progress.schedule_pull_requests();
@@ -77,21 +70,55 @@ impl StateChange<'_> {
                 progress.schedule_pull_requests();
                 Ok(Some(CommandDetail::None))
             }
-            WebhookUpdate::RequestSync { id } => {
-                let since = self.at;
-                let progress = match &id {
-                    Some(id) => &mut self.webhook(id)?.progress,
-                    None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED_REPO_NAME.to_owned()))?,
-                };
-                progress.pending = Some(PendingPush { since, commit: None });
-                if id.is_none() {
-                    // A user may run a commit again that was set aside.
-                    self.state.started_work.retain(|source| *source != WorkSource::PolledRepo);
-                }
-                Ok(Some(CommandDetail::None))
-            }
+            WebhookUpdate::RequestSync { id } => self.request_sync(id.as_ref()),
             WebhookUpdate::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
         }
+    }
+
+    /// Stores a push as pending, unless the webhook ignores it, for example as a duplicate.
+    fn accept_push(
+        &mut self,
+        id: &TokenId,
+        delivery: Option<String>,
+        mut push: Push,
+    ) -> Result<Option<CommandDetail>, Refusal> {
+        let at = self.at;
+        let wall_time = self.wall_time();
+
+        // A commit dated in the future would make all later commits appear older.
+        push.commit.at = push.commit.at.min(wall_time);
+
+        // A Git host announces a commit before CI has published its image, so later deliveries for it must be accepted.
+        let awaits_image = self.state.version >= ClusterVersion::V2 && self.follows_tag(id);
+
+        // Of two concurrent pushes, the second is checked against the result of the first.
+        let webhook = self.state.webhooks.hooks.get(id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
+        if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall_time).is_err() {
+            return Ok(None);
+        }
+
+        let progress = &mut self.webhook(id)?.progress;
+        if awaits_image {
+            progress.await_image(push.commit.id.clone(), wall_time);
+        }
+        progress.accept(delivery, push, at);
+        Ok(Some(CommandDetail::None))
+    }
+
+    /// Schedules a deploy of the head of the branch, even if that commit has already been processed.
+    fn request_sync(&mut self, id: Option<&TokenId>) -> Result<Option<CommandDetail>, Refusal> {
+        let since = self.at;
+        let progress = match id {
+            Some(id) => &mut self.webhook(id)?.progress,
+            None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED_REPO_NAME.to_owned()))?,
+        };
+        progress.pending = Some(PendingPush { since, commit: None });
+
+        // The leader skips work that it has repeatedly started without finishing. A user's request overrides that.
+        if id.is_none() {
+            self.state.started_work.retain(|source| *source != WorkSource::PolledRepo);
+        }
+        Ok(Some(CommandDetail::None))
     }
 
     fn webhook(&mut self, id: &TokenId) -> Result<&mut Webhook, Refusal> {
@@ -111,13 +138,12 @@ impl StateChange<'_> {
         deployed.is_some_and(|deployed| TaggedImage::of(&deployed.spec().source).is_some())
     }
 
-    /// The sync progress of the polled repository.
-    ///
-    /// It is reset when `[gitops]` specifies a different repository or different files.
     fn polled_progress(&mut self) -> Option<&mut Progress> {
         self.polled_repo().map(|polled| &mut polled.progress)
     }
 
+    /// The record of the polled repository, or `None` if the settings specify none. The record is created on first use,
+    /// and replaced when `[gitops]` specifies a different repository or different files.
     fn polled_repo(&mut self) -> Option<&mut PolledRepo> {
         let polled = PolledRepo::continuing(self.state.webhooks.polled.as_ref(), self.state.settings.gitops.as_ref()?)?;
         Some(self.state.webhooks.polled.insert(polled))
@@ -157,6 +183,8 @@ impl StateChange<'_> {
         if hooks.len() >= WEBHOOKS_MAX {
             return Err(Refusal::TooManyWebhooks);
         }
+
+        // The webhook's secret is sealed with a data key, whose uses are counted.
         if let Some(key) = self.state.data_keys.get_mut(&webhook.secret.key) {
             key.uses += 1;
         }
@@ -210,7 +238,8 @@ impl StateChange<'_> {
         }
 
         // Updating `since` retries a pending push with the new credential.
-        if let Some(pending) = edited.progress.pending.as_mut().filter(|_| edited.credential != webhook.credential) {
+        let has_new_credential = edited.credential != webhook.credential;
+        if has_new_credential && let Some(pending) = &mut edited.progress.pending {
             pending.since = at;
         }
 
@@ -221,8 +250,10 @@ impl StateChange<'_> {
             edited.status_reporting = StatusReporting::Automatic;
         }
 
-        let role = format!("{:?}", edited.role).to_lowercase();
+        // A confirmation survives only an edit by an admin of the cluster, which sets `keeps_confirmation`.
         edited.is_confirmed &= keeps_confirmation && edited.confirmable_service().is_some();
+
+        let role = format!("{:?}", edited.role).to_lowercase();
         let note = if webhook.is_confirmed && !edited.is_confirmed { "; it is no longer confirmed" } else { "" };
         let token_note = if drops_token { "; it no longer has a token for commit statuses" } else { "" };
         let text = format!(
@@ -236,7 +267,10 @@ impl StateChange<'_> {
 
     fn confirm_webhook(&mut self, id: &TokenId) -> Result<Option<CommandDetail>, Refusal> {
         let webhook = self.webhook(id)?;
-        let Some(service) = webhook.confirmable_service().filter(|_| !webhook.is_confirmed) else { return Ok(None) };
+        let Some(service) = webhook.confirmable_service() else { return Ok(None) };
+        if webhook.is_confirmed {
+            return Ok(None);
+        }
 
         let text = format!("webhook {} confirmed: it deploys {service} as an admin of the cluster", webhook.name);
         webhook.is_confirmed = true;
@@ -244,6 +278,7 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::None))
     }
 
+    /// Records the result of the push that was accepted at `since`. Without `since`, a pending push stays pending.
     fn finish_push(
         &mut self,
         id: Option<&TokenId>,

@@ -1,5 +1,5 @@
-//! Decides whether a log line reports an error. The word "error" alone proves nothing: it also appears in `0 errors`, in
-//! `"error":null` and in requested URLs. The first log level in the line decides, and without one, the name of an
+//! Decides whether a log line reports an error. The word "error" alone proves nothing: it also appears in `0 errors`,
+//! in `"error":null` and in requested URLs. The first log level in the line decides, and without one, the name of an
 //! exception or a phrase such as "connection refused".
 
 /// Bounds the work for each line.
@@ -49,6 +49,7 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
     }
 
     let line = &line[..line.len().min(SCANNED_BYTES_MAX)];
+    // The first warning or error level in the line. A lower level that precedes it ends the scan.
     let mut level = None;
     let mut has_error = false;
     let mut has_problem = false;
@@ -66,9 +67,13 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
         }
     }
 
+    let is_error = match level {
+        Some(level) => level == Keyword::ErrorLevel,
+        None => has_error,
+    };
     if has_system_error {
         LineKind::SystemError
-    } else if level.map_or(has_error, |level| level == Keyword::ErrorLevel) {
+    } else if is_error {
         LineKind::Error
     } else if level.is_some() || has_problem {
         LineKind::Warning
@@ -77,16 +82,20 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
     }
 }
 
+/// The next word that starts with a letter at or after `position`, which is advanced to its end.
 fn next_word<'a>(line: &'a [u8], position: &mut usize) -> Option<Word<'a>> {
     let mut start = *position;
     while !line.get(start)?.is_ascii_alphabetic() {
         start += 1;
     }
 
-    // The `m` that ends a colour sequence is not part of the word.
+    // The `m` that ends a colour sequence such as `ESC[1;31m` is not part of the word. The search for a nearby escape
+    // byte is a cheap first test.
     if line[start] == b'm' && line[start.saturating_sub(12)..start].contains(&0x1b) {
         let parameters = line[..start].iter().rev().take_while(|byte| byte.is_ascii_digit() || **byte == b';').count();
-        start += usize::from(line[..start - parameters].ends_with(b"\x1b["));
+        if line[..start - parameters].ends_with(b"\x1b[") {
+            start += 1;
+        }
     }
 
     let length = line[start..].iter().take_while(|byte| byte.is_ascii_alphanumeric()).count();
@@ -94,8 +103,10 @@ fn next_word<'a>(line: &'a [u8], position: &mut usize) -> Option<Word<'a>> {
     Some(Word { before: &line[..start], text: &line[start..*position], after: &line[*position..] })
 }
 
+/// The meaning of a word in its context, if it has one. A phrase such as "connection refused" is recognized at one of
+/// its words, by a check of the text around it.
 fn keyword(word: Word<'_>) -> Option<Keyword> {
-    // A client chooses the words in a URL.
+    // No keyword is shorter than three letters. Words in a URL are ignored, because a client chooses them.
     if word.text.len() < 3 || matches!(word.before.last(), Some(b'/' | b'?' | b'&')) {
         return None;
     }
@@ -108,6 +119,7 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
     lowercase.copy_from_slice(word.text);
     lowercase.make_ascii_lowercase();
 
+    // Each arm yields a keyword, and whether the context confirms it. The first matching arm decides.
     let (keyword, applies) = match &*lowercase {
         // PHP-FPM forwards the errors of its workers as notices.
         b"notice" if word.precedes(&[": php message"]) => return None,
@@ -116,7 +128,10 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
         b"error" | b"err" | b"fatal" | b"crit" | b"critical" | b"severe" | b"emerg" | b"panic" if word.is_level() => {
             (Keyword::ErrorLevel, true)
         }
+        // .NET starts its error lines with `fail: `.
         b"fail" if word.before.is_empty() => (Keyword::ErrorLevel, word.precedes(&[": "])),
+
+        // Words and phrases that matter in a line without a level.
         b"error" | b"failed" if word.introduces_message() => (Keyword::Error, true),
         b"could" => (Keyword::Error, word.precedes(&[" not "])),
         b"denied" if word.follows(&["permission ", "access "]) => (Keyword::Error, true),
@@ -127,9 +142,13 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
         }
         b"traceback" | b"panicked" | b"unhandled" | b"uncaught" => (Keyword::Error, true),
         b"cannot" | b"unable" => (Keyword::Error, true),
+
+        // Pino and Bunyan write numeric levels in JSON: 20 is debug, 30 info, 40 warning, 50 error and 60 fatal.
         b"level" if word.precedes(&["\":20", "\":30"]) => (Keyword::InfoLevel, true),
         b"level" if word.precedes(&["\":40"]) => (Keyword::WarningLevel, true),
         b"level" => (Keyword::ErrorLevel, word.precedes(&["\":50", "\":60"])),
+
+        // Error codes of the system and of Redis, and phrases about the network, storage and TLS.
         b"econnrefused" | b"enotfound" | b"etimedout" | b"ehostunreach" | b"enetunreach" | b"enospc" | b"emfile"
         | b"erofs" | b"eacces" | b"misconf" | b"noauth" | b"wrongpass" => (Keyword::SystemError, true),
         b"readonly" | b"oom" => (Keyword::SystemError, word.precedes(&[" you can", " command not", " database"])),
@@ -145,9 +164,11 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
         b"locked" => (Keyword::SystemError, word.follows(&["database is "])),
         b"verify" => (Keyword::SystemError, word.follows(&["certificate "])),
         b"x509" => (Keyword::SystemError, word.precedes(&[": "])),
+
         b"statsd" | b"dogstatsd" | b"telemetry" | b"opentelemetry" | b"otel" | b"otlp" | b"jaeger" | b"zipkin"
         | b"datadog" | b"ddtrace" | b"sentry" => (Keyword::Harmless, true),
-        b"open" => (Keyword::Harmless, word.precedes(&["() \""]) && !word.is_followed_by(b"(13: ")),
+        // nginx logs `open() "PATH" failed` for a missing file. Error 13, a denied permission, is a real problem.
+        b"open" => (Keyword::Harmless, word.precedes(&["() \""]) && !word.rest_contains(b"(13: ")),
         _ => return None,
     };
     applies.then_some(keyword)
@@ -189,10 +210,12 @@ impl Word<'_> {
         value.is_some_and(u8::is_ascii_digit) || has_empty_value || follows_number || self.follows(&["no ", "without "])
     }
 
-    fn is_followed_by(&self, text: &[u8]) -> bool {
+    /// Whether this text appears anywhere after the word.
+    fn rest_contains(&self, text: &[u8]) -> bool {
         self.after.windows(text.len()).any(|window| window == text)
     }
 
+    /// Whether one of these texts ends directly before the word, ignoring case.
     fn follows(&self, prefixes: &[&str]) -> bool {
         prefixes.iter().any(|prefix| {
             let start = self.before.len().saturating_sub(prefix.len());
@@ -200,6 +223,7 @@ impl Word<'_> {
         })
     }
 
+    /// Whether one of these texts starts directly after the word, ignoring case.
     fn precedes(&self, suffixes: &[&str]) -> bool {
         suffixes.iter().any(|suffix| {
             self.after.get(..suffix.len()).is_some_and(|text| text.eq_ignore_ascii_case(suffix.as_bytes()))
@@ -252,6 +276,7 @@ mod tests {
 
     #[test]
     fn an_info_level_decides_whatever_follows() {
+        // Each line consists of random prefixes of the examples and random bytes, from a linear congruential generator.
         let mut seed = 47_u64;
         for _ in 0..2000 {
             let mut line = Vec::new();

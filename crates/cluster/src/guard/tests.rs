@@ -1,3 +1,8 @@
+//! Tests the checks that refuse a command which would hide a service's data or give it a second writer.
+//!
+//! An *image volume* is one that Docker creates for a `VOLUME` of the image. The cluster learns of it from a node's
+//! *scan* of its volumes. Most tests list pairs of the mounts that `shop/db` has, and a command that changes them.
+
 use expect_test::expect;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
 use orca_model::command::CommandResult;
@@ -64,6 +69,7 @@ fn add_volume_record(state: &mut State, name: &VolumeName, kind: VolumeKind, loc
     state.put_volume(name, (NodeId(1), location), kind, VolumeStatus::Ready, Timestamp(1));
 }
 
+/// Marks the rollout of `shop/db` as finished.
 fn settle(state: &mut State) {
     let deployed = state.services.get_mut(&db()).unwrap();
     deployed.rollout = None;
@@ -266,6 +272,7 @@ fn a_rename_never_replaces_another_volume() {
     }
 }
 
+/// A backup of the volume with this ID, taken while it had the name `volume`. The backup's own ID is its time.
 fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
     let lineage = Some(Lineage { id: VolumeId(id), generation: 1 });
     Snapshot {
@@ -288,6 +295,8 @@ fn backups_follow_their_volumes_when_two_names_are_exchanged() {
         assert!(matches!(rename(&mut state, from, to), CommandResult::Done { .. }));
     }
 
+    // Volume 1 was `data` and is now `wal`, and volume 2 the reverse. The backups at time 1 have the old names, and
+    // those at time 9 have the new ones.
     for (stored, expected) in [
         (snapshot("shop/data", 1, 1), "shop/wal"),
         (snapshot("shop/wal", 2, 1), "shop/data"),

@@ -165,7 +165,7 @@ impl Leader {
         }
     }
 
-    /// Updates everything except the replicas. Returns whether it has changed.
+    /// Updates everything in a desired state except the replicas. Returns whether any of it has changed.
     fn update_settings_and_tables(
         &self,
         desired: &mut DesiredState,
@@ -242,6 +242,8 @@ impl Leader {
         })
     }
 
+    /// Combines the settings of a replica's revisions with those that depend on its placement and on the cluster state.
+    /// The container is created from `template`, and `newest` is the latest revision that shares that template.
     fn desired_replica(
         &self,
         id: ReplicaId,
@@ -260,8 +262,8 @@ impl Leader {
 
         let resolve_secret = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
 
-        // Includes removed schedules: a started run is tracked to completion, so that it is not repeated if the
-        // schedule is added again.
+        // The scheduled runs that are assigned to this replica. This includes removed schedules: a started run is
+        // tracked to completion, so that it is not repeated if the schedule is added again.
         let assigned = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.run?)));
         let runs = assigned.filter(|(_, run)| run.replica == id).map(|(cron, run)| (cron.clone(), run.due)).collect();
 
@@ -291,15 +293,19 @@ impl Leader {
             if let Some(attempt) = attempt {
                 container.omit_volumes(&attempt.omitted_volumes);
             }
+
+            // Whether this is a one-off command for a long-running service, as opposed to a job.
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
 
+            // Only a long-running replica archives its PostgreSQL WAL, or acts as a primary or a standby.
             if attempt.is_none() {
                 container.wal = self.state.wal_archiving(&placement.service, &template.spec).map(Box::new);
                 self.set_postgres_role(container, placement, &template.spec);
             }
         }
 
+        // An attempt is neither probed nor routed to, and may replace the service's command.
         match purpose {
             None => desired,
             Some(AttemptPurpose::Job { .. }) => desired_attempt(desired, None),
@@ -311,7 +317,8 @@ impl Leader {
         }
     }
 
-    /// Whether this is a named volume that a replica of `service` must not erase.
+    /// Whether this is a named volume that a replica of `service` must not erase when it is removed, because another
+    /// service shares it or the cluster has a record of it.
     fn is_exempt_from_erase(&self, service: &ServiceName, source: &VolumeSource) -> bool {
         let label = match source {
             VolumeSource::Named(label) => label,

@@ -2,8 +2,8 @@
 //! decrypted. Two states are compared, which covers every way to grow: a deploy, a rollback, a preview, a larger value,
 //! and a project's secret that hides a global one.
 //!
-//! Earlier releases did not check files. A service that already exceeds a limit, and its previews, can still be deployed
-//! and have their secrets rotated, up to the size that a node accepts.
+//! Earlier releases did not check files. A service that already exceeds a limit, and its previews, can still be
+//! deployed and have their secrets rotated, up to the size that a node accepts.
 
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
@@ -20,7 +20,10 @@ pub fn check_expanded_sizes(before: &State, after: &State) -> Result<(), LimitEx
             continue;
         }
 
+        // An excess is a part of the service, such as its files, that is larger than its limit.
         for excess in find_excesses(after, name) {
+            // If this part was already too large, in this service or in the original of a preview, it may grow up to
+            // the size that a node accepts, or keep its size if that is larger.
             let original = ServiceName::new(after.owner(&name.project).clone(), name.service.clone());
             let earlier = find_excesses(before, name).into_iter().chain(find_excesses(before, &original));
             let earlier_bytes = earlier.filter(|old| old.part == excess.part).map(|old| old.bytes).max();
@@ -73,6 +76,7 @@ mod tests {
     use crate::apply::Apply as _;
     use crate::apply::put::tests::put;
 
+    /// The authentication tag, by which a sealed value is longer than the secret.
     const TAG_BYTES: usize = 16;
 
     fn with_secret(state: &State, name: &str, bytes: usize) -> State {
@@ -119,6 +123,7 @@ mod tests {
     fn secrets_count_in_every_key() {
         let state = with_secret(&State::default(), "A", 64 << 10);
 
+        // 32 references to 64 KiB are exactly the limit of 2 MiB.
         for keys in [
             "image = 'a'\nsecrets_as = 'files'\nenv.A = 'REFERENCES'",
             "module = 'a.wasm'\nenv.A = 'REFERENCES'",
@@ -133,6 +138,7 @@ mod tests {
 
     #[test]
     fn a_secret_cannot_grow_beyond_the_limit_of_a_service_that_uses_it() {
+        // 1024 references to 256 bytes are exactly the limit for files, 256 KiB.
         let small = with_secret(&State::default(), "A", 1);
         let state = with_service(&small, FILE, 1024);
 
@@ -147,6 +153,7 @@ mod tests {
 
     #[test]
     fn a_service_of_an_earlier_release_can_change_within_the_limit_of_a_node() {
+        // With 300 KiB of files, the service already exceeds the limit of 256 KiB.
         let state = with_service(&with_secret(&State::default(), "A", 60 << 10), FILE, 5);
 
         assert_eq!(check_expanded_sizes(&state, &with_secret(&state, "A", 64 << 10)), Ok(()));

@@ -1,3 +1,11 @@
+//! Tests the recorded history of metrics.
+//!
+//! A measurement is taken every [`STEP`] (10 s), so 10 requests between two measurements are a rate of 1.0. The first
+//! measurement after a pause only sets the baseline of the counters. Each period has [`SAMPLES_MAX`] (360) samples: one
+//! sample covers 10 s of the hour, 4 minutes of the day, or 28 minutes of the week. A missing sample is a *gap*.
+//!
+//! Latencies are the upper bounds of histogram buckets: 1 ms is reported as 1,024 µs, and 100 ms as 106,496 µs.
+
 use std::sync::Arc;
 
 use orca_model::command::{Command, NewNode};
@@ -62,6 +70,7 @@ impl Fixture {
         &mut self.reports.get_mut(&node).unwrap().traffic
     }
 
+    /// Adds requests to a node's counters. `errors` of them fail, and each takes `millis`.
     fn serve(&mut self, node: NodeId, requests: u64, errors: u64, millis: u64) {
         let mut buckets = vec![0; HISTOGRAM_BUCKETS];
         buckets[bucket_of(Duration::from_millis(millis))] = requests;
@@ -106,6 +115,7 @@ impl Fixture {
     }
 }
 
+/// The requests per second of each sample.
 fn rates(history: &MetricHistory) -> Vec<Option<f32>> {
     history.samples.iter().map(|sample| sample.map(|sample| sample.requests)).collect()
 }
@@ -124,6 +134,8 @@ fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas()
         fixture.reports.get_mut(&node).unwrap().replicas.insert(ReplicaId(id), Arc::new(replica));
     }
     fixture.step(&[N1, N2]);
+
+    // The interval had 100 requests and 5 errors. The replica in backoff is not running, so its usage does not count.
     let expected = MetricSample {
         requests: 10.0,
         errors: 0.5,
@@ -227,13 +239,15 @@ fn a_long_period_keeps_peaks_gaps_and_the_lowest_ready_count() {
     assert_eq!(rates(&week), [Some(500.0), None, Some(1.0)]);
     assert_eq!(week.samples[0].map(|sample| (sample.p99_us, sample.ready)), Some((Some(106_496), 0)));
     assert_eq!((week.step_secs, week.end), (1_680, Timestamp(0) + Week.step() * 1_003));
+    // The pause of two samples of the week spans 14 samples of the day, and the 13 inside it are gaps.
     assert_eq!(fixture.service_for(Day).samples.iter().map(Option::is_some).filter(|is_some| !is_some).count(), 13);
 }
 
 #[test]
 fn a_wrong_clock_costs_only_the_samples_that_were_taken_with_it() {
     let year = Duration::from_secs(365 * 86_400);
-    // A clock that is ahead displaces the oldest samples, which have left the hour by then.
+    // Five samples are taken with the wrong clock, and leave a gap. If that clock is behind, five more are lost. A
+    // clock that is ahead displaces only the oldest samples, which have left the hour by then.
     for (is_ahead, lost) in [(true, 5), (false, 10)] {
         let mut fixture = Fixture::new();
         fixture.now = START + year * 2;
@@ -329,6 +343,7 @@ fn a_removed_service_expires_after_a_day_and_their_number_is_bounded() {
     store.expire(&fixture.state, fixture.now + STEP);
     assert_eq!(service_count(&store), 81);
     store.expire(&fixture.state, fixture.now + Day.duration());
+    // Only 50 of the 80 removed services are kept, in addition to `shop/web`.
     assert_eq!(service_count(&store), 51);
     store.expire(&fixture.state, fixture.now + Day.duration() + STEP);
     assert_eq!(service_count(&store), 1);

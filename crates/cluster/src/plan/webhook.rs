@@ -61,6 +61,7 @@ pub fn may_prune(state: &State, project: &Project) -> Result<bool, String> {
     }
 
     let total = kept.len() + removed.len();
+    // The loss of all services, or of more than half of them, suggests a mistake in the file.
     if project.services.is_empty() || removed.len() * 2 > total {
         let removed = removed.len();
         return Err(format!(

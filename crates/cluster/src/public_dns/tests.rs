@@ -1,3 +1,6 @@
+//! Tests which addresses the leader publishes in the A records of a name, against a simulated DNS provider. Node `nN`
+//! has the public address `8.0.0.N`. An *impaired* node is running, but cannot serve requests correctly.
+
 use orca_model::command::{Command, NewNode};
 use orca_model::event::EventKind;
 use orca_model::floating_address::FloatingSettings;
@@ -9,6 +12,7 @@ use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::public_dns::PublicDns;
 use orca_model::state::{Availability, Placement, PlacementState, State};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::report::{Attempt, command, list};
 use super::*;
@@ -25,15 +29,19 @@ struct Cluster {
     controller: Controller,
     facts: SortedMap<u8, HostFacts>,
     unreachable: SortedSet<u8>,
+    /// The records that the provider has.
     provider: RecordSet,
     is_provider_down: bool,
+    /// The number of attempts to read the records from the provider.
     reads: u32,
     now: Timestamp,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
+    /// The node stops reporting, but is not declared dead.
     Pause(u8),
+    /// The node stops reporting, and is declared dead.
     Kill(u8),
     Drain(u8),
     Recover(u8),
@@ -66,6 +74,7 @@ impl Cluster {
         cluster
     }
 
+    /// A cluster that has published the addresses of all nodes.
     fn settled() -> Cluster {
         let mut cluster = Cluster::new(&[]);
         cluster.run(1);
@@ -112,6 +121,7 @@ impl Cluster {
         }
     }
 
+    /// Does the work of the leader: reads and updates the records if that is due, and stores the result in the state.
     fn synchronize(&mut self) {
         let view = testing::view(&self.state, &self.inventory, self.now);
         let nodes = NodeAddresses::new(view, self.state.active_public_dns().unwrap());
@@ -206,6 +216,7 @@ fn a_dead_node_is_removed_immediately_and_returns_after_a_minute_without_interru
     assert_eq!(cluster.last_event(), "removed 8.0.0.2 (n2 is dead)");
 
     cluster.inject(Fault::Recover(2));
+    // The pause makes the node unreachable after 50 s, so its minute of uninterrupted service starts again.
     cluster.run(50);
     cluster.inject(Fault::Pause(2));
     cluster.run(4);
@@ -292,6 +303,7 @@ fn a_node_is_removed_if_it_reaches_no_node_with_a_replica() {
     };
     cluster.state.placements.insert(ReplicaId(1), placement);
 
+    // The only replica is on node 1. Each node fails to reach one peer, but only node 2 is cut off from the replica.
     for (node, peer) in [(1, 2), (2, 1), (3, 2)] {
         let status = LinkStatus::Unreachable { since: cluster.now, failure: LinkFailure::Timeout };
         let address = (address_of(peer), 6881).into();
@@ -365,6 +377,7 @@ fn a_failure_is_stored_once_and_retried_with_backoff() {
     cluster.inject(Fault::ToggleProvider);
     cluster.inject(Fault::Kill(3));
     cluster.run(130);
+    // After the initial read, the attempts fail at 1, 11, 31 and 71 s. The next one is due at 131 s.
     assert_eq!(cluster.reads, 1 + 4);
     assert_eq!(cluster.state.generation.0, generation.0 + 1);
     assert!(cluster.state.published_records(NAME, RecordType::A).unwrap().error.is_some());
@@ -428,7 +441,7 @@ fn a_rehearsal_maintains_no_records() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, rng_seed: proptest::test_runner::RngSeed::Fixed(48), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(48), ..ProptestConfig::default() })]
 
     #[test]
     fn only_unavailable_nodes_are_removed_and_only_stable_ones_are_added(
@@ -447,7 +460,10 @@ proptest! {
 
                 let after = &cluster.provider.addresses;
                 prop_assert!(!after.is_empty());
-                let was_down = NODES.iter().all(|node| !before.contains(&address_of(*node)) || cluster.is_unavailable(*node));
+
+                // If no published node is available, another one is added without the usual delay.
+                let mut published_nodes = NODES.iter().filter(|node| before.contains(&address_of(**node)));
+                let was_down = published_nodes.all(|node| cluster.is_unavailable(*node));
                 for node in NODES {
                     if cluster.is_unavailable(node) {
                         unavailable_at.insert(node, cluster.now);

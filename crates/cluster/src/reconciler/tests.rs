@@ -1,4 +1,8 @@
 //! Tests the reconciler through its inputs and actions. Each test acts as the driver, and supplies the results.
+//!
+//! A reconciler that is created with a *checkpoint*, a stored desired state, represents a node that has just restarted.
+//! It applies its routing *tables* only after it has discovered its replicas, or after [`DISCOVERY_WAIT_MAX`], so
+//! several tests start at that time.
 
 use orca_model::desired::{Container, DesiredReplica, RUN_START_DELAY_MAX};
 use orca_model::id::{Label, Revision, ServiceName};
@@ -67,6 +71,12 @@ fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)>
     Some((id, tables.number))
 }
 
+/// The version of the tables that the node reports as in use.
+fn acknowledged_version(node: &Reconciler) -> DesiredStateVersion {
+    let (_, (version, _)) = node.observed();
+    version
+}
+
 fn tables_applied(number: DesiredStateVersion) -> ActionResult {
     ActionResult::Applied { number, generation: Generation(1) }
 }
@@ -82,7 +92,7 @@ fn a_path_change_applies_the_tables_again_after_those_in_progress() {
 
     node.handle_results([(first, tables_applied(number))], now);
     let (second, repeated) = next_tables(&mut node).unwrap();
-    assert_eq!((repeated, node.observed().1.0), (number, number));
+    assert_eq!((repeated, acknowledged_version(&node)), (number, number));
     assert!(node.is_busy());
 
     node.handle_results([(second, tables_applied(number))], now);
@@ -167,6 +177,7 @@ fn a_denied_pull_is_retried_immediately_when_its_login_changes() {
     node.handle_runtime_event(RuntimeEvent::ReplicaList(Vec::new()), now);
 
     let granted = Some(Box::new(RegistryLogin::DockerLogin));
+    // Each case has the number of the desired state, its login, and whether it causes a pull.
     let cases = [(1, None, true), (2, None, false), (3, granted.clone(), true), (4, granted, false)];
     for (number, login, is_pulled) in cases {
         let mut replica = container();
@@ -331,7 +342,8 @@ fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
     let replica = ReplicaId(1);
     let mut harness = two_serving_replicas(now);
     harness.handle_event(RuntimeEvent::Exiting { replica }, now);
-    // Another container responds at its address.
+
+    // Its address still responds, as it would if another container had received it. That must not restore the route.
     let later = now + Duration::from_secs(10);
     harness.node.handle_timeout(later);
     harness.run_actions(later);
@@ -527,7 +539,7 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
     let (id, first) = next_tables(&mut node).unwrap();
     node.handle_results([(id, apply_failure())], start);
     assert!(next_tables(&mut node).is_none(), "the retry must be delayed");
-    assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
+    assert_eq!(acknowledged_version(&node), DesiredStateVersion::default(), "they are not acknowledged");
 
     let (retry_at, _reason) = node.poll_timeout().unwrap();
     assert_eq!(retry_at, start + APPLY_RETRY_DELAY);
@@ -543,7 +555,7 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
         [(id, ActionResult::Applied { number: third, generation: Generation(2) })],
         retry_at + APPLY_RETRY_DELAY,
     );
-    assert_eq!((node.observed().1.0, node.poll_timeout()), (third, None));
+    assert_eq!((acknowledged_version(&node), node.poll_timeout()), (third, None));
 }
 
 #[test]
@@ -572,11 +584,11 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     assert!(node.poll_action().is_none(), "the module cannot respond yet");
 
     // The module is still compiling when the first report is due.
-    let (reports, _reason) = node.poll_timeout().unwrap();
-    assert_eq!(reports, start + DISCOVERY_WAIT_MAX);
-    node.handle_timeout(reports);
-    assert!(node.is_ready_to_report(reports) && node.poll_action().is_none());
-    let later = reports + Duration::from_secs(10);
+    let (report_at, _reason) = node.poll_timeout().unwrap();
+    assert_eq!(report_at, start + DISCOVERY_WAIT_MAX);
+    node.handle_timeout(report_at);
+    assert!(node.is_ready_to_report(report_at) && node.poll_action().is_none());
+    let later = report_at + Duration::from_secs(10);
 
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
@@ -789,7 +801,7 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     assert!(node.poll_action().is_none(), "the proxy may still send it requests");
 
     node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
-    // The other replica is an orphan, and may also be running.
+    // Replica 7 is not in the desired state, and may also be running.
     for id in [1, 7] {
         let Action { id: stop, task } = node.poll_action().unwrap();
         assert!(matches!(task, Task::Stop { replica: ReplicaId(target), .. } if target == id), "{task:?}");
@@ -850,6 +862,7 @@ fn exit_status(code: i64) -> Exited {
 fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
     let now = Timestamp(1_000_000);
 
+    // A newly assigned container runs once, and is not restarted after its exit.
     let (mut node, tasks) = run_one_off(false, None);
     assert_eq!(tasks, ["fetch", "create", "start"]);
     node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exit_status(3) }, now);
@@ -858,6 +871,7 @@ fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
     node.handle_runtime_event(RuntimeEvent::Vanished { replica: ReplicaId(1) }, now);
     assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
 
+    // After a restart of the agent, a container in the checkpoint is started only if it exists and has never run.
     let (node, tasks) = run_one_off(true, Some(Condition::Exited(exit_status(0))));
     assert_eq!((tasks.len(), phase_and_exit_code(&node)), (0, (Phase::Ended, Some(0))));
     let (_, tasks) = run_one_off(true, Some(Condition::Created));

@@ -1,5 +1,14 @@
-//! The results of one service's requests by path. A path that always fails may be a small share of the traffic, and a 404
-//! means something else for a path that used to work than for one that a crawler has guessed.
+//! The results of one service's requests by path. A path that always fails may be a small share of the traffic, and a
+//! 404 means something else for a path that used to work than for one that a crawler has guessed.
+//!
+//! Results are kept for each revision, and two kinds of them are reported:
+//!
+//! - A *problem* is a request that failed, was slow, or was abandoned by its client. A client error counts too if the
+//!   path is *lost*: an earlier revision served it, and this one never has.
+//! - A *rejection* is a response that may be normal, such as a 404 or a redirect that may lead nowhere.
+//!
+//! A path has a [`Series`] for each kind while its recent requests include one of that kind. A *quick* success is one
+//! whose response started promptly. A run of them before a series shows that the path used to be fast.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -12,17 +21,18 @@ use orca_model::time::Timestamp;
 
 use super::{MINUTE, RETENTION};
 
-/// Each takes about 250 bytes, and up to 6 KiB while it has problems and rejections.
+/// The number of served or failing paths that are kept. Each takes about 250 bytes, and up to 6 KiB while it has
+/// problems and rejections.
 const PATHS_MAX: usize = 128;
-/// The further paths that have only been rejected. Crawlers request any number of them.
+/// The number of additional paths that have only been rejected. Crawlers request any number of them.
 const REJECTED_PATHS_MAX: usize = 32;
-/// Such a path is kept this much longer for each of its recent requests.
+/// When such paths are evicted, each recent sample of a path makes it count as this much newer.
 const RETENTION_PER_REJECTION: Duration = Duration::from_secs(30);
 const REPORTED_PATHS_MAX: usize = 8;
 const REPORTED_REJECTIONS_MAX: usize = 12;
 /// The paths of a crawler that requests each of them once are not reported.
 const REPORTED_REJECTIONS_MIN: u64 = 2;
-/// Older problems must not displace current ones.
+/// A problem that is this much older than the newest one is ranked last, so that it does not displace current ones.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
 type PathKey = (Endpoint, Revision);
@@ -30,7 +40,7 @@ type PathKey = (Endpoint, Revision);
 #[derive(Debug, Default)]
 pub(super) struct PathHistory {
     paths: SortedMap<PathKey, PathState>,
-    /// The sums of the workers' current samples.
+    /// The counts that were added since the last [`advance`](PathHistory::advance).
     pending: SortedMap<PathKey, PathCounts>,
 }
 
@@ -38,13 +48,14 @@ pub(super) struct PathHistory {
 struct PathState {
     last_request_at: Timestamp,
     successes: u64,
+    /// The number of requests with a success or an ordinary redirect.
     served: u64,
     /// An earlier revision served the path, and this one never has.
     is_lost: bool,
     /// The number of consecutive quick successes up to the latest request.
     quick_run: u64,
     problems: Option<Series>,
-    /// They have their own series, because a normal 404 must not become the start of a later failure.
+    /// Rejections have their own series, because a normal 404 must not become the start of a later failure.
     rejections: Option<Series>,
 }
 
@@ -52,6 +63,7 @@ struct PathState {
 #[derive(Debug)]
 struct Series {
     since: Timestamp,
+    /// The path's `quick_run` at the start of the series.
     quick_before: u64,
     samples: VecDeque<Sample>,
 }
@@ -60,6 +72,7 @@ struct Series {
 struct Sample {
     at: Timestamp,
     counts: PathCounts,
+    /// The sample has a request of the kind that its series tracks: a problem or a rejection.
     is_affected: bool,
 }
 
@@ -74,13 +87,16 @@ impl PathHistory {
         states.map(|(_, state)| state.successes).sum()
     }
 
-    /// Applies the added counts.
+    /// Applies the added counts as one sample for each path, and removes expired and excess paths.
     pub(super) fn advance(&mut self, now: Timestamp) {
         for (key, counts) in std::mem::take(&mut self.pending) {
             self.apply(key, counts, now);
         }
 
         self.paths.retain(|_, state| now.since(state.last_request_at) < RETENTION);
+
+        // The two groups have separate limits, so that a crawler cannot displace real paths. In the first group, paths
+        // with problems are kept in preference, and then the most recently requested ones.
         self.remove_excess(PATHS_MAX, |state| {
             (!state.is_only_rejected()).then_some((state.problems.is_some(), state.last_request_at))
         });
@@ -107,7 +123,9 @@ impl PathHistory {
     }
 
     fn apply(&mut self, key: PathKey, counts: PathCounts, now: Timestamp) {
-        let earlier = self.paths.range((key.0, Revision(0))..key).next_back().map(|(_, state)| state);
+        // The same path in the newest earlier revision.
+        let (endpoint, _) = key;
+        let earlier = self.paths.range((endpoint, Revision(0))..key).next_back().map(|(_, state)| state);
         let was_served = earlier.is_some_and(|state| state.served > 0);
         let earlier_quick_run = earlier.map_or(0, |state| state.quick_run);
 
@@ -117,15 +135,16 @@ impl PathHistory {
         state.served = state.served.saturating_add(counts.served());
         state.is_lost = was_served && state.served == 0;
 
-        let problems = Sample { at: now, counts, is_affected: problem_count(&counts, state.is_lost) > 0 };
-        extend_series(&mut state.problems, problems, state.quick_run);
-        extend_series(&mut state.rejections, Sample { is_affected: counts.rejected > 0, ..problems }, state.quick_run);
+        let problem_sample = Sample { at: now, counts, is_affected: problem_count(&counts, state.is_lost) > 0 };
+        let rejection_sample = Sample { at: now, counts, is_affected: counts.rejected > 0 };
+        extend_series(&mut state.problems, problem_sample, state.quick_run);
+        extend_series(&mut state.rejections, rejection_sample, state.quick_run);
 
         let is_quick = counts.quick_successes == counts.successes && counts.slow == 0;
         state.quick_run = if is_quick { state.quick_run.saturating_add(counts.quick_successes) } else { 0 };
     }
 
-    /// Of the paths that have a rank, keeps those with the highest.
+    /// Of the paths that have a rank, keeps the `count_max` with the highest. Paths without a rank are not affected.
     fn remove_excess<R: Ord>(&mut self, count_max: usize, rank: impl Fn(&PathState) -> Option<R>) {
         if self.paths.len() <= count_max {
             return;
@@ -144,7 +163,7 @@ impl PathState {
         self.served == 0 && self.problems.is_none()
     }
 
-    /// `None` if no sample of the series is affected.
+    /// The report of one of the path's series, or `None` if no sample of it is affected.
     fn report(&self, (endpoint, revision): PathKey, series: &Series) -> Option<PathProblems> {
         let first = series.samples.iter().find(|sample| sample.is_affected)?.at;
         let last = series.samples.iter().rfind(|sample| sample.is_affected)?.at;
@@ -172,6 +191,7 @@ impl PathState {
 }
 
 impl Series {
+    /// Adds a sample, and drops those from before the last minute as long as enough requests remain.
     fn add(&mut self, sample: Sample) {
         self.samples.push_back(sample);
 
@@ -197,6 +217,7 @@ fn extend_series(series: &mut Option<Series>, sample: Sample, quick_before: u64)
     series.take_if(|series| series.samples.iter().all(|sample| !sample.is_affected));
 }
 
+/// The first `count_max` paths in this order: current problems, newer revisions, higher `rank`, more recent problems.
 fn select_worst<R: Ord>(
     mut paths: Vec<PathProblems>,
     count_max: usize,
@@ -210,6 +231,7 @@ fn select_worst<R: Ord>(
     paths
 }
 
+/// A lower bound of the requests with a problem. The counts may overlap, so this is their maximum and not their sum.
 fn problem_count(counts: &PathCounts, is_lost: bool) -> u64 {
     counts.failures.max(counts.slow).max(counts.abandoned).max(if is_lost { counts.client_errors } else { 0 })
 }

@@ -1,5 +1,13 @@
-//! Converts published ports to `expose`, and explains those that stay closed. Of two services with the same host port,
-//! the one that has it in the cluster keeps it, or else the first in the file.
+//! Converts the entries of Compose's `ports`, such as `"5432:5432"`, to Orca's `expose`, and explains those that stay
+//! closed.
+//!
+//! Orca opens an exposed port on every node, so only one service can have each host port. A service *claims* a port to
+//! become its owner. Of two services with the same host port, the one that has it in the cluster keeps it, or else the
+//! first in the file. Ports 80 and 443 belong to Orca's proxy.
+//!
+//! A *legacy* service was first deployed by an earlier release, which kept its web port closed. That port is *withheld*
+//! until the user asks for it; see [`declared`](super::declared). `x-orca.publish: false` closes all ports of a
+//! service, and `true` also opens those that are withheld or would bypass its access rules.
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::ports::ServicePorts;
@@ -24,7 +32,8 @@ const RESTRICTION_KEYS: [&str; 4] = ["allow", "basic_auth", "deny", "forward_aut
 pub struct PortClaims(SortedMap<ExposedPort, String>);
 
 impl PortClaims {
-    /// Reserves the ports that take precedence over the order of the file.
+    /// Reserves the ports that take precedence over the order of the file: those in `x-orca.expose`, and those that the
+    /// deployed service already has. All services must be reserved before the first claim.
     pub fn reserve(&mut self, service: &DeclaredPorts<'_>) {
         if let Some(node) = overrides::get(service.node, "expose") {
             self.0.extend(overridden_ports(node).into_iter().map(|port| (port, service.name.clone())));
@@ -36,18 +45,24 @@ impl PortClaims {
         }
     }
 
-    /// Whether the service receives port 80 of the nodes' addresses, through the proxy.
+    /// Claims port 80 if the service publishes it. Returns whether the service receives the requests to that port of
+    /// the nodes' addresses, through the proxy.
     pub fn claim_http_port(&mut self, service: &DeclaredPorts<'_>, report: &mut Report) -> bool {
         let port = service.published.iter().find(|port| port.is_public() && port.is_on_host_port(HTTP_PORT));
-        let Some(port) = port.filter(|port| !service.is_withheld(port) && !service.is_replaced_proxy) else {
+        let Some(port) = port else { return false };
+        if service.is_withheld(port) || service.is_replaced_proxy {
             return false;
-        };
+        }
 
-        let is_exposed = service.is_legacy && service.legacy_exposed_ports().contains(&port);
-        !is_exposed && self.claim(service, port, report)
+        // A legacy service may list the port in `expose` instead, and then claims it in `open_ports`.
+        if service.is_legacy && service.legacy_exposed_ports().contains(&port) {
+            return false;
+        }
+
+        self.claim(service, port, report)
     }
 
-    /// The ports that the service exposes. `main_port` is its `port`.
+    /// Claims the ports that the service can expose, and returns those that it obtains. `main_port` is its `port`.
     pub fn open_ports<'a>(
         &mut self,
         service: &'a DeclaredPorts<'_>,
@@ -65,10 +80,22 @@ impl PortClaims {
         // A file may list a port for both IPv4 and IPv6.
         let mut seen = SortedSet::new();
         ports.retain(|port| seen.insert(node_port(port)));
-        ports.retain(|port| check_restrictions(service, port, main_port, report) && self.claim(service, port, report));
-        ports
+
+        let mut opened = Vec::new();
+        for port in ports {
+            if !check_restrictions(service, port, main_port, report) {
+                continue;
+            }
+
+            let is_owner = self.claim(service, port, report);
+            if is_owner {
+                opened.push(port);
+            }
+        }
+        opened
     }
 
+    /// Makes the service the owner of a host port, and returns true. If the port is unavailable, a note explains why.
     fn claim(&mut self, service: &DeclaredPorts<'_>, port: &PublishedPort, report: &mut Report) -> bool {
         let Some(exposed) = node_port(port) else { return false };
         if port.is_on_host_port(SSH_PORT) {
@@ -87,7 +114,8 @@ impl PortClaims {
     }
 }
 
-/// Whether a port may open beside the access rules in `x-orca`. Any HTTP or HTTPS port may serve the restricted site.
+/// Whether a port may open, and adds a note if not. Only Orca's proxy enforces the access rules in `x-orca`, so a port
+/// that may serve the restricted site stays closed: any HTTP or HTTPS port, and any TCP port that the proxy routes to.
 fn check_restrictions(
     service: &DeclaredPorts<'_>,
     port: &PublishedPort,
@@ -98,7 +126,7 @@ fn check_restrictions(
     let is_web = matches!(port.protocol(service.well_known_port), PortProtocol::Http | PortProtocol::Https);
     let is_routed = Some(port.container) == main_port || is_port_route_target(service.node, port.container);
 
-    let is_closed = is_restricted && (is_web || is_routed && !port.is_udp);
+    let is_closed = is_restricted && (is_web || (is_routed && !port.is_udp));
     if is_closed {
         let text = format!(
             "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add `publish: true`",
@@ -163,8 +191,9 @@ fn format_range(from: u16, to: u16) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
-/// Records that the ports are optional, and those that a browser can open. `is_only_entry` is whether no other service
-/// can be the project's site.
+/// Stores in the service's record which of the opened `ports` a browser can open, and that all of them are optional:
+/// one that is unavailable in the cluster stays closed without failing the deploy. `is_only_entry` is whether no other
+/// service can be the project's site.
 pub fn record_ports(
     service: &DeclaredPorts<'_>,
     ports: &[&PublishedPort],
@@ -172,7 +201,9 @@ pub fn record_ports(
     record: &mut ServicePorts,
 ) {
     record.has_optional_ports = !ports.is_empty();
-    let web_port = service.web_port().filter(|_| is_only_entry);
+
+    // A port of unknown protocol counts as HTTP only if it is the web port of the project's only possible site.
+    let web_port = if is_only_entry { service.web_port() } else { None };
 
     for port in ports.iter().take(EXPOSED_MAX) {
         let numbers = match port.protocol(service.well_known_port) {
@@ -218,7 +249,8 @@ pub fn report_closed_ports(service: &DeclaredPorts<'_>, has_domain: bool, report
     }
 }
 
-/// `proxy` is the command that connects to the port.
+/// Explains why a port stays closed, or returns `None` if it needs no note. `is_routed` means that the service has a
+/// domain and the port may serve HTTP. `proxy` is the `orca proxy` command that connects to the port.
 fn describe_closed_port(
     service: &DeclaredPorts<'_>,
     port: &PublishedPort,

@@ -1,5 +1,14 @@
 //! Collects the project paths that all services mount, before any service is converted. Services that share a path
 //! must keep sharing it, so its storage and its content are decided once.
+//!
+//! In the mount `./uploads:/data`, `uploads` is the *source* and `/data` is the *target*. Any node may run the service,
+//! so the source is uploaded, and each distinct upload of it is a *version*. The *content* of a directory decides what
+//! a deploy does with local edits: those of *code* are deployed, *data* only fills its volume once, and edits of
+//! *unknown* content cause a warning. The content is guessed, unless the user has chosen it with a *setting* in
+//! `x-orca.mounts`.
+//!
+//! The cluster stores a *record* of how each mount was converted, so that a later deploy does not guess differently. A
+//! *legacy* mount was deployed before its project had records, and keeps the conversion of that release.
 
 use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
@@ -45,6 +54,7 @@ pub struct BindMount {
     pub hidden: SortedSet<String>,
 }
 
+/// Whether containers are expected to write to a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     ReadOnly,
@@ -71,7 +81,7 @@ impl BindMounts {
         self.of_source(source).iter().find(|mount| mount.service == service && mount.target == target)
     }
 
-    /// The setting of a source. If services disagree, it is data.
+    /// The setting of a source. If services disagree, `data` takes precedence over `code`.
     pub fn setting(&self, source: &str) -> Option<MountContent> {
         self.of_source(source).iter().filter_map(|mount| mount.setting).max()
     }
@@ -84,14 +94,17 @@ impl BindMounts {
         mounted.into_iter()
     }
 
-    /// The directory whose writable volume contains this one, if containers may write to it. This depends only on the
-    /// Compose file, so no deploy hides what containers have written.
+    /// The directory whose writable volume contains `path`: the outermost of its parents and itself that containers may
+    /// write to. This depends only on the Compose file, so no deploy hides what containers have written.
     pub fn writable_root<'a>(&self, path: &'a str) -> Option<&'a str> {
-        self.parents(path).chain([path]).find(|root| {
-            self.by_source.iter().any(|(source, mounts)| {
-                let is_within = source == root || can_be_volume_root(root) && source.starts_with(&format!("{root}/"));
-                is_within && may_be_written(mounts)
-            })
+        self.parents(path).chain([path]).find(|root| self.has_writable_mount_within(root))
+    }
+
+    /// Whether containers may write to this directory, or to a mounted one below it that would share its volume.
+    fn has_writable_mount_within(&self, root: &str) -> bool {
+        self.by_source.iter().any(|(source, mounts)| {
+            let is_below = can_be_volume_root(root) && source.starts_with(&format!("{root}/"));
+            (source == root || is_below) && may_be_written(mounts)
         })
     }
 
@@ -114,7 +127,9 @@ impl BindMounts {
 }
 
 impl Mounts<'_> {
-    /// The records of the mounts that merge this directory, also those of services that were renamed.
+    /// The records of the mounts that deploy the code in this directory, also those of services that were renamed. A
+    /// record is matched by the name of its uploaded volume, which is derived from the directory, or else by its
+    /// source.
     pub(super) fn records_of_code<'a>(&'a self, code: &'a str) -> impl Iterator<Item = &'a MountRecord> {
         let prefix = format!("{}-", volume_name(code));
         let records =
@@ -133,7 +148,7 @@ impl Mounts<'_> {
             self.record_service_mounts(service, report);
         }
 
-        // A directory sorts before those inside it.
+        // The content of a directory depends on that of its parent. A parent sorts first, so it is already decided.
         for source in Vec::from_iter(self.bind_mounts.by_source.keys().cloned()) {
             if self.bind_mounts.of_source(&source).iter().all(|mount| !mount.is_file) {
                 let content = self.decide_content(&source, build_contexts.contains(&source));
@@ -142,16 +157,23 @@ impl Mounts<'_> {
         }
     }
 
+    /// The directory from which the service's image is built. `build` is either that path or a mapping with `context`.
     fn build_context(&self, service: &Node) -> Option<String> {
         let build = service.get("build")?;
         let context = service.get_string("build").or_else(|| build.get_string("context")).unwrap_or_default();
         Some(join(self.directory(build.span), &context))
     }
 
+    /// Adds a service's mounts of project paths to `bind_mounts`, and its mounts of named volumes to `subpaths`.
     fn record_service_mounts(&mut self, service: &Entry, report: &mut Report) {
         let mounts = parse_mounts(&service.node);
+
+        // Each mount is compared with all targets, so their number is limited to what a valid service can have.
         let targets: Vec<String> =
             mounts.iter().take(VOLUMES_MAX + FILES_MAX).map(|mount| mount.target.clone()).collect();
+
+        // The settings are checked against the project paths, so those are collected first. An absolute path or one in
+        // the home directory refers to the host instead.
         let mut sources = SortedMap::new();
         for mount in &mounts {
             match &mount.kind {
@@ -162,6 +184,7 @@ impl Mounts<'_> {
                     }
                 }
                 MountKind::Volume(Some(name)) => {
+                    // The normalized subpath, with a slash at both ends.
                     let part = join("/", &format!("./{}", mount.subpath.as_deref().unwrap_or_default()));
                     self.subpaths.entry(name.clone()).or_default().insert(format!("{}/", part.trim_end_matches('/')));
                 }
@@ -181,6 +204,8 @@ impl Mounts<'_> {
             let prefix = format!("{}/", mount.target);
             bind_mount.hidden =
                 targets.iter().filter_map(|other| other.strip_prefix(&prefix)).map(str::to_owned).collect();
+
+            // A setting implies that the mount is written. Without one, the access is guessed.
             bind_mount.access = match bind_mount.mode {
                 MountMode::ReadOnly => Access::ReadOnly,
                 _ if bind_mount.setting.is_some() => Access::Writable,
@@ -246,6 +271,9 @@ impl Mounts<'_> {
             Some(_) => record.is_some_and(|record| record.legacy_mode == Some(mount.mode)),
             None => deployed.is_some_and(|spec| has_mount(spec, &target)),
         };
+        // A setting is the user's request for the current conversion.
+        let is_legacy = !project.supports_records() || (was_deployed_as_legacy && setting.is_none());
+
         let is_file = match self.files.kind(&source) {
             PathKind::Missing => was_file(deployed, &target).unwrap_or_else(|| has_file_extension(&source)),
             PathKind::Directory => false,
@@ -255,7 +283,7 @@ impl Mounts<'_> {
         BindMount {
             service: service.to_owned(),
             recorded: record.filter(|record| record.source == source).cloned(),
-            is_legacy: !project.supports_records() || was_deployed_as_legacy && setting.is_none(),
+            is_legacy,
             mode: mount.mode,
             access: Access::ReadOnly,
             hidden: SortedSet::new(),
@@ -266,7 +294,8 @@ impl Mounts<'_> {
         }
     }
 
-    /// A writable file pins its service to a node, so a file that is unlikely to be saved stays read-only.
+    /// Guesses whether containers write to a file that is mounted without `:ro`. A writable file pins its service to a
+    /// node, so a file that is unlikely to be saved stays read-only.
     fn file_access(&self, mount: &BindMount, service: &Node) -> Access {
         if mount.is_legacy {
             return Access::Configuration;
@@ -283,11 +312,7 @@ impl Mounts<'_> {
         }
 
         let kind = self.files.kind(&mount.source);
-        let is_assumed_read_only = mount.mode == MountMode::Unspecified
-            && (is_only_read(&mount.source, &mount.target)
-                || kind == PathKind::Executable
-                || kind == PathKind::File
-                    && self.files.read(&mount.source).is_ok_and(|source| contains_secrets(&source.text)));
+        let is_assumed_read_only = mount.mode == MountMode::Unspecified && self.is_unlikely_to_be_written(mount, kind);
         // A missing file keeps its deployed storage.
         let was_read_only = kind == PathKind::Missing && deployed.is_some_and(|spec| has_mount(spec, &mount.target));
         if is_assumed_read_only || was_read_only || has_several_replicas(service) {
@@ -297,6 +322,16 @@ impl Mounts<'_> {
         }
     }
 
+    /// Whether a file is one that programs usually only read, judging by its name, its type or the secrets in it.
+    fn is_unlikely_to_be_written(&self, mount: &BindMount, kind: PathKind) -> bool {
+        if is_only_read(&mount.source, &mount.target) || kind == PathKind::Executable {
+            return true;
+        }
+
+        kind == PathKind::File && self.files.read(&mount.source).is_ok_and(|source| contains_secrets(&source.text))
+    }
+
+    /// The content of a directory: its setting, or else the content that the last deploy recorded, or else a guess.
     fn decide_content(&self, source: &str, is_build_context: bool) -> MountContent {
         let mounts = self.bind_mounts.of_source(source);
         let recorded = mounts.iter().filter_map(|mount| mount.recorded.as_ref()?.content).max();
@@ -310,16 +345,18 @@ impl Mounts<'_> {
         let is_only_read = mounts.iter().all(|mount| mount.access == Access::ReadOnly);
 
         match guess {
+            // A directory inside a data directory is data unless it looks like code, which leaves it unknown.
             MountContent::Code if parent == Some(&MountContent::Data) => MountContent::Unknown,
             MountContent::Unknown if parent == Some(&MountContent::Data) => MountContent::Data,
+            // No container writes to it, so deploying its edits loses nothing.
             MountContent::Unknown if parent.is_none() && is_only_read => MountContent::Code,
             MountContent::Code | MountContent::Data | MountContent::Unknown => guess,
         }
     }
 }
 
-/// A configuration directory counts as written if it is mounted more than once, because one service may generate the
-/// configuration of another.
+/// Whether containers may write to a directory with these mounts. A configuration directory counts as written if it is
+/// mounted more than once, because one service may generate the configuration of another.
 fn may_be_written(mounts: &[BindMount]) -> bool {
     let accesses: Vec<Access> = mounts.iter().filter(|mount| !mount.is_file).map(|mount| mount.access).collect();
     accesses != [Access::Configuration] && accesses.iter().any(|access| *access != Access::ReadOnly)
@@ -340,6 +377,7 @@ pub fn normalize_target(target: &str) -> String {
     if target.starts_with('/') { join("/", &format!(".{target}")) } else { target.to_owned() }
 }
 
+/// Guesses whether containers write to a directory that is mounted without `:ro`. `targets` are those of its service.
 fn directory_access(mount: &BindMount, targets: &[String]) -> Access {
     let is_generated =
         mount.target == "/etc/nginx/conf.d" && targets.iter().any(|other| other.starts_with(NGINX_TEMPLATES));
@@ -352,11 +390,13 @@ fn directory_access(mount: &BindMount, targets: &[String]) -> Access {
     }
 }
 
+/// Whether the deployed service mounts anything at this path.
 fn has_mount(spec: &Service, target: &str) -> bool {
     spec.volume_at_path(target).is_some() || was_file(Some(spec), target).is_some()
 }
 
-/// Whether the deployed service has a file or a directory at this path, if that is known.
+/// `Some(true)` if the deployed service mounts a file at this path, `Some(false)` if it mounts a directory, and `None`
+/// if it mounts nothing there or is not deployed.
 fn was_file(deployed: Option<&Service>, target: &str) -> Option<bool> {
     let spec = deployed?;
     if spec.container.volume_files.contains_key(target) || spec.container.files.iter().any(|file| file.path == target) {

@@ -1,3 +1,8 @@
+//! Tests the commands that move, delete and seed volumes.
+//!
+//! A *move* copies a volume to another node, stops its services for a final copy, and then switches the volume's record
+//! to the new copy. The copy that is no longer current is *retained*. A *seed* fills a new volume before its first use.
+
 use orca_model::command::step::Step;
 use orca_model::command::volume::Deletion;
 use orca_model::command::{Command, CommandResult, NewNode};
@@ -95,11 +100,13 @@ impl MoveFixture {
         apply(&mut self.state, command).unwrap();
     }
 
+    /// Whether `db` and `report` are stopped, in that order.
     fn stopped(&self) -> Vec<bool> {
         self.state.services.values().map(|deployed| deployed.stopped).collect()
     }
 
-    /// The node and generation of the current copy, and the one retained copy.
+    /// The node and generation of the current copy. Then, for the only retained copy, its node, the reason for it, and
+    /// whether it is being deleted.
     fn copies(&self) -> (NodeId, u32, (NodeId, RetainedReason, bool)) {
         let record = &self.state.volumes[&data_volume()];
         let [copy] = &record.retained[..] else { panic!("{record:?}") };
@@ -132,6 +139,7 @@ fn a_move_continues_the_wal_archive_a_restore_starts_another_and_a_rehearsal_has
     fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
     assert_eq!(fixture.state.wal_archiving_of(&data_volume()), Some(original));
 
+    // The move has raised the generation to 2. A restore raises it again.
     fixture.state.volumes.get_mut(&data_volume()).unwrap().generation += 1;
     assert_eq!(fixture.state.wal_archiving_of(&data_volume()).unwrap().source.generation, 3);
 
@@ -165,6 +173,7 @@ fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_la
     assert_eq!(fixture.copies(), (fixture.from, 1, (fixture.to, RetainedReason::Incomplete, true)));
 }
 
+/// A request to delete the current copy, from a user who has seen it with this generation and status.
 fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
     VolumeUpdate::Delete(Deletion {
         volume: data_volume(),
@@ -218,6 +227,7 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
     let web: ServiceName = "blog/web".parse().unwrap();
     let template = fixture.state.volumes[&data_volume()].clone();
 
+    // A path without a host directory has an image volume. At `/hidden`, the named volume `new` is mounted instead.
     for (path, host, is_used) in [
         ("/shared", Some("/srv/shared"), false),
         ("/own", Some("/srv/own"), true),
@@ -251,6 +261,10 @@ fn docker_volume(name: &str) -> Location {
     Location::Docker(name.to_owned())
 }
 
+const COMPLETE: bool = true;
+const INCOMPLETE: bool = false;
+
+/// Reports the Docker volume `name` as a seed of `shop/data`.
 fn seed(state: &mut State, name: &str, is_complete: bool) -> Result<(), Refusal> {
     let update =
         VolumeUpdate::Seed { volume: data_volume(), node: NodeId(1), location: docker_volume(name), is_complete };
@@ -261,23 +275,23 @@ fn seed(state: &mut State, name: &str, is_complete: bool) -> Result<(), Refusal>
 fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted() {
     let mut state = State { version: ClusterVersion::V2, ..State::default() };
     apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(OpaqueBytes(vec![]))))).unwrap();
-    seed(&mut state, "partial", false).unwrap();
+    seed(&mut state, "partial", INCOMPLETE).unwrap();
     assert!(state.current_volume(&data_volume()).is_none());
 
-    seed(&mut state, "outdated", true).unwrap();
-    seed(&mut state, "failed", false).unwrap();
+    seed(&mut state, "outdated", COMPLETE).unwrap();
+    seed(&mut state, "failed", INCOMPLETE).unwrap();
     assert_eq!(state.volumes[&data_volume()].location, docker_volume("outdated"));
 
-    seed(&mut state, "whole", true).unwrap();
+    seed(&mut state, "whole", COMPLETE).unwrap();
     // A server that missed the result of the previous command reports the same copy as incomplete.
-    seed(&mut state, "whole", false).unwrap();
+    seed(&mut state, "whole", INCOMPLETE).unwrap();
     assert!(state.volumes[&data_volume()].is_unused_seed());
 
     deploy(&mut state, "shop", FILE);
-    seed(&mut state, "late", true).unwrap_err();
+    seed(&mut state, "late", COMPLETE).unwrap_err();
     assert!(state.services.remove(&db()) && state.services.remove(&"shop/report".parse().unwrap()));
 
-    seed(&mut state, "after the removal of its services", true).unwrap_err();
+    seed(&mut state, "after the removal of its services", COMPLETE).unwrap_err();
     let record = &state.volumes[&data_volume()];
     assert_eq!((&record.location, record.status), (&docker_volume("whole"), VolumeStatus::Ready));
 

@@ -30,11 +30,12 @@ use crate::image::set_image_user;
 /// How long the data that a restore replaces is kept.
 pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
+/// A planned restore of these volumes on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
     pub node: NodeId,
     pub volumes: SortedSet<VolumeName>,
-    /// The volumes that have no data on `node`.
+    /// The volumes that have no data on `node`, so that the restore cannot do without a backup of them.
     pub required: SortedSet<VolumeName>,
 }
 
@@ -245,7 +246,9 @@ impl Restore {
 pub fn is_newer_than_request(snapshot: &Snapshot, requested: &State, current: &State) -> bool {
     let Some(newest) = newest_backup(current, &snapshot.volume) else { return false };
     match newest_backup(requested, &snapshot.volume) {
+        // If the newest backup has changed since the request, everything after the one known then is too new.
         Some(known) => known.id != newest.id && snapshot.at > known.at,
+        // The cluster knew no backup at the time of the request, so the newest one was stored while it was queued.
         None => snapshot.at >= newest.at,
     }
 }

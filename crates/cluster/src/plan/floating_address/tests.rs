@@ -1,3 +1,8 @@
+//! Tests the choice of the *holder*, the node that has the floating address. The first holder is always `n1`.
+//!
+//! Some providers route the address only after a call of their API, which a configured *program* makes. The tests
+//! supply the result of that program.
+
 use std::time::Duration;
 
 use orca_model::backup::incarnation::RestoreKind;
@@ -124,6 +129,7 @@ impl TestCluster {
         }
     }
 
+    /// Records the result of the program for the current holder. `None` is a success.
     fn finish_program(&mut self, error: Option<&str>) {
         self.apply_steps(record_activation(&self.state, error.map(str::to_owned)).into_iter().collect());
     }
@@ -151,6 +157,7 @@ fn the_address_leaves_a_dead_node_and_does_not_return() {
     let mut cluster = TestCluster::new(None);
 
     cluster.disturb(Disturbance::Set(NODES[0], Condition::Down));
+    // A node is declared dead after 5.5 s without contact.
     cluster.advance(5);
     assert_eq!(cluster.holder(), NODES[0], "a suspect node keeps it");
     cluster.advance(2);
@@ -207,6 +214,7 @@ fn a_node_that_the_provider_refuses_is_replaced() {
     cluster.disturb(Disturbance::Drain(NODES[0], true));
     cluster.advance(5);
 
+    // The program keeps failing, so the two other nodes are tried in turn while the drained one keeps serving.
     for holder in [NODES[1], NODES[2], NODES[1]] {
         for _ in 0..PROGRAM_FAILURES_MAX {
             assert_eq!(cluster.holder(), holder);

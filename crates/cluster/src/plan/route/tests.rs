@@ -1,3 +1,9 @@
+//! Tests the routing tables that the leader derives from the state and the reports.
+//!
+//! Changing `env` gives a service a new *template*, so that it needs new containers. The tests do this to start a
+//! rollout in which old and new replicas coexist. A *general* route is one such as `/*` that also matches the requests
+//! of a more specific route.
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +31,9 @@ const NOW: Timestamp = Timestamp(1_000_000);
 #[derive(Default)]
 struct TestCluster {
     state: State,
+    /// The replicas that `NODE` reports.
     ready: SortedMap<ReplicaId, Arc<ReplicaReport>>,
+    /// The WireGuard key that `NODE` reports.
     key: Option<WireguardKey>,
 }
 
@@ -119,6 +127,7 @@ impl TestCluster {
         self.upstream().backends.iter().map(|backend| backend.protocol).collect()
     }
 
+    /// Whether the proxies measure the internal requests of every service for a canary.
     fn is_measured(&self) -> bool {
         self.tables().services.values().all(|upstream| upstream.is_canary_measured)
     }
@@ -226,6 +235,7 @@ fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
     let address = "10.224.1.2:80".parse().unwrap();
     let mut cache = (ChangeTracker::default(), cache::TableCache::default());
 
+    // The expected values are the numbers of ready and of unready backends.
     for (phase, expected) in
         [(Phase::Creating, (0, 0)), (Phase::Starting, (0, 1)), (Phase::Ready, (1, 0)), (Phase::Unready, (0, 1))]
     {
@@ -253,8 +263,10 @@ fn every_node_has_the_canary_weights_of_all_replicas_behind_an_exposed_port() {
     let before = cluster.state.services[&name].clone();
     cluster.serve("shop/web");
 
-    // `serve` has also finished the rollout.
+    // `serve` has also finished the rollout, so restore the service with its canary in progress.
     cluster.state.services.insert(name, before);
+
+    // The canary receives 20 % of the total weight, and the two stable replicas share the rest.
     for node in [NODE, OTHER_NODE] {
         assert_eq!(cluster.backends(node).iter().map(|backend| backend.weight).collect::<Vec<_>>(), [400, 400, 200]);
     }
@@ -275,6 +287,7 @@ fn a_reported_wireguard_key_reaches_the_peers_and_is_replaced_only_by_a_new_key(
     let first = Some(WireguardKey([1; 32]));
     let second = Some(WireguardKey([2; 32]));
 
+    // Each case has the key that the node reports, the number of planned steps, and the key that its peer then has.
     for (reported, proposed, stored) in [(first, 1, first), (first, 0, first), (None, 0, first), (second, 1, second)] {
         cluster.key = reported;
         let plan = cluster.with_view(|view| {

@@ -1,3 +1,13 @@
+//! Tests the transitions between the modes of a PostgreSQL primary and its standby.
+//!
+//! A pair starts in the mode `Alone`, in which the primary does not wait for the standby. When the standby has caught
+//! up, the mode becomes `Joining`, and commits wait for it. The primary then passes the *barrier*, which proves that
+//! the standby also has all earlier commits, and the mode becomes `Protected`. `Switching` is a planned exchange of
+//! roles.
+//!
+//! A change of the mode or the roles starts a new *epoch*, and reports of other epochs are ignored. The tests therefore
+//! call [`Fixture::observe`] again after a transition.
+
 use std::sync::Arc;
 
 use orca_model::collections::{SortedMap, SortedSet};
@@ -51,6 +61,7 @@ fn new_node(name: &str) -> NewNode {
     NewNode::server(name, format!("{name}:1"), SealingPublicKey(OpaqueBytes(name.as_bytes().to_vec())))
 }
 
+/// The state of a running primary. The flag is whether it has passed the barrier.
 fn primary(link: Link, has_passed_barrier: bool) -> ServerState {
     ServerState::Primary { accepts_clients: true, link, has_passed_barrier }
 }
@@ -111,6 +122,7 @@ impl Fixture {
         self.apply(Command::ApplyPlan { parent: self.state.generation, steps: vec![step], announcements: Vec::new() });
     }
 
+    /// Applies a user's request, and returns whether it was accepted.
     fn request(&mut self, request: StandbyRequest) -> bool {
         let epoch = self.record().standby.epoch;
         self.try_apply(Command::Volume(VolumeUpdate::Standby { volume: data(), epoch, request }))
@@ -168,6 +180,7 @@ impl Fixture {
         panic!("the planner does not finish");
     }
 
+    /// The reason why the standby could not take over now, if any.
     fn blocker(&self) -> Option<Blocker> {
         self.view(|view| blocker(view, &db()))
     }
@@ -183,6 +196,7 @@ impl Fixture {
         self.view(|view| view.is_serving(id, placement))
     }
 
+    /// The copies that a scan of this node would find, with the labels that the current state gives them.
     fn labelled_copies(&self, node: NodeId) -> Vec<FoundCopy> {
         let labels = labels_on(&self.state, node).into_iter();
         labels
@@ -190,12 +204,14 @@ impl Fixture {
             .collect()
     }
 
+    /// Restores a saved state on a new machine, which is then the only member of the cluster.
     fn restore_state(&mut self, saved: State) {
         self.state = saved;
         bootstrap_restored_cluster(&mut self.state, NodeId(99), new_node("new"), self.now);
         self.reports = [(NodeId(99), NodeReport::default())].into();
     }
 
+    /// Admits a machine to the restored cluster, which reports that it has these copies.
     fn rejoin(&mut self, name: &str, found: Vec<FoundCopy>) {
         self.apply(Command::Admit(new_node(name)));
         let (node, _) = self.state.nodes.iter().find(|(_, node)| node.name == name).unwrap();
@@ -350,6 +366,7 @@ fn a_switchover_exchanges_the_copies_after_the_replay_of_the_shutdown() {
     let before = fixture.record().clone();
     let shut_down = ServerState::ShutDown { checkpoint: Lsn(100) };
 
+    // The position of the checkpoint is the start of its record, so the standby must have replayed beyond it.
     fixture.observe(shut_down, ServerState::Standby { is_streaming: false, replayed: Some(Lsn(100)) });
     assert_eq!(fixture.settle(), Mode::Switching);
     fixture.observe(shut_down, ServerState::Standby { is_streaming: false, replayed: Some(Lsn(220)) });

@@ -1,3 +1,13 @@
+//! Tests how a cluster with an outdated state finds the newest copy of a volume.
+//!
+//! Each copy on a disk has a *label* with its history. Most tests save the state, change the volume by a move or a
+//! restore, and then return to the saved state, as `orca recover` or a snapshot restore would. The planner must then
+//! either *adopt* the newest copy as the current one, or report a *conflict* for the user to resolve.
+//!
+//! The data of a copy is a set of numbered *rows*, so a test can tell which copy the service uses. A *machine* keeps
+//! its name and disks across a snapshot restore, but gets a new node ID. A volume's generation starts at 1, and
+//! increases with each move or restore.
+
 use std::sync::Arc;
 
 use orca_model::collections::SortedSet;
@@ -28,7 +38,7 @@ const MACHINES: [&str; 3] = ["a", "b", "c"];
 /// Bounds the plans that follow one change, so that a planner that never finishes fails the test.
 const PLANS_MAX: usize = 30;
 
-/// A Docker volume.
+/// One copy of a volume on a machine.
 #[derive(Debug, Clone, Default)]
 struct Disk {
     label: Option<CopyLabel>,
@@ -124,11 +134,15 @@ impl Fixture {
         self.apply(Command::ApplyPlan { parent: self.state.generation, steps, announcements: Vec::new() });
     }
 
+    /// Does what an agent does in a scan: updates the labels of its copies, deletes the copies that it is told to, and
+    /// reports the result.
     fn scan(&mut self, node: NodeId, machine: &'static str) -> NodeReport {
         let mut report = NodeReport { at: self.now, ..NodeReport::default() };
         let labels: SortedMap<_, _> = labels_on(&self.state, node).into_iter().collect();
         for copy in copies_on(&self.state, node) {
             let key = (machine, copy.location.clone());
+
+            // An agent changes or deletes a copy only if the new label includes the history of the stored one.
             if let Some(desired) = labels.get(&copy.location)
                 && let Some(disk) = self.disks.get_mut(&key)
                 && disk.label.as_ref().is_none_or(|stored| desired.includes(stored))
@@ -185,17 +199,23 @@ impl Fixture {
         let record = self.record();
         let machine = self.machine(record.node).filter(|machine| !self.offline.contains(machine))?;
         let key = (machine, record.location.clone());
-        let is_refused = self.disks.get(&key)?.label.as_ref()?.forbids_start(&record.current_label(&data()));
-        (!is_refused && self.state.unavailable_volume(&db(), self.state.services[&db()].spec()).is_none())
-            .then_some(key)
+        let label = self.disks.get(&key)?.label.as_ref()?;
+
+        let is_refused_by_node = label.forbids_start(&record.current_label(&data()));
+        let is_refused_by_leader = self.state.unavailable_volume(&db(), self.state.services[&db()].spec()).is_some();
+        if is_refused_by_node || is_refused_by_leader { None } else { Some(key) }
     }
 
+    /// Adds a new row to the usable copy. Returns false if there is no such copy.
     fn write(&mut self) -> bool {
         self.now.0 += 1;
         let row = self.now.0;
-        self.usable_copy().is_some_and(|key| self.disks.get_mut(&key).unwrap().rows.insert(row))
+        let Some(key) = self.usable_copy() else { return false };
+
+        self.disks.get_mut(&key).unwrap().rows.insert(row)
     }
 
+    /// The rows that the service sees, or `None` if it cannot start.
     fn rows(&self) -> Option<SortedSet<u64>> {
         Some(self.disks[&self.usable_copy()?].rows.clone())
     }
@@ -266,6 +286,7 @@ impl Fixture {
         assert!(self.state.volumes.is_empty());
     }
 
+    /// Brings a machine online, and admits it if it is not a member.
     fn join(&mut self, machine: &'static str) {
         self.offline.remove(machine);
         if self.state.nodes.values().all(|node| node.name != machine) {
@@ -459,6 +480,8 @@ fn a_service_that_is_placed_on_a_rejoined_machine_before_its_report_does_not_get
 
 #[test]
 fn a_lost_volume_is_not_adopted_apart_from_the_other_volumes_of_its_service() {
+    // The saved state has both volumes on `a`. Afterwards, only `data` moves to `b`, so no machine has the newest copy
+    // of both.
     for report_together in [false, true] {
         let mut fixture = Fixture::new();
         fixture.add_wal_volume();
@@ -503,6 +526,7 @@ fn newer_copies_are_adopted_only_when_one_node_has_all_volumes_of_the_service() 
     fixture.write();
     let rows = fixture.rows();
 
+    // At first, `b` has only one of the two moved volumes.
     let key = ("b", fixture.state.volumes[&wal()].location.clone());
     let disk = fixture.disks.remove(&key).unwrap();
     fixture.state = outdated;
@@ -619,6 +643,7 @@ proptest! {
         let has_informed_all = changes.iter().all(|(_, is_source_offline)| !is_source_offline);
         let disk_count = fixture.disks.len();
 
+        // Return to the saved state with one machine online, and then bring up the others in a random order.
         fixture.offline = order[1..].iter().copied().collect();
         if is_snapshot_restore {
             fixture.restore_snapshot(snapshot, order[0]);

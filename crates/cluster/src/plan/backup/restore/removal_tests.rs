@@ -18,6 +18,7 @@ use crate::apply::service::tests::{apply, deploy};
 
 const DEPLOYER: Rights = Rights { role: Role::Deployer, project: None };
 
+/// A backup of `shop/data`, taken while the volume with this ID had that name. The backup's own ID is `data{at}`.
 fn backup_of_volume(id: u64, at: u64) -> Snapshot {
     let lineage = Some(Lineage { id: VolumeId(id), generation: 1 });
     Snapshot {
@@ -76,6 +77,7 @@ fn only_a_cluster_admin_can_use_the_backup_of_a_removed_project() {
     assert_eq!(selected_id(&state, &all, None, &project_admin), refusal, "a new project has the name");
     assert_eq!(selected_id(&state, &all, None, &Rights::CLUSTER_ADMIN), Ok("data5".to_owned()));
 
+    // The removed project had the volumes 1 and 2, so this backup belongs to the new project.
     all.push(backup_of_volume(3, u64::MAX));
     assert_eq!(selected_id(&state, &all, None, &DEPLOYER), Ok(all[1].id.clone()));
     assert_eq!(selected_id(&state, &all, Some("data5"), &DEPLOYER), refusal);
@@ -112,10 +114,11 @@ fn deleted_volumes_return_with_their_kind_and_on_one_node() {
 fn a_single_volume_is_not_restored_in_part_without_data_or_apart_from_its_group() {
     let mut state = backed_up_project();
     let data = volume("data");
-    assert_eq!(plan(&state, &data, NodeId(1), true).unwrap().required, SortedSet::new());
-    assert!(matches!(plan(&state, &data, NodeId(2), false), Err(VolumeBlocker::Separated { .. })));
+    let (one_path, whole_volume) = (true, false);
+    assert_eq!(plan(&state, &data, NodeId(1), one_path).unwrap().required, SortedSet::new());
+    assert!(matches!(plan(&state, &data, NodeId(2), whole_volume), Err(VolumeBlocker::Separated { .. })));
 
     state.volumes.get_mut(&data).unwrap().status = VolumeStatus::Missing;
-    assert!(matches!(plan(&state, &data, NodeId(1), true), Err(VolumeBlocker::NoData { .. })));
-    assert_eq!(plan(&state, &data, NodeId(1), false).unwrap().required, SortedSet::from([data]));
+    assert!(matches!(plan(&state, &data, NodeId(1), one_path), Err(VolumeBlocker::NoData { .. })));
+    assert_eq!(plan(&state, &data, NodeId(1), whole_volume).unwrap().required, SortedSet::from([data]));
 }

@@ -35,6 +35,7 @@ pub fn select(
         Err(unavailable) => unavailable,
     };
 
+    // If an admin would have received the backup of a removed project, report that instead of a missing backup.
     let admin_selection = backup_set::select(&visible, query).map(|selection| selection.snapshots).unwrap_or_default();
     match admin_selection.into_iter().find(|snapshot| state.is_backup_of_removed_project(snapshot)) {
         Some(snapshot) => Err(SelectionError::RemovedProject(Box::new(snapshot))),
@@ -42,16 +43,20 @@ pub fn select(
     }
 }
 
-/// The backup of an earlier preview is never the default for the project that now has its name.
+/// Whether a backup is visible to the caller and may be considered for this query.
 fn is_candidate(state: &State, snapshot: &Snapshot, query: SnapshotQuery<'_>, rights: &Rights) -> bool {
     let project = &snapshot.volume.project;
     if state.is_own_backup(snapshot) {
         return rights.can_see(state.owner(project));
     }
 
+    // The backup has another owner, such as an earlier preview of the same name, or a restored copy of this cluster.
+    // Only a caller who is not limited to one project can use it. It must be requested by its ID, unless no project
+    // has the name now and the backup is not from a copy of the cluster.
     let is_name_unused = state.services.keys().all(|name| name.project != *project);
     let is_from_copy = snapshot.origin.as_ref().is_some_and(|origin| state.is_copy_host(&origin.cluster));
-    !rights.is_limited() && (query.id.is_some() || (is_name_unused && !is_from_copy))
+    let may_be_default = is_name_unused && !is_from_copy;
+    !rights.is_limited() && (query.id.is_some() || may_be_default)
 }
 
 /// Warns about the secrets of the volume's services that were set after the backup. A database stores its passwords in

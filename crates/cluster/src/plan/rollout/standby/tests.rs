@@ -1,3 +1,10 @@
+//! Tests deploys, drains and shutdowns of a PostgreSQL service that has a standby, with the complete planner.
+//!
+//! A *switchover* is a planned exchange of the primary and the standby. The mode is `Protected` while the standby has
+//! every commit, `Switching` during a switchover, and `Alone` while the primary does not wait for a standby. A
+//! replica's *template* is the revision from which its container was created: 1 for the fixture's deploy, and 2 for the
+//! next.
+
 use std::sync::Arc;
 
 use orca_model::collections::{SortedMap, SortedSet};
@@ -37,7 +44,9 @@ const N4: NodeId = NodeId(4);
 /// Bounds the plans of one second, so that a planner that never finishes fails the test.
 const PLANS_MAX: usize = 40;
 
-/// A cluster whose nodes carry out every instruction immediately. The tag of an image selects its fault.
+/// A cluster whose nodes carry out every instruction immediately. The end of an image's tag selects its fault: with
+/// `crashes`, it never starts; with `crashes-as-primary`, it runs only as a standby; and with `unsuitable`, it reports
+/// that it cannot use the data.
 struct Fixture {
     state: State,
     inventory: Inventory,
@@ -130,11 +139,21 @@ impl Fixture {
     fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now = self.now + Duration::from_secs(1);
-            assert!((0..PLANS_MAX).any(|_| !self.plan_once()), "the planner does not finish");
+            self.plan_until_done();
         }
     }
 
-    /// Returns whether the plan had steps.
+    fn plan_until_done(&mut self) {
+        for _ in 0..PLANS_MAX {
+            let had_steps = self.plan_once();
+            if !had_steps {
+                return;
+            }
+        }
+        panic!("the planner does not finish");
+    }
+
+    /// Records a report of each online node, and applies one plan. Returns whether the plan had steps.
     fn plan_once(&mut self) -> bool {
         for node in self.state.nodes.keys().filter(|node| !self.offline.contains(*node)) {
             let report = self.node_report(*node);
@@ -259,6 +278,7 @@ impl Fixture {
         self.waiting.contains(&WaitReason::ForStandby { awaited })
     }
 
+    /// The reason why a deploy of this file would be refused, if any.
     fn refusal(&self, text: &str) -> Option<String> {
         let command = Command::PutServices(put("shop", text));
         guard::check(&self.state, &command, &Intent::default()).err().map(|hazard| hazard.message)
