@@ -46,10 +46,10 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let serving = connection.serve(move |ValidRequest(request), stream| {
         let core = handler_core.clone();
         let token = handler_token.clone();
-        let admitted = version::check_join_version(&core, &handler_connection, &request);
+        let version_check = version::check_join_version(&core, &handler_connection, &request);
         let span = request_span(&request);
         async move {
-            let result = match admitted {
+            let result = match version_check {
                 Ok(()) => forward::route_request(&core, &token, source, client_version, request, stream).await,
                 Err(refused) => send_response(stream, Err(refused)).await,
             };
@@ -71,7 +71,7 @@ fn request_span(request: &Request) -> Span {
     info_span!("request", kind = request.kind())
 }
 
-/// Executes one request for the holder of a token. The token's current permissions are looked up here for every caller.
+/// Executes one request for the holder of a token. The token's permissions are looked up again for each request.
 pub async fn execute_with_token(
     core: &Arc<Core>,
     token: &TokenId,
@@ -81,6 +81,7 @@ pub async fn execute_with_token(
     mut stream: Stream,
 ) -> Result<(), StreamError> {
     let state = core.raft.state();
+    // A join token adds a machine to the cluster. It has no role, so its request bypasses the dispatcher.
     if state.join_tokens.contains_key(token) {
         let result = match request {
             Request::Join(join) => node::join(core, token, source, *join).await,
@@ -99,6 +100,8 @@ pub async fn execute_with_token(
     };
 
     match request {
+        // A stale read needs no leader, and uses this server's copy of the state. The client is first told how outdated
+        // that copy may be.
         Request::Stale(read) if read.allows_stale() => {
             stream.send(&Response::Stale(stale::staleness(core))).await?;
             stale::scope(Box::pin(execute(core, &caller, client_version, *read, stream))).await
@@ -115,7 +118,8 @@ async fn execute(
     request: Request,
     stream: Stream,
 ) -> Result<(), StreamError> {
-    // Shutdown does not wait for requests that run until the client disconnects.
+    // A shutdown waits until this guard is dropped. A streaming request gets none, because it may run until the client
+    // disconnects.
     let _in_flight = (!request.is_streaming()).then(|| core.in_flight_requests.token());
 
     let reply = Box::pin(dispatch(core, caller, DeployOrigin::Cli, request)).await;

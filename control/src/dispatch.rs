@@ -34,8 +34,10 @@ pub async fn dispatch<'a>(
     request: Request,
 ) -> Result<Reply<'a>, Refused> {
     boxed(|| role::check(core, caller, &request)).await?;
+    // A rehearsal is a restored copy of a cluster. It refuses requests that would affect the original.
     rehearsal::check_request(&core.raft.state(), &request)?;
 
+    // Most handlers produce one response, which becomes `result`. The arms for the other kinds of `Reply` return early.
     let result = match request {
         Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
         Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,

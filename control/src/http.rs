@@ -3,8 +3,9 @@
 //! from this machine. Other clients use TLS, either directly or through the proxy, which forwards requests for the
 //! cluster's domain.
 //!
-//! The number of connections is limited, and request headers and bodies have timeouts. A body is read only after the
-//! token has been validated.
+//! The number of connections is limited. Each holds a *slot*, which counts it as unauthenticated until it sends a
+//! valid token. When all slots are taken, an existing connection may be *evicted*: it is closed to admit a new one.
+//! Request headers and bodies have timeouts, and a body is read only after the token has been validated.
 
 mod body;
 mod forward;
@@ -19,6 +20,7 @@ mod webhook;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,7 +86,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The connection a request came on.
+/// The connection that a request came on. Handlers find it in the extensions of the request.
 #[derive(Debug, Clone)]
 struct ConnectionInfo {
     source: SocketAddr,
@@ -94,13 +96,15 @@ struct ConnectionInfo {
     is_local: bool,
 }
 
+/// The router for clients. A request passes the layers from the last added to the first: it gets a span, is checked for
+/// coming from a web page, and is forwarded if another server is the leader.
 pub fn router(core: Arc<Core>) -> Router {
     let forwarding = from_fn_with_state(core.clone(), forward::forward_to_leader);
     let router = routes().layer(forwarding).layer(from_fn(problem::check_local_request));
     router.layer(from_fn(trace_request)).with_state(core)
 }
 
-/// Serves a request in a span. The span has the route's pattern instead of the URL, which can contain a webhook's secret.
+/// Serves a request in a span. The span has the route's pattern, because the URL can contain a webhook's secret.
 async fn trace_request(request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let span = info_span!("request", method = %request.method(), route);
@@ -129,7 +133,7 @@ impl ApiListener {
     }
 }
 
-/// Serves until the control plane stops, then finishes in-flight requests.
+/// Serves until `shutdown` has a value, and then finishes the requests that are in flight.
 pub(crate) async fn serve(router: Router, ports: &HttpPorts, shutdown: watch::Receiver<Option<String>>) {
     serve_with_limits(LIMITS, Timeouts::DEFAULT, router, ports, shutdown).await;
 }
@@ -161,6 +165,7 @@ async fn serve_with_limits(
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "an HTTP connection could not be accepted");
+                // The process may be out of file descriptors. Closing a connection frees one.
                 slots.evict_one_unauthenticated();
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
@@ -181,20 +186,22 @@ async fn serve_with_limits(
                 () = &mut shutdown_signal => return,
             };
 
-            match negotiated {
-                Ok(Ok(AcceptedStream::Plain(socket))) => {
-                    serve_connection(service, socket, origin, shutdown_signal).await
-                }
-                Ok(Ok(AcceptedStream::Tls(stream))) => {
+            let Ok(stream) = negotiated else {
+                debug!(%source, "an HTTP connection sent no data");
+                return;
+            };
+            match stream {
+                Ok(AcceptedStream::Plain(socket)) => serve_connection(service, socket, origin, shutdown_signal).await,
+                Ok(AcceptedStream::Tls(stream)) => {
                     serve_connection(service, *stream, ConnectionInfo { is_local: false, ..origin }, shutdown_signal)
                         .await;
                 }
-                Ok(Err(error)) => debug!(%source, %error, "cannot establish an HTTP connection"),
-                Err(_) => debug!(%source, "an HTTP connection sent no data"),
+                Err(error) => debug!(%source, %error, "cannot establish an HTTP connection"),
             }
         });
     }
 
+    // Each connection has received the shutdown signal too, and ends after its current request.
     while connections.join_next().await.is_some() {}
 }
 
@@ -254,8 +261,11 @@ async fn serve_connection(
     let mut evicted = std::pin::pin!(slot.wait_for_eviction());
     let mut is_shutting_down = false;
     let mut is_evicted = false;
+    // This deadline is set when the connection is evicted.
     let close_deadline = tokio::time::sleep(Duration::MAX);
     let mut close_deadline = std::pin::pin!(close_deadline);
+
+    // hyper must not shut the socket down, because a response to a timeout may still be written to it below.
     let result = loop {
         tokio::select! {
             result = std::future::poll_fn(|cx| connection.poll_without_shutdown(cx)) => break result,
@@ -266,7 +276,7 @@ async fn serve_connection(
             () = &mut evicted, if !is_evicted => {
                 debug!(%source, "evicting an HTTP connection");
                 is_evicted = true;
-                // An evicted connection is closed immediately unless it is authenticated.
+                // Only an authenticated connection gets time to finish its response.
                 if !slot.is_authenticated() {
                     return;
                 }
@@ -281,7 +291,8 @@ async fn serve_connection(
     let mut socket = parts.io.into_inner();
     if let Err(error) = &result {
         debug!(%source, %error, "an HTTP connection closed early");
-        // A connection that is idle between requests has no late request.
+        // The timeout also ends a connection that is idle between requests. That one has sent nothing, so it gets no
+        // response.
         if error.is_timeout() && !parts.read_buf.is_empty() {
             let problem = Problem::timed_out("the request header was not completed", timeouts.head);
             let write = async { socket.write_all(&serialize_response(problem).await).await };
@@ -344,7 +355,9 @@ mod tests {
         };
         tokio::select! {
             response = timeout(LONG_TIMEOUT, client) => response.expect("the server responds in time"),
-            () = serve_with_limits(LIMITS, timeouts, router, &ports, shutdown) => unreachable!("no shutdown was requested"),
+            () = serve_with_limits(LIMITS, timeouts, router, &ports, shutdown) => {
+                unreachable!("no shutdown was requested")
+            }
         }
     }
 
@@ -377,6 +390,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_body_size_limit_applies_with_and_without_content_length() {
+        // Both bodies are one byte larger than 4 MiB. The size of a chunk is hexadecimal.
         let declared = b"POST /length HTTP/1.1\r\nhost: localhost\r\ncontent-length: 4194305\r\n\r\n";
         let response = send_raw(LONG_TIMEOUTS, declared).await;
         assert!(response.starts_with("HTTP/1.1 413 ") && response.contains("larger than 4 MiB"), "{response}");

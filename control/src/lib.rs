@@ -25,7 +25,8 @@
 //! ```
 //!
 //! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
-//! access to the running node. The ports belong to an [`ApiListener`], which keeps them open if the control plane fails.
+//! access to the running node. The ports belong to an [`ApiListener`], which keeps them open if the control plane
+//! fails.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 

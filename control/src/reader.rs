@@ -1,6 +1,12 @@
 //! Reads Git checkouts in a child process. Anyone who can push chooses the input, and the server is also the proxy, so
 //! no parser of that input may exhaust its memory or abort it. The child is this binary running [`read_checkout`]. It
 //! has memory and time limits, runs one job, and returns a result of limited size.
+//!
+//! The child is called a *reader*. It receives its job as JSON on its standard input, and writes one line of JSON to
+//! its standard output, followed by the bytes of any WebAssembly modules.
+//!
+//! A repository with a Docker Compose file takes two jobs. The first only finds the name of the project. The second
+//! *converts* the file to an Orca project, for which it needs what the cluster has deployed under that name.
 
 mod job;
 
@@ -43,7 +49,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const CONCURRENCY_MAX: usize = 2;
 /// Maximum bytes read from the standard error of a failed reader.
 const STDERR_BYTES_MAX: u64 = 1 << 10;
-/// `nixpacks` is searched in the first, and works in the second. The other variables may contain secrets.
+/// The child finds `nixpacks` in `PATH`, and runs it in `TMPDIR`. It gets no other variables, which may hold secrets.
 const INHERITED_VARIABLES: [&str; 2] = ["PATH", "TMPDIR"];
 
 /// Where checkouts are read.
@@ -87,6 +93,7 @@ pub struct RepositoryConfig {
 #[derive(Debug)]
 pub struct ComposeConversion {
     pub inputs: DeployInputs,
+    /// The existing data with which each new volume is filled.
     pub seeds: SortedMap<String, SeedSource>,
     /// Keeps the directories of the seeds on disk.
     _checkout: Arc<dyn CheckoutFiles>,
@@ -138,6 +145,7 @@ impl CheckoutReader {
         let JobOutput { line, modules: mut remaining } = self.run(job, checkout).await?;
         let summary: ConfigSummary = decode_result(line).await?;
 
+        // The bytes of the modules are concatenated in the order in which the summary lists them.
         let mut modules = SortedMap::new();
         for (digest, size) in summary.modules {
             if size > remaining.len() {
@@ -197,7 +205,8 @@ impl CheckoutReader {
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
         let process = self.process.clone();
 
-        // The job continues if the caller is cancelled, because a child that is killed leaves its temporary files behind.
+        // The job runs in a task, so that it continues if the caller is cancelled: a child that is killed would leave
+        // its temporary files behind. The task holds the permit and the checkout until the job has ended.
         let task = orca_task::spawn(async move {
             let output = match process {
                 ReaderProcess::Current => run_in_process(job).await,
@@ -219,7 +228,8 @@ async fn run_in_process(job: Job) -> Result<JobOutput, ReadError> {
         let mut output = Vec::new();
         job.run(&mut output).map(|()| output)
     });
-    let output = running.await.map_err(io::Error::other)??;
+    let job_result = running.await.map_err(io::Error::other)?;
+    let output = job_result?;
     read_output(output.as_slice()).await
 }
 
@@ -255,7 +265,7 @@ async fn read_output(mut output: impl AsyncBufRead + Unpin) -> Result<JobOutput,
         return Err(ReadError::ResultTooLarge);
     }
 
-    // The modules are distinct files of the checkout, whose size is limited.
+    // This read needs no limit: the modules are distinct files of the checkout, and the size of that is limited.
     let mut modules = Vec::new();
     output.read_to_end(&mut modules).await?;
     Ok(JobOutput { line, modules: modules.into() })
@@ -271,10 +281,12 @@ fn classify_failure(status: ExitStatus, error_output: &[u8]) -> ReadError {
     }
 }
 
-/// Decoding validates every service, which takes too long for a thread of the runtime.
+/// Decodes the result of a job on a blocking thread, because decoding validates every service, which can take long.
 async fn decode_result<T: DeserializeOwned + Send + 'static>(line: Vec<u8>) -> Result<T, ReadError> {
     let decoding = spawn_blocking(move || serde_json::from_slice::<Result<T, InvalidFiles>>(&line));
-    decoding.await.map_err(io::Error::other)?.map_err(io::Error::from)?.map_err(ReadError::Invalid)
+    let decoded = decoding.await.map_err(io::Error::other)?;
+    let job_result = decoded.map_err(io::Error::from)?;
+    job_result.map_err(ReadError::Invalid)
 }
 
 /// Runs a reader: reads one job from standard input, and writes its result to standard output.

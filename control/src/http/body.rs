@@ -26,6 +26,7 @@ const BODY_BYTES_LARGE: u64 = 64 << 10;
 pub struct BodyStream {
     body: Body,
     origin: ConnectionInfo,
+    /// The time by which the whole body must have arrived.
     deadline: Instant,
 }
 
@@ -38,30 +39,33 @@ impl BodyStream {
         BodyStream { body, origin, deadline }
     }
 
+    /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
             let chunk_deadline = self.deadline.min(Instant::now() + self.origin.timeouts.chunk);
-            let frame = tokio::select! {
-                frame = timeout_at(chunk_deadline, self.body.frame()) => frame,
+            let received = tokio::select! {
+                received = timeout_at(chunk_deadline, self.body.frame()) => received,
                 () = self.origin.slot.wait_for_eviction() => return Err(Problem::evicted()),
             };
-            match frame {
-                Ok(Some(Ok(frame))) => match frame.into_data() {
-                    Ok(bytes) => return Ok(Some(bytes)),
-                    // Trailers are ignored.
-                    Err(_) => continue,
-                },
-                Ok(Some(Err(error))) => {
-                    return Err(invalid_request(format!("the body could not be received: {error}"), None).into());
-                }
-                Ok(None) => return Ok(None),
-                Err(_) if chunk_deadline == self.deadline => {
-                    return Err(Problem::too_slow(self.origin.timeouts.bytes_per_second));
-                }
-                Err(_) => {
-                    return Err(Problem::timed_out("no more of the request body arrived", self.origin.timeouts.chunk));
-                }
+
+            let Ok(next_frame) = received else { return Err(self.timeout_problem(chunk_deadline)) };
+            let Some(result) = next_frame else { return Ok(None) };
+            let frame =
+                result.map_err(|error| invalid_request(format!("the body could not be received: {error}"), None))?;
+
+            // A frame without data has trailers, which are ignored.
+            if let Ok(bytes) = frame.into_data() {
+                return Ok(Some(bytes));
             }
+        }
+    }
+
+    /// The error for a missed deadline, which is either that of the whole body or that of one chunk.
+    fn timeout_problem(&self, missed_deadline: Instant) -> Problem {
+        if missed_deadline == self.deadline {
+            Problem::too_slow(self.origin.timeouts.bytes_per_second)
+        } else {
+            Problem::timed_out("no more of the request body arrived", self.origin.timeouts.chunk)
         }
     }
 }
@@ -95,6 +99,7 @@ pub async fn read_body(request: Request, bytes_max: u64) -> Result<Bytes, Proble
 
     let mut stream = BodyStream::from_request(request, &()).await?;
     let slot = stream.origin.slot.clone();
+    // A body of unknown length may be large, so it needs a permit too.
     let _permit = match length {
         Some(length) if length < BODY_BYTES_LARGE => None,
         Some(_) | None => Some(slot.acquire_body_permit().map_err(Problem::limit_exceeded)?),

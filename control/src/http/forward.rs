@@ -1,4 +1,7 @@
 //! Forwards HTTP requests from a follower to the leader over the QUIC connection between the servers.
+//!
+//! The follower authenticates the request, opens a QUIC stream to the leader, and speaks HTTP/1.1 on that stream. The
+//! leader serves the stream with [`ForwardedRequestServer`], as it would serve a TCP connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,11 +54,11 @@ pub async fn forward_to_leader(State(core): State<Arc<Core>>, request: Request, 
 }
 
 async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Response, Problem> {
-    // Unauthenticated requests stop here.
+    // Only authenticated requests are forwarded. A webhook delivery has a signature, and any other request has a token.
     let (parts, body, _permit) = match verify_delivery(core, request).await? {
         Ok(SignedDelivery { parts, body, permit, .. }) => (parts, Body::from(body), permit),
-        Err(request) => {
-            let (mut parts, body) = request.into_parts();
+        Err(other_request) => {
+            let (mut parts, body) = other_request.into_parts();
             Authenticated::from_request_parts(&mut parts, core).await?;
             let body = check_body_version(core, leader, &parts, body).await?;
             (parts, body, None)
@@ -74,6 +77,7 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
 
     let connection_lost = |error: hyper::Error| Problem::from(leader_lost(leader, &error_chain(&error)));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(connection_lost)?;
+    // hyper transfers data only while `connection` is polled, and the body of the response outlives this function.
     orca_task::spawn(async move {
         if let Err(error) = connection.await {
             debug!(%error, "a request to the leader was interrupted");
@@ -101,13 +105,14 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     }
 
     let BufferedBody(bytes) = BufferedBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    // The requirement is the cluster version that the keys in the body need.
     let requirement = match is_settings {
         true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
         false => serde_json::from_slice::<ValidProject>(&bytes)
             .map(|ValidProject(project)| Requirement::all(project.services.values().map(spec::service))),
     };
 
-    // The leader reports a body that cannot be decoded.
+    // A body that cannot be decoded is forwarded, so that the leader reports the error.
     match older_leader_refusal(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
         Ok(None) => Ok(Body::from(bytes)),
         Ok(Some(refused)) => Err(refused.into()),

@@ -1,5 +1,6 @@
-//! The handlers of routes. Most routes only translate their path, query and body to a [`Request`], and pass that
-//! function to [`send`] or [`send_body`]. The others also choose a part of the response, or send two requests.
+//! The handlers of routes. Most routes only need a function that translates their path, query and body to a
+//! [`Request`]. [`send`] or [`send_body`] turns that function into a handler. The other routes have a handler of their
+//! own, because they select a part of the response or send two requests.
 
 pub mod cluster;
 pub mod log_search;

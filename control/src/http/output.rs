@@ -24,6 +24,7 @@ pub type HttpResult = Result<Response, Problem>;
 
 /// Dispatches the request and encodes its reply.
 pub async fn respond(input: &Input, request: Request) -> HttpResult {
+    // A stream that changes something, such as a backup, consists of the steps of an operation.
     let is_operation = request.may_change();
     let items = match input.dispatch(request).await? {
         Reply::Response(message) => return json_response(*message),
@@ -68,9 +69,10 @@ pub fn stream_response(
     media_type: &'static str,
     encode: fn(Result<Item, Refused>) -> Vec<u8>,
 ) -> Response {
+    // An error item produces two chunks: its encoded line, and then an I/O error, which makes hyper abort the body.
     let chunks = stream::unfold((items, false), move |(mut items, has_failed)| async move {
         if has_failed {
-            // The line with the error must be sent before the connection is aborted, or it would be lost.
+            // Yielding lets hyper send the line with the error. Otherwise the abort would discard it.
             tokio::task::yield_now().await;
             return Some((Err(io::Error::other("the response is incomplete")), (items, true)));
         }
@@ -104,12 +106,15 @@ async fn report_failure(mut steps: Items) -> Result<Items, Refused> {
     let first_step = steps.next().await.transpose()?;
     let steps = stream::iter(first_step.map(Ok)).chain(steps);
 
-    let steps = stream::unfold((steps, None), |(mut steps, mut first_failure)| async move {
+    let steps = stream::unfold((steps, None::<String>), |(mut steps, mut first_failure)| async move {
         let Some(step) = steps.next().await else {
+            // The steps have ended. Without a failure, `?` ends the stream too. With one, it ends after this error.
             let error = operation_failed(first_failure?);
             return Some((Err(error), (steps, None)));
         };
-        if let (None, Ok(Item::BackupStep(step))) = (&first_failure, &step) {
+        if first_failure.is_none()
+            && let Ok(Item::BackupStep(step)) = &step
+        {
             first_failure = backup_failure(step);
         }
         Some((step, (steps, first_failure)))
@@ -155,6 +160,7 @@ mod tests {
     async fn final_error(first: BackupStep) -> Option<String> {
         let steps = [first, BackupStep::Note("next".to_owned())].map(|step| Ok(Item::BackupStep(step)));
         let mut items = report_failure(stream::iter(steps).boxed()).await.unwrap();
+        // The two steps are passed on unchanged.
         for _ in 0..2 {
             items.next().await.unwrap().unwrap();
         }

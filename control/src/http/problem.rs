@@ -179,22 +179,28 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Rejects a plain HTTP request that has a foreign `Host`, or an `Origin`. DNS rebinding or any web page can direct a
-/// user's browser to this port. Such a request has no token, and must not read even the public routes. Over TLS it does
-/// not get this far, and no page can make a browser send the headers that the proxy adds to the requests that it
-/// forwards.
+/// Keeps web pages from using the plain HTTP port on loopback. Any page can direct a user's browser to that port. Such
+/// a request has no token, but it must not read even the public routes. It is recognized by its `Origin` header or,
+/// after DNS rebinding, by a `Host` that is not this machine. Requests over TLS are not checked.
+///
+/// This machine's proxy uses the same port for the HTTPS requests that it forwards. They are recognized by headers that
+/// no page can make a browser send, and are attributed to the address of the proxy's client.
 pub async fn check_local_request(mut request: Request, next: Next) -> Result<Response, Problem> {
-    if request.extensions().get().is_none_or(|origin: &ConnectionInfo| !origin.is_local) {
+    let is_local = request.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_local);
+    if !is_local {
         return Ok(next.run(request).await);
     }
 
     let host = request.uri().host().or_else(|| request.headers().get(header::HOST)?.to_str().ok());
     let has_local_host = host.is_some_and(is_loopback_host);
+
     // The proxy sends a local host name, which a web page cannot make a browser send for the page's own domain.
-    if has_local_host && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https") {
+    let is_from_proxy =
+        has_local_host && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https");
+    if is_from_proxy {
         let client = forwarded_client_address(request.headers());
-        if let (Some(origin), Some(client)) = (request.extensions_mut().get_mut::<ConnectionInfo>(), client) {
-            origin.source = SocketAddr::new(client, 0);
+        if let (Some(connection), Some(client)) = (request.extensions_mut().get_mut::<ConnectionInfo>(), client) {
+            connection.source = SocketAddr::new(client, 0);
         }
         let mut response = next.run(request).await;
         // The next request on this connection may come from another client.
@@ -243,8 +249,9 @@ pub async fn method_not_allowed(method: Method) -> Problem {
 
 /// The connection that a request came on.
 pub fn request_connection(parts: &Parts) -> Result<&ConnectionInfo, Problem> {
-    let origin = parts.extensions.get();
-    origin.ok_or_else(|| operation_failed("the request has no source address; this is a bug in Orca".to_owned()).into())
+    let connection = parts.extensions.get();
+    connection
+        .ok_or_else(|| operation_failed("the request has no source address; this is a bug in Orca".to_owned()).into())
 }
 
 /// The caller, identified by a bearer token that is looked up for each request.
@@ -273,6 +280,7 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
     }
 }
 
+/// The response to a request without a valid token: 401, or 429 if its address has failed too often.
 fn reject_unauthenticated(
     core: &Core,
     error: Unauthenticated,

@@ -22,8 +22,8 @@ use super::input::json;
 use super::webhook;
 use crate::core::Core;
 
-/// One method on one path. Types are written as `string`, `integer`, `boolean`, `any`, the name of a schema, or `[type]`
-/// for an array.
+/// One method on one path. Types are written as `string`, `integer`, `boolean`, `any`, the name of a schema, or
+/// `[type]` for an array.
 #[cfg_attr(not(test), allow(dead_code, reason = "a test generates the OpenAPI document from these fields"))]
 pub struct Route {
     pub method: Method,

@@ -29,8 +29,8 @@ use crate::webhook::payload::{BODY_BYTES_MAX, NotAPush, Notification, SMALL_BODY
 use crate::webhook::pull_request::PayloadError;
 use crate::webhook::{payload, pull_request};
 
-/// Permits for buffering bodies longer than [`SMALL_BODY_BYTES_MAX`], 100 MiB in total. Further deliveries wait, because a
-/// Git host does not resend them.
+/// Permits for buffering bodies longer than [`SMALL_BODY_BYTES_MAX`], 100 MiB in total. Further deliveries wait instead
+/// of failing, because a Git host does not resend them.
 static LARGE_BODY_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// How long a permit may be held.
@@ -42,7 +42,7 @@ fn webhook_name(request: &Request) -> Option<&str> {
     (request.method() == Method::POST && !rest.contains('/')).then_some(rest)
 }
 
-/// A delivery whose body is signed with the secret of its hook.
+/// A delivery whose body is signed with the secret of its webhook.
 pub struct SignedDelivery {
     pub parts: Parts,
     pub body: Bytes,
@@ -51,7 +51,8 @@ pub struct SignedDelivery {
     pub permit: Option<SemaphorePermit<'static>>,
 }
 
-/// Returns the delivery if its signature is valid, or the unchanged request if it is not a delivery.
+/// Reads the body of a delivery and verifies its signature. A missing or invalid signature is a [`Problem`]. The inner
+/// `Err` is not a failure: it hands back, unchanged, a request that is not addressed to a webhook.
 pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Result<SignedDelivery, Request>, Problem> {
     let Some(name) = webhook_name(&request).map(str::to_owned) else { return Ok(Err(request)) };
     let (parts, body) = request.into_parts();
@@ -61,12 +62,16 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
     // Reject a request without a signature before reading its body.
     payload::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
 
-    // A request for an unknown webhook has a small body limit, and gets the same error as the others.
+    // A request for an unknown webhook is not rejected yet. Its body is read, with the small limit, and it then gets
+    // the same error as a wrong signature.
     let id = name.parse::<TokenId>().ok().filter(|id| core.raft.state().webhooks.hooks.contains_key(id));
     let bytes_max = if id.is_some() { BODY_BYTES_MAX } else { SMALL_BODY_BYTES_MAX };
-    let large_lengths = SMALL_BODY_BYTES_MAX + 1..=bytes_max;
-    let is_large =
-        !large_lengths.is_empty() && body.size_hint().exact().is_none_or(|length| large_lengths.contains(&length));
+
+    let is_large = match body.size_hint().exact() {
+        // A body above the limit needs no permit, because it is rejected without being read.
+        Some(length) => length > SMALL_BODY_BYTES_MAX && length <= bytes_max,
+        None => bytes_max > SMALL_BODY_BYTES_MAX,
+    };
     let permit =
         if is_large { Some(LARGE_BODY_PERMITS.acquire().await.expect("the semaphore is never closed")) } else { None };
 
@@ -115,6 +120,8 @@ impl FromRequest<Arc<Core>> for SignedDelivery {
     }
 }
 
+/// Handles a verified delivery. A webhook for previews receives the events of pull requests. Any other receives pushes,
+/// completed workflows and published images.
 pub async fn deliver(
     State(core): State<Arc<Core>>,
     SignedDelivery { parts, body, id, permit: _permit }: SignedDelivery,
@@ -136,17 +143,19 @@ pub async fn deliver(
         Err(error @ NotAPush::Malformed(_)) => return Err(invalid_request(error.to_string(), None).into()),
         Err(other) => return Ok(delivery_response(Err(other))),
     };
-    let delivery = payload::id(header_value);
+    let delivery_id = payload::id(header_value);
     let accepted = match notification {
-        Notification::Push(push) => deliver_push(&core, source, &id, delivery, push).await?,
+        Notification::Push(push) => deliver_push(&core, source, &id, delivery_id, push).await?,
         Notification::Workflow(push, workflow) => {
-            deliver_workflow(&core, source, &id, delivery, push, &workflow).await?
+            deliver_workflow(&core, source, &id, delivery_id, push, &workflow).await?
         }
         Notification::Image(image) => deliver_image(&core, source, &id, &image, &body).await?,
     };
     Ok(delivery_response(accepted))
 }
 
+/// Responds with what was accepted, such as a commit ID, or with the reason for ignoring the delivery. An ignored
+/// delivery is a success for the sender.
 fn delivery_response(accepted: Result<String, impl ToString>) -> Response {
     match accepted {
         Ok(subject) => (StatusCode::ACCEPTED, Json(json!({ "accepted": subject }))).into_response(),

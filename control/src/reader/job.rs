@@ -61,6 +61,7 @@ pub struct InvalidFiles {
 }
 
 impl Job {
+    /// Runs the job and writes its result. A mistake in the files is a result too, so this fails only if writing does.
     pub(super) fn run(&self, output: &mut impl Write) -> io::Result<()> {
         match self {
             Job::Config { root, path } => match read_files(root, path.as_deref()) {
@@ -100,6 +101,7 @@ fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
     modules.values().try_for_each(|bytes| output.write_all(bytes))
 }
 
+/// Writes an error as the result. Its paths are made relative to the root of the repository.
 fn write_error(root: &Path, message: &str, fix: Option<String>, output: &mut impl Write) -> io::Result<()> {
     let message = message.replace(&format!("{}/", root.display()), "");
     write_result(Err::<(), _>(InvalidFiles { message, fix }), output)
@@ -127,15 +129,18 @@ fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoad
 }
 
 fn config_directory(root: &Path, path: Option<&str>) -> Result<PathBuf, ConfigLoadError> {
-    let directory = path.map_or_else(|| root.to_owned(), |path| root.join(path));
-    if let Some(path) = path.filter(|_| !directory.is_dir()) {
+    let Some(path) = path else { return Ok(root.to_owned()) };
+
+    let directory = root.join(path);
+    if !directory.is_dir() {
         return Err(load_error(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
     }
     Ok(directory)
 }
 
 fn find_compose(root: &Path, path: Option<&str>) -> Result<CheckoutProject, ConfigLoadError> {
-    CheckoutProject::find(root, &config_directory(root, path)?).map_err(compose_load_error)?.ok_or_else(|| {
+    let found = CheckoutProject::find(root, &config_directory(root, path)?).map_err(compose_load_error)?;
+    found.ok_or_else(|| {
         let location = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
         load_error(format!(
             "there is no service.toml, services/*/service.toml or compose.yaml in {location}; nothing was changed"
@@ -162,7 +167,7 @@ fn convert_compose(
 fn compose_load_error(error: CheckoutError) -> ConfigLoadError {
     let CheckoutError::Invalid(problems) = error else { return load_error(error.to_string()) };
 
-    // The hints of a Compose project name the setting that resolves a refusal.
+    // The problems are reported in full, because their hints name the setting that resolves them.
     let why = problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
     let problems: Vec<_> = problems.into_iter().map(|problem| (problem, "".into())).collect();
     ConfigLoadError { why, ..load_error(summarize_problems(&problems)) }
@@ -174,6 +179,7 @@ fn load_error(message: String) -> ConfigLoadError {
 
 /// The description and the hint for a module file that cannot be deployed.
 fn describe_invalid_module(bytes: &[u8]) -> Option<(String, &'static str)> {
+    // Every WebAssembly file starts with these bytes.
     if bytes.starts_with(b"\0asm") {
         return orca_source::component::describe_invalid(bytes);
     }

@@ -30,11 +30,13 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
     let shared_connection = connection.clone();
     let mut states = raft.watch();
 
-    // A server that has just joined may not be known here yet.
+    // A server that has just joined may not be in this server's state yet. It therefore counts as removed only after it
+    // has been there. A wait fails if Raft stops, which is not a removal.
     let peer_removed = async {
         let node = NodeId(from.0);
         let is_known = states.wait_for(|state| state.nodes.contains_key(&node)).await.is_ok();
-        if !is_known || states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_err() {
+        let is_removed = is_known && states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_ok();
+        if !is_removed {
             std::future::pending::<()>().await;
         }
     };
@@ -46,7 +48,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
         async move {
             let result = match (request, api) {
                 (PeerRequest::Raft { length }, _) => serve_raft_call(&raft, from, length, stream).await,
-                // The peer will reconnect.
+                // This server is still starting. The peer will reconnect.
                 (_, None) => return connection.close(STARTING_MESSAGE),
                 (PeerRequest::Forward(forward), Some(api)) => {
                     Box::pin(forward::serve_forwarded(&api.core, *forward, stream)).await

@@ -1,5 +1,9 @@
 //! Accepts deliveries from Git hosts and registries. A delivery is authenticated by its signature, which requires the
 //! webhook's secret. It is only recorded in the cluster state here; [`sync`](super::sync) acts on it later.
+//!
+//! Each `deliver_*` function checks the delivery against the current state first, so that an ignored one creates no
+//! entry in the Raft log. Applying the entry can still find nothing to change, for example if the same delivery arrived
+//! twice at once. The applied change then has no `detail`, and the delivery is reported as ignored.
 
 use std::net::SocketAddr;
 
@@ -26,7 +30,8 @@ use crate::core::Core;
 use crate::pki::vault::{Secret, VaultError};
 use crate::refusal::refusal_to_error;
 
-/// The ID of the commit or the name of the image that a delivery was accepted for, or the reason for ignoring it.
+/// The outer error is a failure to process the delivery. The inner result is what it was accepted for, such as the ID
+/// of a commit or the name of an image, or the reason for ignoring it.
 type DeliveryResult = Result<Result<String, IgnoreReason>, Refused>;
 
 /// Whether the body is signed with the secret of this webhook.
@@ -65,7 +70,8 @@ fn has_standard_signature(secret: &[u8], message: &[u8], signatures: &str) -> bo
     !key.is_empty() && tags.any(|tag| constant_time::verify_slices_are_equal(&tag, expected.as_ref()).is_ok())
 }
 
-/// Compares HMACs, which have equal lengths, so that the secret's length does not leak.
+/// Whether `presented` is the secret. Their HMACs are compared, which have equal lengths, so that the time of the
+/// comparison does not reveal the secret's length.
 fn matches_secret(id: &TokenId, presented: &[u8], secret: &Secret) -> bool {
     let key = hmac::Key::new(hmac::HMAC_SHA256, id.as_str().as_bytes());
     let presented = hmac::sign(&key, presented);
@@ -83,6 +89,7 @@ pub async fn deliver_push(
 ) -> DeliveryResult {
     let state = core.read().await?;
     if !webhook_by_id(&state, id)?.filter.workflows.is_empty() {
+        // This webhook deploys a commit only when a CI workflow has succeeded for it.
         return Ok(Err(IgnoreReason::AwaitsWorkflow));
     }
     accept_commit(core, &state, source, id, delivery, push).await
@@ -99,7 +106,6 @@ async fn accept_commit(
 ) -> DeliveryResult {
     let webhook = webhook_by_id(state, id)?;
 
-    // An ignored push creates no log entry.
     if let Err(ignored) = state.check_webhook_push(webhook, delivery.as_deref(), &push, now()) {
         return Ok(Err(ignored));
     }
@@ -127,7 +133,7 @@ pub async fn deliver_workflow(
 
     match webhook.target {
         WebhookTarget::Redeploy(_) => accept_commit(core, &state, source, id, delivery, push).await,
-        // It would deploy the head of the branch, which the workflow may not have tested.
+        // Such a webhook would deploy the head of the branch, which the workflow may not have tested.
         WebhookTarget::Infra { .. } => Ok(Err(IgnoreReason::PushesOnly)),
         WebhookTarget::Previews { .. } => Ok(Err(IgnoreReason::PullRequestsOnly)),
     }
@@ -149,7 +155,8 @@ pub async fn deliver_image(
         return Ok(Err(IgnoreReason::OtherImage));
     }
 
-    // The same signed payload can be sent in many forms.
+    // A repeated delivery is recognized by the hash of its payload. A form is decoded first, because the same signed
+    // payload has many form encodings.
     let fingerprint = STANDARD.encode(digest::digest(&digest::SHA256, form_payload(body).as_deref().unwrap_or(body)));
     if webhook.progress.has_received(&fingerprint) {
         return Ok(Err(IgnoreReason::DuplicateDelivery));
@@ -179,14 +186,16 @@ pub async fn deliver_pull_request(
     let state = core.read().await?;
     let webhook = webhook_by_id(&state, id)?;
 
-    // An ignored event creates no log entry.
     let event = match delivery.select(&webhook.filter, &webhook.progress.pull_requests) {
         Ok(event) => event,
         Err(ignored) => return Ok(Err(ignored)),
     };
+    // A cluster of an older version cannot store every branch name.
     if event.change.requirement().check(state.version).is_err() {
         return Ok(Err(IgnoreReason::UnsupportedBranch));
     }
+
+    // The event is tried on a copy, to learn whether applying it would have an effect.
     let mut pull_requests = webhook.progress.pull_requests.clone();
     if let Err(ignored) = pull_requests.accept((&webhook.repo, &webhook.branch), event.clone(), now()) {
         return Ok(Err(ignored));

@@ -239,13 +239,17 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
                 None => parse_push(payload).map(Notification::Push),
             }
         }
-        "workflow_run" => Ok(Notification::Workflow(parse_workflow(parse_json(body)?)?, parse_json(body)?)),
+        "workflow_run" => {
+            let push = parse_workflow(parse_json(body)?)?;
+            let identity: WorkflowIdentity = parse_json(body)?;
+            Ok(Notification::Workflow(push, identity))
+        }
         "package" | "registry_package" => parse_package(parse_json(body)?),
         _ => Err(NotAPush::Event(event.chars().filter(char::is_ascii_graphic).take(40).collect())),
     }
 }
 
-/// The type of the event. It is not signed.
+/// The type of the event. It is not signed. A delivery without one, such as that of Docker Hub, counts as a push.
 pub(super) fn event_type<'a>(header: impl Fn(&str) -> Option<&'a str>) -> &'a str {
     EVENT_HEADERS.into_iter().find_map(header).unwrap_or("push")
 }
@@ -261,13 +265,15 @@ pub fn form_payload(body: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn image_notification(name: Option<String>, tag: Option<String>) -> Result<Notification, NotAPush> {
-    // The manifest of each platform is announced without a tag.
-    let (name, tag) = name.zip(tag.filter(|tag| !tag.is_empty())).ok_or(NotAPush::NoImage)?;
+    // For a multi-platform image, a registry also announces the manifest of each platform, with an empty tag.
+    let tag = tag.filter(|tag| !tag.is_empty());
+    let (Some(name), Some(tag)) = (name, tag) else { return Err(NotAPush::NoImage) };
     Ok(Notification::Image(TaggedImage { name, tag }))
 }
 
 fn parse_package(PackagePayload { action, package }: PackagePayload) -> Result<Notification, NotAPush> {
     let Package { name, owner, package_version, r#type, version } = package;
+    // The first arm is for the actions of GitHub, and the second for that of Gitea.
     let tag = match action.as_str() {
         "published" | "updated" => package_version.and_then(|version| version.container_metadata?.tag?.name),
         "created" if r#type.as_deref() == Some("container") => version,
@@ -297,10 +303,12 @@ fn parse_push(payload: Payload) -> Result<Push, NotAPush> {
     let branch = payload.r#ref.as_deref().and_then(|name| name.strip_prefix("refs/heads/"));
     let branch = branch.and_then(|name| name.parse().ok()).ok_or(NotAPush::NoBranch)?;
     let after = payload.after.unwrap_or_default();
+    // For a deleted branch, the new commit ID is all zeros.
     if !after.is_empty() && after.bytes().all(|byte| byte == b'0') {
         return Err(NotAPush::Deleted);
     }
 
+    // The author and the message of the new head are in `head_commit`, or else in the list of commits.
     let details = payload.head_commit.iter().chain(payload.commits.iter().rev()).find(|commit| commit.id == after);
     let commit =
         parse_commit(&after, details).ok_or_else(|| NotAPush::Malformed("`after` is not a commit ID".to_owned()))?;

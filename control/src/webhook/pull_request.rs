@@ -1,7 +1,11 @@
 //! Parses the pull request events of GitHub, Gitea and Forgejo, and the merge request events of GitLab.
 //!
-//! A preview has the secrets of its project, so only code that was pushed to the repository itself may run in one. An event
-//! counts as a fork's unless it shows that both branches are in one repository.
+//! A *preview* is a temporary copy of a project that runs the code of a pull request. It has the secrets of its
+//! project, so only code that was pushed to the repository itself may run in one. An event counts as a fork's unless it
+//! shows that both branches are in one repository.
+//!
+//! The *head* of a pull request is its source branch with the newest commit. An event without a head means that the
+//! pull request was closed.
 
 use orca_model::time::Timestamp;
 use orca_model::webhook::IgnoreReason;
@@ -150,8 +154,10 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
 
 fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestDelivery, PayloadError> {
     let PullRequestFields { number, title, state, user, labels, updated_at, head: source, base } = payload.pull_request;
-    let repo = base.repo.filter(|base| source.repo.as_ref().is_some_and(|source| source.id == base.id));
-    let repo = repo.ok_or(IgnoreReason::Fork)?.full_name;
+    let repo = match (source.repo, base.repo) {
+        (Some(source_repo), Some(base_repo)) if source_repo.id == base_repo.id => base_repo.full_name,
+        _ => return Err(IgnoreReason::Fork.into()),
+    };
 
     let is_open = state.as_deref() == Some("open");
     let changes_target = payload.changes.is_some_and(|changes| changes.base.is_some() || changes.r#ref.is_some());
@@ -164,11 +170,13 @@ fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestDelivery
     };
 
     let account = user.unwrap_or_default();
-    let head = kind.map(|_| parse_head(&source.r#ref, &source.sha, &account, title)).transpose()?;
+    let is_closed = kind.is_none();
+    let head = if is_closed { None } else { Some(parse_head(&source.r#ref, &source.sha, &account, title)?) };
     let change = PullRequestChange::Updated { number, base: parse_branch(&base.r#ref)?, head };
     let event = PullRequestEvent { repo, at: parse_host_time(&updated_at)?, change };
 
-    let labels = labels.filter(|_| payload.action != "label_cleared");
+    // After `label_cleared`, the pull request has no labels, even if the event still lists some.
+    let labels = if payload.action == "label_cleared" { None } else { labels };
     Ok(PullRequestDelivery { event, cause: event_cause(kind, account, labels) })
 }
 
@@ -181,12 +189,15 @@ fn parse_merge_request(payload: MergeRequestPayload) -> Result<PullRequestDelive
     let account = user.unwrap_or_default();
     let changes = changes.unwrap_or_default();
     let is_author = account.id.is_some() && account.id == request.author_id;
-    let kind = match (request.action.as_deref(), request.state.as_str(), request.oldrev.is_some()) {
-        (Some("open" | "reopen"), "opened", _) | (Some("update"), "opened", true) => Some(ChangeKind::Code),
-        // If another account made the change, the author is unknown and may be a bot. Only a label counts as approval.
-        (Some("update"), "opened", false) if is_author && changes.target_branch.is_some() => Some(ChangeKind::Target),
-        (Some("update"), "opened", false) if changes.labels.is_some() => Some(ChangeKind::Labels),
-        (Some("close" | "merge"), _, _) => None,
+    let has_new_code = request.oldrev.is_some();
+    let kind = match (request.action.as_deref(), request.state.as_str()) {
+        (Some("open" | "reopen"), "opened") => Some(ChangeKind::Code),
+        (Some("update"), "opened") if has_new_code => Some(ChangeKind::Code),
+        // GitLab names only the account that made the change. If that is not the author, the author may be a bot, so
+        // a new target branch does not count. A label counts from any account, because it is an approval.
+        (Some("update"), "opened") if is_author && changes.target_branch.is_some() => Some(ChangeKind::Target),
+        (Some("update"), "opened") if changes.labels.is_some() => Some(ChangeKind::Labels),
+        (Some("close" | "merge"), _) => None,
         _ => return Err(IgnoreReason::NoChange.into()),
     };
 

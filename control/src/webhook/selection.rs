@@ -1,5 +1,8 @@
-//! Decides whether a delivery about a pull request changes its preview. The decision precedes the log entry, so the
-//! authors and labels of pull requests are never stored.
+//! Decides whether a delivery about a pull request changes its *preview*, the temporary copy of a project that runs its
+//! code. A webhook's filter can require a label, exclude authors such as bots, or name the CI workflows that count.
+//!
+//! The decision is made before the event is written to the Raft log, so the accounts and labels that it examines are
+//! never stored.
 
 use orca_model::webhook::IgnoreReason;
 use orca_model::webhook::filter::{Account, EventFilter, WorkflowIdentity};
@@ -41,15 +44,15 @@ impl PullRequestDelivery {
         if let EventCause::Workflow(identity) = &cause {
             filter.check_workflow(identity)?;
         }
-        let (EventCause::Changed { kind, account, labels }, PullRequestChange::Updated { number, head, .. }) =
-            (cause, &mut event.change)
-        else {
-            return Ok(event);
-        };
+
+        // The remaining rules apply only to a change of an open pull request.
+        let EventCause::Changed { kind, account, labels } = cause else { return Ok(event) };
+        let PullRequestChange::Updated { number, head, .. } = &mut event.change else { return Ok(event) };
 
         let has_preview = pull_requests.get(*number).is_some_and(|record| record.head.is_some());
         if !filter.accepts_labels(&labels) {
-            // Removing the label removes the preview, as closing the pull request does.
+            // Removing the label removes the preview. The event is stored without a head, like that of a closed pull
+            // request.
             *head = None;
             return if has_preview { Ok(event) } else { Err(IgnoreReason::NoLabel) };
         }
@@ -57,7 +60,8 @@ impl PullRequestDelivery {
         let needs_update = match kind {
             ChangeKind::Code => true,
             ChangeKind::Target => !has_preview,
-            // Otherwise a bot that labels old pull requests as stale would use up the project's previews.
+            // A label creates a preview only if the filter requires one. Otherwise a bot that labels old pull requests
+            // as stale would use up the project's previews.
             ChangeKind::Labels => !has_preview && !filter.labels.is_empty(),
         };
         if !needs_update {
@@ -82,6 +86,7 @@ mod tests {
     struct Fixture {
         filter: EventFilter,
         pull_requests: PullRequests,
+        /// The time of the last event. Each event is one second later than the previous one.
         second: u8,
         /// The `changes` of GitHub's events.
         changes: Value,

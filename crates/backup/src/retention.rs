@@ -3,6 +3,11 @@
 //! Nothing is deleted while any file is known to be bad: the backups that would remain may not be restorable, and the
 //! data that a bad snapshot or index file refers to would appear unused. For the same reason, the data of a
 //! [quarantined](crate::quarantine) snapshot is kept for as long as the policy would keep that snapshot.
+//!
+//! The repository has restic's format. A backup is stored as a *snapshot*, whose directories (*trees*) and file
+//! contents are *blobs* in *pack* files. Deleting a snapshot frees no space: a *prune* then deletes or rewrites the
+//! packs that have unused blobs. A *quarantined* snapshot is one that a repair has moved out of the repository because
+//! some of its data was missing. A prune does not see it, so a `PackHold` protects the packs that it may need.
 
 mod pack_hold;
 
@@ -62,6 +67,7 @@ impl OpenRepository {
             return Err(corruption_error(bad_files));
         }
 
+        // Planning a prune reads the packs with trees. If it fails, these packs are checked for the cause.
         let tree_packs =
             catalog.indexed.values().filter(|pack| pack.blobs.iter().any(|blob| blob.kind == BlobType::Tree));
         let tree_packs = tree_packs.map(|pack| pack.id).collect();
@@ -74,12 +80,15 @@ impl OpenRepository {
         let missing_packs = catalog.missing_expiring_packs();
         drop(catalog);
 
-        self.delete_and_prune(hold, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)
+        // No backup needs the missing packs, but a prune may read them. If it fails, they are reported as the cause.
+        let expired_ids = expired.iter().map(|snapshot| snapshot.id).collect();
+        self.delete_and_prune(hold, expired_ids, tree_packs)
             .map_err(|error| if missing_packs.is_empty() { error } else { corruption_error(missing_packs) })?;
         for snapshot in &expired_in_quarantine {
             quarantine::delete_snapshot(&*store, &snapshot.id)?;
         }
 
+        // A partial snapshot is not a backup, and one that was copied back from the quarantine is in both lists.
         expired.extend(expired_in_quarantine);
         expired.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG));
         expired.stable_sort_by_key(|snapshot| (snapshot.time.timestamp(), snapshot.id));
@@ -124,7 +133,8 @@ fn corruption_error(bad_files: Vec<BadFile>) -> BackupError {
     BackupError::Corrupt(RepositoryReport { bad_files, ..RepositoryReport::default() }.describe_corruption(None))
 }
 
-/// Applies the policy as if the quarantined backups were in the repository, except that they displace no restorable one.
+/// Applies the policy as if the quarantined backups were in the repository, except that they displace no restorable
+/// one. For example, with "keep the last 2" and a quarantined backup in second place, the third is kept too.
 fn plan_retention<'a>(
     snapshots: &'a [SnapshotFile],
     quarantined: &'a [QuarantinedSnapshot],
@@ -136,6 +146,7 @@ fn plan_retention<'a>(
     all.extend(backups.filter(|backup| snapshots.iter().all(|other| other.id != backup.id)).cloned());
     let expired_ids = SortedSet::from_iter(select_expired(&all, request)?.iter().map(|snapshot| snapshot.id));
 
+    // A restorable backup is deleted only if it expires both with and without the quarantined ones.
     let mut expired = select_expired(snapshots, request)?;
     expired.retain(|snapshot| expired_ids.contains(&snapshot.id));
 
@@ -143,7 +154,8 @@ fn plan_retention<'a>(
     for QuarantinedSnapshot { backup, quarantined_at } in quarantined {
         let millis = u64::try_from(quarantined_at.as_millisecond()).unwrap_or(0);
         let is_recent = request.now.since(orca_model::time::Timestamp(millis)) < QUARANTINE_AGE_MIN;
-        if is_recent || backup.as_ref().is_some_and(|backup| !expired_ids.contains(&backup.id)) {
+        let is_kept_by_policy = backup.as_ref().is_some_and(|backup| !expired_ids.contains(&backup.id));
+        if is_recent || is_kept_by_policy {
             plan.hold_cutoff = plan.hold_cutoff.max(Some(*quarantined_at));
         } else {
             plan.expired_in_quarantine.extend(backup);
@@ -155,7 +167,10 @@ fn plan_retention<'a>(
 /// The snapshots to delete. Those of other programs and other clusters are never among them.
 fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Result<Vec<&'a SnapshotFile>> {
     let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
-    select_unkept(all, request, &protected_snapshot_ids(&Vec::from_iter(own.filter_map(parse_snapshot))))
+    let volume_backups = Vec::from_iter(own.filter_map(parse_snapshot));
+    // The best backups of each volume are kept regardless of the policy.
+    let protected = protected_snapshot_ids(&volume_backups);
+    select_unkept(all, request, &protected)
 }
 
 /// The snapshots that the policy does not keep, except for those with a `protected` ID.
@@ -168,20 +183,28 @@ pub fn select_unkept<'a>(
     let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
 
     let mut expired = Vec::new();
+    // The policy applies separately to each volume and to the cluster state. A snapshot's path identifies which it is.
     let mut by_path = SortedMap::<String, Vec<&SnapshotFile>>::new();
     for snapshot in own {
         if is_of_removed_preview(snapshot, request) {
-            expired.extend(is_old_enough(snapshot, request).then_some(snapshot));
+            if is_old_enough(snapshot, request) {
+                expired.push(snapshot);
+            }
         } else if snapshot.tags.contains(PARTIAL_TAG) {
-            // No backup is running while the lock is held, so it is from an interrupted one.
+            // No backup is running while the lock is held, so a partial snapshot is from an interrupted one.
             expired.push(snapshot);
         } else if parse_snapshot(snapshot).is_some() || parse_state_backup(snapshot).is_some() {
             by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
         }
     }
 
-    for mut snapshots in by_path.into_values().filter(|_| !request.keep.keeps_everything()) {
-        // Failed backups are retried, so incomplete ones would soon displace all complete ones.
+    if request.keep.keeps_everything() {
+        return Ok(expired);
+    }
+
+    for mut snapshots in by_path.into_values() {
+        // Failed backups are retried, so incomplete ones would soon displace all complete ones. The policy is therefore
+        // also applied to the complete ones alone, and a snapshot stays if either result keeps it.
         let mut complete = snapshots.clone();
         complete.retain(|snapshot| incompleteness_reason(snapshot).is_none());
         let kept = &select_kept(&snapshots, request)? | &select_kept(&complete, request)?;
@@ -194,13 +217,16 @@ pub fn select_unkept<'a>(
     Ok(expired)
 }
 
-/// The cluster's images that it does not need, and that no remaining state backup of any cluster refers to.
+/// The backups of container images that this cluster no longer needs, and that no remaining state backup of any cluster
+/// refers to.
 fn select_unused_images<'a>(
     all: &'a [SnapshotFile],
     expired: &[&SnapshotFile],
     request: &RetentionRequest,
 ) -> Vec<&'a SnapshotFile> {
-    let Some(needed) = request.images.as_ref().filter(|_| !request.keep.keeps_everything()) else { return Vec::new() };
+    let Some(needed) = &request.images else { return Vec::new() };
+
+    // A state backup has a tag for each image that it refers to.
     let expired: SortedSet<SnapshotId> = expired.iter().map(|snapshot| snapshot.id).collect();
     let remaining = all.iter().filter(|snapshot| !expired.contains(&snapshot.id));
     let tags: SortedSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
@@ -214,11 +240,14 @@ fn select_unused_images<'a>(
     unused.collect()
 }
 
+/// Whether this is the backup of a preview, which is a temporary copy of a project, and that preview no longer exists.
 fn is_of_removed_preview(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
-    let Some(previews) = request.previews.as_ref().filter(|_| snapshot.tags.contains(PREVIEW_TAG)) else {
+    let Some(previews) = &request.previews else { return false };
+    if !snapshot.tags.contains(PREVIEW_TAG) {
         return false;
-    };
-    // The preview of a later backup may have been created after the request.
+    }
+
+    // A backup that is newer than the request may belong to a preview that the request does not list yet.
     parse_snapshot(snapshot).is_some_and(|backup| !previews.contains(&backup.volume.project) && backup.at < request.now)
 }
 
@@ -277,6 +306,7 @@ mod tests {
     /// 2024-03-31 12:30 UTC.
     const NOW: u64 = 1_711_888_200_000;
     const HOUR: u64 = 3_600_000;
+    // The path and the tags of each kind of snapshot.
     const VOLUME: [&str; 2] = ["/shop/data", "orca,frozen"];
     const STATE: [&str; 2] = ["/cluster.orca", "orca"];
     const PREVIEW: [&str; 2] = ["/shop-pr-1/data", "orca,frozen,preview"];
@@ -347,6 +377,8 @@ mod tests {
         let daily = RetentionPolicy { daily: 1, ..RetentionPolicy::default() };
         let needed = Some(SortedSet::from(["sha256:cc".to_owned()]));
 
+        // The state backup of age 100 expires, and with it image `bb`. The newer state backup needs `aa`, the cluster
+        // needs `cc`, and `dd` is too young.
         for (keep, images, expected) in [
             (daily, needed.clone(), vec![100, 102]),
             (daily, None, vec![100]),
@@ -364,6 +396,7 @@ mod tests {
         let snapshots = [snapshot(VOLUME, 0), snapshot(VOLUME, 50 * DAY)];
         let backup = Some(snapshot(VOLUME, 40 * DAY));
 
+        // `last` is the number of backups to keep, and `age_days` is the time since the repair.
         for (backup, last, age_days, is_held, deleted_count) in [
             (backup.clone(), 2, 31, true, 0),
             (backup.clone(), 1, 29, true, 1),

@@ -68,6 +68,7 @@ pub async fn deploy(input: Input, BufferedBody(body): BufferedBody) -> HttpResul
         replace: query.replace,
         if_generation: query.if_generation,
         allow_empty_volumes: query.allow_empty_volumes,
+        // The body has the whole project, so no service is omitted. `None` would mean that this is unknown.
         omitted: Some(Default::default()),
         ..Deploy::new(project.clone())
     };
@@ -131,8 +132,8 @@ pub async fn roll_back(input: Input) -> HttpResult {
     json_response(response)
 }
 
-/// Waits for the deploy in the response, and adds its result. The deploy is applied, so a wait that ends early is not
-/// an error.
+/// Waits until the deploy in the response has finished, and adds its result. The deploy has already been applied, so a
+/// wait that ends early is not an error: the response then has no result.
 async fn add_result(core: &Core, project: Label, response: Response) -> Response {
     let Response::Deployed { generation, outcome, .. } = response else { return response };
     let deploy = AppliedDeploy { project, generation, outcome };

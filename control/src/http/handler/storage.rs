@@ -1,5 +1,6 @@
-//! The routes of backups and volumes. Their options are in the body. A query is refused, because a misplaced
-//! `?snapshot=ID` would otherwise restore the newest backup.
+//! The routes of backups and volumes. Their options are in the body, except for the removal of a volume. The other
+//! routes refuse a query by parsing it as [`NoQuery`], because a misplaced `?snapshot=ID` would otherwise be ignored,
+//! and the newest backup would be restored.
 
 use orca_cluster::deletion::DeletionScope;
 use orca_model::backup::VolumeName;
@@ -129,6 +130,7 @@ fn restore_target(node: Option<String>, force: bool) -> Result<Option<RestoreTar
     Ok(node.map(|node| RestoreTarget { node, force }))
 }
 
+/// Deletes a volume, one of its copies, or its retained copies, which are those that are no longer current.
 pub async fn remove_volume(input: Input) -> HttpResult {
     let volume = input.volume()?;
     let VolumeRemoval { retained, node, generation, copy } = input.query()?;

@@ -72,8 +72,9 @@ impl MetricsWriter {
     }
 
     fn is_visible(&self, labels: &[(&'static str, String)]) -> bool {
-        let project = labels.iter().find(|(label, _)| *label == "project").map(|(_, project)| project);
-        self.visible_projects.as_ref().is_none_or(|visible| project.is_some_and(|name| visible.contains(name)))
+        let Some(visible_projects) = &self.visible_projects else { return true };
+        let project_label = labels.iter().find(|(label, _)| *label == "project");
+        project_label.is_some_and(|(_, project)| visible_projects.contains(project))
     }
 
     fn write_sample(
@@ -84,10 +85,9 @@ impl MetricsWriter {
         value: impl fmt::Display,
     ) {
         let name = metric.name;
-        assert!(
-            labels.iter().map(|(label, _)| label).filter(|label| **label != "le").eq(metric.labels),
-            "the labels {labels:?} differ from the declaration of {name}"
-        );
+        // `le` is the upper bound of a histogram's bucket. Metrics do not declare it.
+        let label_names = labels.iter().map(|(label, _)| label).filter(|label| **label != "le");
+        assert!(label_names.eq(metric.labels), "the labels {labels:?} differ from the declaration of {name}");
 
         if !self.has_samples {
             return;

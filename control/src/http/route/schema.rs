@@ -97,6 +97,8 @@ fn responses() -> Schemas {
     generator.subschema_for::<handler::cluster::Health>();
     generator.subschema_for::<problem::Body<'static>>();
     let mut schemas = generator.take_definitions(true);
+
+    // An HTTP response has no variant tag, so the schema of the enum is replaced by one for each kind of response.
     let response = schemas.remove("Response").unwrap();
     for &(name, variants) in VARIANTS {
         schemas.insert(name.to_owned(), fields_of(&response, variants));
@@ -115,11 +117,13 @@ fn fields_of(enumeration: &Value, variants: &[&str]) -> Value {
     let alternatives = enumeration["oneOf"].as_array().unwrap();
     let mut properties = Map::new();
     let mut required: Option<Vec<Value>> = None;
+
     for &variant in variants {
         let fields = alternatives.iter().find_map(|alternative| alternative["properties"].get(variant));
         let fields = fields.unwrap_or_else(|| panic!("there is no variant `{variant}`"));
         properties.extend(fields["properties"].as_object().unwrap().clone());
         let names = fields["required"].as_array().cloned().unwrap_or_default();
+        // The list starts with the first variant's required fields, and each further variant narrows it.
         required.get_or_insert_with(|| names.clone()).retain(|name| names.contains(name));
     }
     json!({ "type": "object", "properties": properties, "required": required })
@@ -129,23 +133,27 @@ fn fields_of(enumeration: &Value, variants: &[&str]) -> Value {
 fn name_service_outcomes(schemas: &mut Schemas) {
     let mut outcome = schemas.remove("ServiceOutcome").unwrap();
     for variant in outcome["oneOf"].as_array_mut().unwrap() {
+        // A variant with fields is an object whose only property is its tag. One without fields is the tag as a string.
         let tag = variant["required"][0].as_str().or(variant["enum"][0].as_str()).unwrap_or_default().to_owned();
-        let (name, fields) = match tag.as_str() {
+        let (variant_name, fields_name) = match tag.as_str() {
             "created" => ("Created", Some("CreatedAs")),
             "changed" => ("Replaced", Some("ReplacedBy")),
             "unchanged" => ("Unchanged", Some("UnchangedAt")),
             "removed" => ("Removed", None),
             _ => continue,
         };
-        if let Some(fields) = fields {
-            schemas.insert(fields.to_owned(), std::mem::replace(&mut variant["properties"][&tag], for_type(fields)));
+
+        // Each schema that is moved leaves a reference to its new name behind.
+        if let Some(fields_name) = fields_name {
+            let fields = std::mem::replace(&mut variant["properties"][&tag], for_type(fields_name));
+            schemas.insert(fields_name.to_owned(), fields);
         }
-        schemas.insert(name.to_owned(), std::mem::replace(variant, for_type(name)));
+        schemas.insert(variant_name.to_owned(), std::mem::replace(variant, for_type(variant_name)));
     }
     schemas.insert("ServiceOutcome".to_owned(), outcome);
 }
 
-/// Rewrites a schema with the keywords that released documents use.
+/// Rewrites a schema from schemars into the equivalent form that the OpenAPI documents of earlier releases use.
 fn simplify(schema: &mut Schema) {
     if schema.as_bool() == Some(false) {
         return;
@@ -154,7 +162,8 @@ fn simplify(schema: &mut Schema) {
     // Formats such as `uint32` are specific to schemars.
     schema.remove("format");
 
-    // A nullable value is `oneOf` the value and null.
+    // schemars writes a nullable value as `"type": [T, "null"]` or with `anyOf`. Both become `oneOf` the value and
+    // null. The default and the description stay on the outer schema.
     let null_schema = json!({ "type": "null" });
     if let Some(Value::Array(types)) = schema.get("type").cloned()
         && types.len() == 2

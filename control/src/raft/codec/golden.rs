@@ -196,6 +196,7 @@ fn a_stored_specification_without_a_newer_key_uses_its_default() {
         panic!("it is a deploy")
     };
     let seconds: Vec<u64> = services.values().map(|service| service.response_timeout().as_secs()).collect();
+    // The service `old` has no `response_timeout_secs`, whose default is 60.
     assert_eq!(seconds, [60, 90]);
 }
 
@@ -293,6 +294,7 @@ fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
         encode(&request(RequestBody::Append { vote: VOTE, previous: None, committed: None, entries })),
         encode(&request(RequestBody::Snapshot { vote: VOTE, snapshot: Box::new(raised.clone()) })),
     ];
+    // Byte 4 of a frame is its format version. An older release rejects a version that it does not know.
     assert_eq!(frames.map(|frame| frame[4]), [2; 4]);
 
     let future = State { version: ClusterVersion(frame::VERSION + 1), ..State::default() };
@@ -308,6 +310,7 @@ fn a_membership_with_an_unknown_voter_is_rejected() {
     assert!(matches!(refused, CodecError::Contradiction { subject: "membership", .. }), "{refused}");
 }
 
+/// Applies each mutation, which is an offset, an operation (truncate, insert, remove or flip bits) and a byte.
 fn mutate_bytes(bytes: &mut Vec<u8>, mutations: &[(usize, u8, u8)]) {
     for (offset, operation, byte) in mutations {
         let offset = offset % (bytes.len() + 1);
@@ -346,6 +349,7 @@ proptest! {
         mutations in prop::collection::vec((0..100_000_usize, 0..4_u8, 1..=255_u8), 1..4),
     ) {
         let (_, original, reencode) = samples().swap_remove(sample_index);
+        // The first 6 bytes are the header of the frame, which `seal` writes again.
         let mut payload = original[6..].to_vec();
         mutate_bytes(&mut payload, &mutations);
 

@@ -1,5 +1,16 @@
 //! Deploys the projects that are defined in a repository, as `orca deploy` would in a checkout of its branch. If the
 //! repository cannot be read, the push is retried until it can.
+//!
+//! Such a repository is called an *infra* repository. It either has a webhook, or is named in the `[gitops]` settings
+//! and *polled* at an interval. A polled repository is represented as a webhook with a fixed ID.
+//!
+//! A *sync* has these steps. [`dry_run`] stops after the plan, and builds nothing.
+//!
+//! 1. Fetch the branch, and decide whether its head must be deployed.
+//! 2. Read the projects in the checkout, and build their images.
+//! 3. Plan the deploy of every project. If one plan is refused, nothing is deployed.
+//! 4. Copy the *seeds*, which are the initial data of a Compose project's new volumes, and store the modules.
+//! 5. Deploy each project, and wait for the rollouts. A later push ends the wait, and *supersedes* this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,13 +75,30 @@ pub enum InfraError {
 
 /// A repository with projects, and the permissions for deploying them.
 pub struct InfraSource {
-    /// Acts on behalf of the user who pushed.
+    /// The webhook as it was when the sync started. The deploys have its permissions.
     pub webhook: Webhook,
     pub id: TokenId,
     /// The directory with the projects, or `None` for the root of the repository.
     pub path: Option<String>,
     pub mirror: Mirror,
     pub trigger: SyncTrigger,
+}
+
+/// Everything, besides the Git host, that determines whether a fetch succeeds. After a change, a retry need not wait.
+#[derive(PartialEq)]
+struct FetchInputs {
+    /// The time of the push that is waiting to be deployed.
+    pending_since: Option<Timestamp>,
+    rules: Option<GitOps>,
+    /// The version of the secret that holds the credential, and the time at which it was set.
+    credential_version: Option<(u32, Timestamp)>,
+}
+
+/// Whether the images are built, or only their names are determined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BuildMode {
+    Build,
+    DryRun,
 }
 
 /// Plans a push to the webhook's repository without deploying it. Returns the commit and a line for each change.
@@ -93,7 +121,7 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
     let FetchedHead { commit, .. } = source.fetch(core, None).await?;
     let tree = source.mirror.check_out(&commit, &webhook.repo).await?;
     let caller = webhook_caller(id, webhook, Some(&commit));
-    let config = Box::pin(source.build(core, &caller, tree, true)).await?;
+    let config = Box::pin(source.build(core, &caller, tree, BuildMode::DryRun)).await?;
     let plans = source.plan(core, &caller, &config).await?;
 
     let mut actions = plans.iter().flat_map(|(_, outcome)| describe_changes(outcome)).collect::<Vec<_>>();
@@ -120,7 +148,8 @@ fn describe_changes(outcome: &PutOutcome) -> Vec<String> {
     services.chain(outcome.settings.iter().map(|change| format!("settings: {change}"))).collect()
 }
 
-/// Whether `[gitops] prune` is set. Fails with the reason if it is set, but this project must not be pruned now.
+/// Whether the deploy removes the services that are no longer in the project's files, as `[gitops] prune` requests. The
+/// error is a note for the user, which explains why they are kept although pruning is enabled.
 fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
     let state = core.raft.state();
     let is_enabled = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
@@ -128,8 +157,8 @@ fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
 }
 
 impl InfraSource {
-    /// Syncs as soon as the repository can be read. Returns `None` if another push or a settings change requires an
-    /// immediate restart.
+    /// Syncs as soon as the repository can be read. Returns `None` if the [`FetchInputs`] change while it waits to
+    /// retry. The push then remains pending, and is started again with the new inputs.
     pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<PushResult> {
         let mut states = core.raft.watch();
         let initial_inputs = self.fetch_inputs(&core.raft.state());
@@ -142,6 +171,7 @@ impl InfraSource {
                 Err(error) => error,
             };
 
+            // The error is recorded only when it changes, so that the retries do not fill the Raft log.
             let outcome = format!("the push is pending and will be retried: {}", error_chain(&error));
             if last_recorded.as_ref() != Some(&outcome) {
                 last_recorded = Some(outcome.clone());
@@ -156,62 +186,43 @@ impl InfraSource {
         }
     }
 
-    /// The inputs, besides the Git host, that determine whether the repository can be read: the push, the rules and the
-    /// credential.
-    fn fetch_inputs(&self, state: &State) -> (Option<Timestamp>, Option<GitOps>, Option<(u32, Timestamp)>) {
+    fn fetch_inputs(&self, state: &State) -> FetchInputs {
         let pending = state.webhooks.hooks.get(&self.id).and_then(|webhook| webhook.progress.pending.as_ref());
         let credential = self.webhook.credential.as_ref().and_then(|name| state.credential(name));
-        (
-            pending.map(|pending| pending.since),
-            state.settings.gitops.clone(),
-            credential.map(|(_, record)| (record.version, record.at)),
-        )
+        FetchInputs {
+            pending_since: pending.map(|pending| pending.since),
+            rules: state.settings.gitops.clone(),
+            credential_version: credential.map(|(_, record)| (record.version, record.at)),
+        }
     }
 
-    /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
+    /// Deploys the head of the branch, unless it needs no deploy. `pushed` is the commit that the Git host announced.
+    /// Fails if the repository cannot be read.
     pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
+        // `relation` compares the head of the branch with the commit that is recorded as deployed.
         let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
-        // A superseded commit was applied without becoming the head. A branch that returns to the head must undo it.
+
+        // A superseded push was applied, but its commit was not recorded. If the branch is then reset to the recorded
+        // commit, that commit must be deployed again to undo the push.
         let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.webhook);
         let relation = if is_reset { CommitRelation::Follows } else { relation };
 
         if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
-            if let Some(pushed) = pushed
-                && relation == CommitRelation::Same
-                && !contains_pushed_commit
-            {
-                let pushed = pushed.short();
-                let name = &self.webhook.name;
-                let reason =
-                    format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
-                return Ok(push_result(None, PushOutcome::Failed, format!("{pushed}: {reason}")));
-            }
-
-            if matches!(relation, CommitRelation::Precedes | CommitRelation::Rewritten) {
-                let commit = commit.short();
-                let name = &self.webhook.name;
-                let outcome = format!("{commit}: {reason}; to deploy it anyway: orca webhooks test {name} --deploy");
-                // A failure raises an alert. With a commit, it would also accept the rewritten history.
-                return Ok(push_result(None, PushOutcome::Failed, outcome));
-            }
-
-            let last = self.webhook.progress.last.as_ref();
-            // The commit's earlier outcome is more informative than "already handled".
-            if let Some(last) = last.filter(|last| last.commit.as_ref().is_some_and(|known| known.id == commit.id)) {
-                return Ok(last.clone());
-            }
-            return Ok(push_result(Some(&commit), PushOutcome::Ignored, format!("{}: {reason}", commit.short())));
+            let missing_commit = if contains_pushed_commit { None } else { pushed };
+            return Ok(self.result_without_deploy(&commit, relation, missing_commit, reason));
         }
 
         let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
         let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
-            // The task of a webhook counts its own crashes. Most polls have no work, so only a deploy is recorded.
+            // Work that crashes the leader repeatedly is suspended; see `work`. For a webhook, the caller counts the
+            // crashes of the whole sync. Most polls find nothing to do, so for them only the deploy is counted.
             Ok(tree) if self.id == gitops_webhook_id() => {
                 let deploying = Box::pin(self.deploy(core, &caller, tree));
                 let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
                 counted.unwrap_or(Err(InfraError::Suspended))
             }
             Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
+            // A retry would not help, so this fails the push instead of leaving it pending.
             Err(error @ GitError::TooLarge) => Err(InfraError::Git(error)),
             Err(error) => return Err(error),
         };
@@ -220,7 +231,43 @@ impl InfraSource {
         Ok(report.into_prefixed_result(Some(&commit)))
     }
 
-    /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
+    /// The result of a sync that does not deploy `head`, for the given `reason`. `missing_commit` is the announced
+    /// commit, if the branch does not have it.
+    fn result_without_deploy(
+        &self,
+        head: &Commit,
+        relation: CommitRelation,
+        missing_commit: Option<&Commit>,
+        reason: &str,
+    ) -> PushResult {
+        let name = &self.webhook.name;
+        if relation == CommitRelation::Same
+            && let Some(missing) = missing_commit
+        {
+            let reason =
+                format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
+            return push_result(None, PushOutcome::Failed, format!("{}: {reason}", missing.short()));
+        }
+
+        if matches!(relation, CommitRelation::Precedes | CommitRelation::Rewritten) {
+            // This is reported as a failure, so that it raises an alert. The result names no commit, because recording
+            // the commit would accept the rewritten history.
+            let summary =
+                format!("{}: {reason}; to deploy it anyway: orca webhooks test {name} --deploy", head.short());
+            return push_result(None, PushOutcome::Failed, summary);
+        }
+
+        // The commit's earlier result is more informative than "already processed".
+        if let Some(last) = &self.webhook.progress.last
+            && last.commit.as_ref().is_some_and(|known| known.id == head.id)
+        {
+            return last.clone();
+        }
+        push_result(Some(head), PushOutcome::Ignored, format!("{}: {reason}", head.short()))
+    }
+
+    /// Fetches with retries, because a host may be briefly unreachable, or may not yet serve a commit that it has just
+    /// announced.
     async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<FetchedHead, GitError> {
         for pause in READ_PAUSES {
             let fetched = self.fetch(core, pushed).await;
@@ -246,19 +293,22 @@ impl InfraSource {
         let Webhook { repo, branch, .. } = &self.webhook;
         let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
 
-        // A requested deploy does not depend on the history, which may be too long to fetch.
-        let last = self.webhook.progress.head.as_deref().filter(|_| self.trigger != SyncTrigger::Manual);
-        Box::pin(self.mirror.fetch(request, last, pushed.map(|pushed| pushed.id.as_str()))).await
+        // A manual deploy is not compared with the last deployed commit. It then needs none of the history in between,
+        // which may be too long to fetch.
+        let is_manual = self.trigger == SyncTrigger::Manual;
+        let last_deployed = if is_manual { None } else { self.webhook.progress.head.as_deref() };
+        Box::pin(self.mirror.fetch(request, last_deployed, pushed.map(|pushed| pushed.id.as_str()))).await
     }
 
-    /// Reads the projects of a commit and builds their images. A dry run only determines the images' names.
+    /// Reads the projects of a commit and builds their images.
     async fn build(
         &self,
         core: &Core,
         caller: &Caller,
         tree: Tree,
-        dry_run: bool,
+        mode: BuildMode,
     ) -> Result<RepositoryConfig, InfraError> {
+        let dry_run = mode == BuildMode::DryRun;
         let tree = Arc::new(tree);
         let mut config = Box::pin(compose::read_config(core, caller, tree.clone(), self.path.clone())).await?;
         Box::pin(compose::prepare_builds(core, caller, &config, &tree, dry_run)).await?;
@@ -293,7 +343,8 @@ impl InfraSource {
                     ..DeployContext::default()
                 }),
                 inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
-                settings: config.settings.clone().filter(|_| is_admin),
+                // Only an admin's webhook applies the repository's cluster.toml.
+                settings: if is_admin { config.settings.clone() } else { None },
                 ..Deploy::new(project.clone())
             };
 
@@ -310,13 +361,15 @@ impl InfraSource {
         if errors.is_empty() { Ok(planned) } else { Err(InfraError::Plan { errors }) }
     }
 
+    /// Builds, plans and deploys the projects in a checkout, and waits for their rollouts.
     async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<PushReport, InfraError> {
-        let config = Box::pin(self.build(core, caller, tree, false)).await?;
-        let mut planned = self.plan(core, caller, &config).await?;
+        let config = Box::pin(self.build(core, caller, tree, BuildMode::Build)).await?;
+        let mut plans = self.plan(core, caller, &config).await?;
 
+        // The data of new volumes and the modules must be in the cluster before the services that use them.
         let seed_plan = Box::pin(compose::plan_seeds(core, caller, &config)).await?;
         Box::pin(seed_plan.run(core, caller)).await?;
-        for inputs in planned.iter_mut().filter_map(|(deploy, _)| deploy.inputs.as_mut()) {
+        for inputs in plans.iter_mut().filter_map(|(deploy, _)| deploy.inputs.as_mut()) {
             inputs.warnings.extend_from_slice(&seed_plan.warnings);
         }
 
@@ -328,10 +381,12 @@ impl InfraSource {
         let mut errors = Vec::new();
         let mut notes = Vec::new();
         let mut applied = Vec::new();
-        for (deploy, planned) in planned {
+        for (deploy, planned) in plans {
             notes.extend(may_prune_now(core, &deploy.project).err());
             let name = deploy.project.name.clone();
             let state = core.raft.state();
+
+            // An earlier leader may already have deployed this project for this push. That deploy is then awaited.
             if self.trigger != SyncTrigger::Manual
                 && let Some(record) = outcome::deploy_of_push(&state, caller, &name)
             {
@@ -339,7 +394,9 @@ impl InfraSource {
                 applied.push(outcome::resume(record));
                 continue;
             }
-            // An unchanged project creates no log entry, but may still be rolling out or have failed.
+
+            // An unchanged project is not deployed again. It is still awaited, because it may be rolling out or have
+            // failed.
             if !planned.needs_applying() && deploy.inputs.is_none() {
                 applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
                 continue;
@@ -369,8 +426,7 @@ impl InfraSource {
         Ok(report.with_refusals(&errors))
     }
 
-    /// Waits until the deploys have finished, or until there is a later push. No delivery announces that for a polled
-    /// repository, so it is fetched at its interval.
+    /// Waits until the deploys have finished, or until there is a later push.
     async fn wait_for_deploys(&self, core: &Core, caller: &Caller, deploys: &[AppliedDeploy]) -> DeployResults {
         loop {
             let later_push = outcome::wait_for_later_push(core, &self.id, &self.webhook);
@@ -378,11 +434,15 @@ impl InfraSource {
                 return DeployResults::collect(core, deploys, later_push).await;
             }
 
+            // No delivery announces a push to a polled repository. The wait is therefore interrupted at the polling
+            // interval, and the branch is fetched.
             let interval = core.raft.state().settings.gitops.clone().unwrap_or_default().interval();
             let results = DeployResults::collect(core, deploys, timeout(interval, later_push).map(drop)).await;
             if results.is_complete() || outcome::has_later_push(&core.raft.state(), &self.id, &self.webhook) {
                 return results;
             }
+
+            // `push` identifies the commit for which a caller acts, so it differs if the branch has another head.
             if let Ok(head) = self.fetch(core, None).await
                 && webhook_caller(&self.id, &self.webhook, Some(&head.commit)).push != caller.push
             {

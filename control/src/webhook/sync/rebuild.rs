@@ -26,6 +26,14 @@ struct BuiltService {
     result: BuildResult,
 }
 
+/// The build of one commit.
+struct BuiltCommit {
+    commit: Commit,
+    /// The announced commit, if the branch does not have it. `commit` was then built instead.
+    missing_commit: Option<Commit>,
+    built: BuiltService,
+}
+
 /// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
 pub async fn rebuild(
     core: &Core,
@@ -34,12 +42,14 @@ pub async fn rebuild(
     name: &ServiceName,
     pushed: Option<&Commit>,
 ) -> PushResult {
-    // CI may have reported on an earlier commit again since the last push.
+    // The last delivery may be a CI workflow that ran again for an earlier commit. The newest accepted commit is built
+    // instead, so that the service does not return to older code.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
     let builder = webhook_caller(id, webhook, pushed);
     let request = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
     let (commit, missing_commit, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
-        Ok((commit, missing_commit, built)) => {
+        Ok(BuiltCommit { commit, missing_commit, built }) => {
+            // The deploy is attributed to the commit that was built, which may differ from the announced one.
             let deployer = webhook_caller(id, webhook, Some(&commit));
             (Some(commit), missing_commit, Box::pin(deploy_image(core, &deployer, name, &built)).await)
         }
@@ -62,6 +72,8 @@ pub async fn rebuild(
             format!("{name} was not deployed: {}", describe_failure(webhook, &refused)),
         ),
     };
+
+    // The push fails if its commit was not the one that was built, even if the deploy has succeeded.
     let report = match missing_commit {
         Some(missing_commit) => {
             let summary = format!("{}; the branch does not have the commit {}", report.summary, missing_commit.short());
@@ -73,15 +85,16 @@ pub async fn rebuild(
     report.into_prefixed_result(commit.as_ref())
 }
 
-/// Returns the commit, the announced commit if the branch lacks it, and the build.
+/// Checks out the selected commit, with retries, and builds it.
 async fn build_commit(
     core: &Core,
     caller: &Caller,
     name: &ServiceName,
     request: CommitSelector<'_>,
-) -> Result<(Commit, Option<Commit>, BuiltService), Refused> {
+) -> Result<BuiltCommit, Refused> {
     let service = current_spec(&core.raft.state(), name)?;
-    let build = Build::for_service(core, caller, &name.project, &service, false).await?;
+    let is_dry_run = false;
+    let build = Build::for_service(core, caller, &name.project, &service, is_dry_run).await?;
     let mut build = build.ok_or_else(|| invalid_request("it no longer has a build".to_owned(), None))?;
 
     let mut pauses = READ_PAUSES.into_iter();
@@ -95,10 +108,15 @@ async fn build_commit(
     };
 
     let result = Box::pin(build.build_commit(&checkout)).await?;
-    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), BuiltService { service, result }))
+    Ok(BuiltCommit {
+        commit: checkout.commit.clone(),
+        missing_commit: checkout.missing_commit.clone(),
+        built: BuiltService { service, result },
+    })
 }
 
-/// Changes only the image, so that a deploy during the build is not reverted.
+/// Deploys the service's current specification with the built image, so that a deploy during the build is not reverted.
+/// If the state changes between reading the specification and deploying it, the conflict starts another attempt.
 async fn deploy_image(
     core: &Core,
     caller: &Caller,
@@ -134,9 +152,13 @@ async fn deploy_image(
 pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiResult {
     let state = core.read().await?;
     let mut service = current_spec(&state, name)?;
+
+    // The result of the next build is unknown, so the plan uses a placeholder: a module's SHA-256 or an image's name.
     let future_result = if service.is_module() { "0".repeat(64) } else { future_image(name) };
     service.source.set_build_result(&future_result, Some(&future_result));
-    let build = Build::for_service(core, caller, &name.project, &service, true).await?;
+
+    let is_dry_run = true;
+    let build = Build::for_service(core, caller, &name.project, &service, is_dry_run).await?;
     let mut build = build.ok_or_else(|| invalid_request(format!("{name} no longer has a build"), None))?;
 
     let deploy = Deploy { if_generation: None, ..deploy_request(name, service, &state) };

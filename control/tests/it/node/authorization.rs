@@ -30,7 +30,7 @@ fn expect_unauthorized(response: Response) -> Refused {
     refused
 }
 
-/// Requests that succeed, each with its minimum role and its HTTP form.
+/// Requests that succeed, each with its minimum role and the method, path and body of its HTTP form.
 fn http_requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static str))> {
     let secret = || SetSecret { name: "shop/A".parse().unwrap(), value: "a".to_owned() };
     let token = || CreateToken { name: "x".to_owned(), role: Role::Viewer, project: None, expires: None };
@@ -126,6 +126,7 @@ async fn quic_and_http_require_the_same_role_and_give_the_same_refusal() {
         }
     }
 
+    // Refusals are recorded as events with their source address, but repetitions must not flood the history.
     let state = node.handle.state().borrow().clone();
     let refused: Vec<_> = state.events.iter().filter(|event| event.kind == EventKind::Refused).collect();
     assert!(!refused.is_empty() && refused.len() <= 10, "announced, and not too often: {refused:?}");
@@ -140,6 +141,7 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
 
     node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
+    // No such replica or node exists, so a caller who may rebalance gets a conflict.
     let stale = Request::Rebalance { targets: [("r1".parse().unwrap(), "n9".parse().unwrap())].into() };
     let denied = Some(Reason::Unauthorised);
     for (role, project, read_refusal, start_refusal) in [
@@ -176,6 +178,7 @@ async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
         VolumeRequest::PlanMove { volume: volume.clone(), to: None },
         VolumeRequest::Move { volume, to: "one".to_owned() },
     ];
+    // The volume does not exist, so `NotFound` shows that the permission check has passed.
     for (role, project, expected) in [
         (Role::Viewer, None, Reason::Unauthorised),
         (Role::Viewer, Some("shop"), Reason::Unauthorised),
@@ -239,6 +242,7 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
     assert!(events.body.contains("blog/web") && !events.body.contains("shop"), "{}", events.body);
 
     let Response::Tokens { tokens, .. } = client.request(Request::ListTokens).await else { panic!("no tokens") };
+    // The caller's own token is the only one of its project.
     assert_eq!(tokens.len(), 1);
     node.stop().await;
 }
@@ -292,6 +296,7 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     expect_unauthorized(admin.request(Request::Plan(deploy_home(None))).await);
 
     let planned = admin.request(Request::Plan(deploy_home(deploy_allowing("/home").settings))).await;
+    // The two changes of the settings add /home and remove /srv.
     assert!(matches!(&planned, Response::Planned { outcome, .. } if outcome.settings.len() == 2), "{planned:?}");
 
     let response = admin.request(Request::Deploy(deploy_home(deploy_allowing("/home").settings))).await;
@@ -327,6 +332,7 @@ async fn revoking_a_token_takes_effect_immediately_over_quic_and_http() {
     assert_eq!(http(&node, Some(&token), "GET", "/api/v1/whoami", "").await.status, 401);
     assert!(Client::dial(&node, Access::Token(token)).await.is_err());
 
+    // The last admin token cannot be revoked.
     let last = node.admin().await.request(Request::RevokeToken { id: node.token().id }).await;
     assert!(matches!(&last, Response::Refused(refused) if refused.reason == Reason::Conflict), "{last:?}");
     node.stop().await;
@@ -342,11 +348,12 @@ async fn an_invalid_token_reveals_nothing_and_repeated_attempts_are_blocked() {
     let known = Client::dial(&node, Access::Token(invalid.clone())).await.err().unwrap();
     assert_eq!(unknown.to_string(), known.to_string(), "the error does not reveal whether the token exists");
 
-    let mut last = 0;
+    // These are more failures than an address is allowed.
+    let mut last_status = 0;
     for _ in 0..20 {
-        last = http(&node, Some(&invalid), "GET", "/api/v1/status", "").await.status;
+        last_status = http(&node, Some(&invalid), "GET", "/api/v1/status", "").await.status;
     }
-    assert_eq!(last, 429);
+    assert_eq!(last_status, 429);
     assert_eq!(
         http(&node, Some(&valid), "GET", "/api/v1/status", "").await.status,
         200,

@@ -1,4 +1,9 @@
-//! A test node, an agent that reports every replica as ready, and a client.
+//! Fixtures for the tests of one server: a real control plane ([`Node`]), clients for QUIC ([`Client`]) and for HTTP
+//! ([`http`]), and a fake [`Agent`].
+//!
+//! The agent runs no containers. It receives the *desired state*, which lists the replicas that its machine should run,
+//! and reports them as ready at once. A test selects other behaviour through the name of a service, such as `leaky` or
+//! `torn`; see [`handle_rpc`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -144,22 +149,24 @@ impl Node {
     }
 
     pub async fn agent(&self) -> Agent {
-        Agent::attach(self, false, Vec::new(), NodeReport::default()).await
+        Agent::attach(self, AgentOptions::default()).await
     }
 
     /// An agent that kept running during a leader change, so its first report has the replicas of this desired state.
     pub async fn reconnected_agent(&self, desired: &DesiredState) -> Agent {
-        Agent::attach(self, false, Vec::new(), build_report(desired, &NodeReport::default())).await
+        let first_report = build_report(desired, &NodeReport::default());
+        Agent::attach(self, AgentOptions { first_report, ..AgentOptions::default() }).await
     }
 
     /// An agent that reports an HTTP listener, so that the node can serve a public address.
     pub async fn agent_with_proxy(&self) -> Agent {
-        Agent::attach(self, false, vec![(Ipv4Addr::UNSPECIFIED, 80).into()], NodeReport::default()).await
+        let http_addresses = vec![SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80))];
+        Agent::attach(self, AgentOptions { http_addresses, ..AgentOptions::default() }).await
     }
 
     /// An agent that serves log searches. It responds with one line, whose text is the request.
     pub async fn searching_agent(&self) -> Agent {
-        Agent::attach(self, true, Vec::new(), NodeReport::default()).await
+        Agent::attach(self, AgentOptions { searches_logs: true, ..AgentOptions::default() }).await
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
@@ -249,9 +256,18 @@ pub fn web_service_file(image: &str) -> String {
 /// A fake agent whose replicas all become ready immediately.
 pub struct Agent {
     pub desired_states: watch::Receiver<DesiredState>,
-    /// While this is true, the agent reports every replica as unscanned.
+    /// While this is true, the agent reports every replica as unscanned: its volumes have not been examined yet.
     pub is_scanning: watch::Sender<bool>,
     task: JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct AgentOptions {
+    searches_logs: bool,
+    /// The addresses on which the agent claims that its proxy listens.
+    http_addresses: Vec<SocketAddr>,
+    /// What the agent reports until it receives a desired state.
+    first_report: NodeReport,
 }
 
 impl Drop for Agent {
@@ -261,7 +277,8 @@ impl Drop for Agent {
 }
 
 impl Agent {
-    async fn attach(node: &Node, searches_logs: bool, http_addresses: Vec<SocketAddr>, report: NodeReport) -> Agent {
+    async fn attach(node: &Node, options: AgentOptions) -> Agent {
+        let AgentOptions { searches_logs, http_addresses, first_report } = options;
         let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
@@ -279,7 +296,7 @@ impl Agent {
         let task = tokio::spawn(async move {
             let rpc_handler = connection.clone();
             tokio::select! {
-                () = run_session(stream, desired_sender, scan_state, http_addresses, report) => {}
+                () = run_session(stream, desired_sender, scan_state, http_addresses, first_report) => {}
                 _ = rpc_handler.serve(handle_rpc) => {}
             }
             drop(endpoint);
@@ -309,7 +326,8 @@ fn is_pinned(workload: &Workload) -> bool {
     }
 }
 
-/// Publishes each desired state that the node sends, and reports it as reached.
+/// Publishes each desired state that the node sends, and reports it as reached. The last report is repeated every
+/// 100 ms with the current time.
 async fn run_session(
     mut stream: Stream,
     desired_sender: watch::Sender<DesiredState>,
@@ -324,7 +342,9 @@ async fn run_session(
             message = stream.receiver.next::<ToAgent>() => {
                 match message {
                     Ok(Some(ToAgent::DesiredState(desired))) => current = *desired,
-                    Ok(Some(ToAgent::DesiredStateDelta(changes))) => assert!(changes.apply_to(&mut current), "the changes are for another desired state"),
+                    Ok(Some(ToAgent::DesiredStateDelta(changes))) => {
+                        assert!(changes.apply_to(&mut current), "the changes are for another desired state");
+                    }
                     Ok(Some(ToAgent::BecameLeader | ToAgent::BecameFollower | ToAgent::Servers(_))) => continue,
                     Ok(None) | Err(_) => return,
                 }
@@ -348,6 +368,8 @@ async fn run_session(
     }
 }
 
+/// The report of a node on which every replica has reached its desired phase. A replica whose phase is the same as in
+/// the `last` report keeps the time at which it entered that phase.
 fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
     let replicas = desired.replicas.iter().map(|(id, replica)| {
         let phase = match replica.phase {
@@ -395,6 +417,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
     }
 }
 
+/// Reports an empty anonymous volume at `/data` for each replica of [`IMAGE_WITH_VOLUME`].
 fn image_volumes(desired: &DesiredState) -> VolumeReport {
     let mut report = VolumeReport::default();
     for (id, replica) in &desired.replicas {
@@ -425,8 +448,14 @@ fn leaky_symptoms(desired: &DesiredState) -> Option<Arc<Symptoms>> {
 /// The secret that `shop/leaky` prints in a diagnostic line.
 pub const LEAKED_SECRET: &str = "ORCA-CANARY-9c2e";
 
-/// Simulates an agent's RPCs. Log lines alternate between two replicas. The first replica's log is interrupted for
-/// `shop/cut` and has a read error for `shop/torn`. `shop/leaky` prints a secret, and a command echoes its input.
+/// Simulates an agent's RPCs. A command prints its arguments and exits with code 3, and every backup fails.
+///
+/// Each replica's log has three lines, whose times interleave with those of the other replicas. These services differ:
+///
+/// - `leaky` prints [`LEAKED_SECRET`].
+/// - `cut`: the stream of a replica with an odd ID is aborted.
+/// - `torn`: the log of a replica with an odd ID ends with a read error.
+/// - `former` has the log of replica 900, which no longer exists.
 async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
     match rpc {
         AgentRpc::Logs(rpc) if rpc.service.service.as_str() == "leaky" => {
@@ -506,7 +535,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
     }
 }
 
-/// Accepts a copy, and never confirms its content.
+/// Accepts the transfer of a volume to this node, but never completes it.
 async fn handle_transfer(rpc: TransferRpc, mut stream: Stream) {
     if matches!(rpc, TransferRpc::Prepare { .. }) {
         stream.respond(&TransferReply::Prepared { locations: SortedMap::new(), free_bytes: 1 << 40 }).await.unwrap();

@@ -1,6 +1,13 @@
 //! Applies the leader's plans to the state. Only the leader has the reports of the nodes, but every server must reach
 //! the same state. Each [`Step`] therefore fully specifies its change, such as "place a replica on this node", and this
 //! module makes no decisions. The variants of [`Step`] document the meaning of each step.
+//!
+//! A *rollout* replaces a service's replicas with those of its *target* revision, and ends with a *receipt* that
+//! summarizes it. The *settled* revision is the last one whose rollout succeeded. A revision's *template* is the
+//! revision from which its containers are created: one that only changes the replica count, for example, shares the
+//! template of its predecessor. A *placement* assigns one replica to a node.
+//!
+//! Each step returns `Option<()>`, so that `?` can skip it if it refers to an object that does not exist.
 
 use std::mem::discriminant;
 use std::time::Duration;
@@ -44,9 +51,10 @@ impl StateChange<'_> {
         }
 
         for step in steps {
-            let failed_step = cfg!(debug_assertions).then(|| step.clone());
+            // Only a debug build needs the copy, for the message below.
+            let step_copy = cfg!(debug_assertions).then(|| step.clone());
             let result = self.apply_step(step);
-            debug_assert!(result.is_some(), "this step names what its parent does not have: {failed_step:?}");
+            debug_assert!(result.is_some(), "this step names what its parent does not have: {step_copy:?}");
         }
 
         self.announce(announcements)
@@ -124,6 +132,7 @@ impl StateChange<'_> {
         let deployed = self.deployed(service)?;
         let revision = deployed.template();
         if deployed.spec().writes_named_volume() {
+            // From now on, this node stores the service's volumes.
             deployed.data_node = Some(node);
         }
 
@@ -212,6 +221,7 @@ impl StateChange<'_> {
         replica
     }
 
+    /// Stops routing new requests to the replica. If a rollout replaces it, the rollout records that.
     pub(super) fn drain(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get(&replica)?;
         let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
@@ -299,6 +309,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Records the digest to which the image resolved, in every revision that has `revision` as its template.
     fn pin_digest(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
         let deployed = self.deployed(service)?;
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
@@ -404,6 +415,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Adds the traffic after a rollout to its receipt. The counters from which it was computed are no longer needed.
     fn complete_receipt(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
         let receipt = self.deployed(service)?.receipts.iter_mut().rev().find(|receipt| receipt.revision == revision)?;
         receipt.after = Some(after);
@@ -428,6 +440,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// `next` has each cron expression of the service, with the time at which it is first due.
     fn set_schedules(&mut self, service: &ServiceName, next: SortedMap<String, Option<Timestamp>>) -> Option<()> {
         let deployed = self.deployed(service)?;
 
@@ -464,6 +477,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Moves the due time back after the clock was set back. `decided_until` keeps earlier runs from being repeated.
     fn reset_schedule(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
         record.decided_until = record.decided_until.max(record.next);
@@ -478,6 +492,7 @@ impl StateChange<'_> {
         let record = self.schedule_record(service, cron)?;
         record.next = next;
         record.run = Some(run);
+        // If this is the run that `orca job run` requested, the request is now fulfilled.
         record.requested.take_if(|requested| *requested == run.due);
         Some(())
     }
@@ -541,6 +556,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Assigns the route to this service, or removes it if there is none.
     fn set_route(&mut self, route: RouteKey, service: Option<ServiceName>) -> Option<()> {
         let before = match &service {
             Some(to) => self.state.routes.insert(route.clone(), to.clone()),
@@ -565,7 +581,10 @@ impl StateChange<'_> {
         }
 
         self.remember_mounts(service);
-        self.state.services.remove(service).then_some(())?;
+        let was_removed = self.state.services.remove(service);
+        if !was_removed {
+            return None;
+        }
 
         self.prune_project_record(&service.project);
         let now = self.wall_time();
@@ -594,7 +613,9 @@ impl StateChange<'_> {
     }
 
     fn set_tunnel_key(&mut self, node: NodeId, key: WireguardKey) -> Option<()> {
-        self.state.nodes.get(&node)?;
+        if !self.state.nodes.contains_key(&node) {
+            return None;
+        }
         self.state.overlay.keys.insert(node, key);
         Some(())
     }

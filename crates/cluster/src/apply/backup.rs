@@ -1,4 +1,8 @@
-//! Records the results of backup operations.
+//! Records the results of backup operations. For each volume, and for the cluster state, the state keeps the last
+//! backup, the last failure and the last *drill*, which is a test restore. Most results also become events.
+//!
+//! A volume is marked as *lost* when the cluster is recovered without the node that had it. The mark stays until the
+//! volume is restored or backed up again.
 
 mod image;
 mod wal;
@@ -30,7 +34,7 @@ fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
 impl StateChange<'_> {
     pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<CommandDetail>, Refusal> {
         let now = self.wall_time();
-        let has_records = self.state.has_volume_records();
+        let has_volume_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
             BackupUpdate::Written { node, repository } => _ = backups.written_repositories.insert(node, repository),
@@ -39,7 +43,7 @@ impl StateChange<'_> {
             BackupUpdate::Wal { volume, update } => self.update_wal_record(&volume, update),
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             BackupUpdate::Key(key) => backups.key = Some(key),
-            BackupUpdate::MarkHandled { operation: task, at } => _ = backups.handled_until.insert(task, at),
+            BackupUpdate::MarkHandled { operation, at } => _ = backups.handled_until.insert(operation, at),
             BackupUpdate::Created(mut snapshot) => {
                 snapshot.reason = snapshot.reason.as_deref().map(truncate_reason);
                 let text = format!(
@@ -49,6 +53,7 @@ impl StateChange<'_> {
                     snapshot.describe_consistency()
                 );
                 let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
+                // A backup of a database can be the base to which its archived write-ahead log is applied.
                 if let Some(base) = snapshot.wal_base() {
                     record.wal.get_or_insert_default().base = Some(*base);
                 }
@@ -82,11 +87,13 @@ impl StateChange<'_> {
                     .map(|snapshot| format!("{} of {}", snapshot.volume, snapshot.at.format_utc_minute()))
                     .collect();
                 for snapshot in &snapshots {
-                    if let Some(record) = backups.volumes.get_mut(&snapshot.volume) {
-                        // Otherwise users would keep restoring the volume, overwriting newer data.
-                        if std::mem::take(&mut record.lost) || has_records {
-                            record.failure = None;
-                        }
+                    let Some(record) = backups.volumes.get_mut(&snapshot.volume) else { continue };
+
+                    // A failure that remained visible would lead users to restore the volume again, overwriting newer
+                    // data. Cluster version 1, which has no volume records, clears only the failure of a lost volume.
+                    let was_lost = std::mem::take(&mut record.lost);
+                    if was_lost || has_volume_records {
+                        record.failure = None;
                     }
                 }
                 self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
@@ -135,7 +142,8 @@ impl StateChange<'_> {
         }
     }
 
-    /// Forgets which nodes have written to the repository when its setting changes, so that the new one may be empty.
+    /// Forgets what is known about the repository when the settings name another one. Otherwise the new repository
+    /// would be expected to exist already.
     pub(super) fn forget_repositories(&mut self, before: &Settings) {
         if configured_repository(before) != configured_repository(&self.state.settings) {
             let backups = &mut self.state.backups;
@@ -150,15 +158,20 @@ impl StateChange<'_> {
 
     /// Restarts each changed schedule now, so that no run is due for the time before it was set.
     pub(super) fn reschedule_backups(&mut self, before: &Settings) {
-        let old = schedules(before);
-        let new = schedules(&self.state.settings);
+        let [old_backup, old_drill] = schedules(before);
+        let [new_backup, new_drill] = schedules(&self.state.settings);
         let now = self.wall_time();
-        for (index, task) in [ScheduledOperation::Backup, ScheduledOperation::Drill].into_iter().enumerate() {
-            if old[index] != new[index] {
-                match &new[index] {
-                    Some(_) => _ = self.state.backups.handled_until.insert(task, now),
-                    None => _ = self.state.backups.handled_until.remove(&task),
-                }
+
+        let changes =
+            [(ScheduledOperation::Backup, old_backup, new_backup), (ScheduledOperation::Drill, old_drill, new_drill)];
+        for (operation, old, new) in changes {
+            if old == new {
+                continue;
+            }
+            if new.is_some() {
+                self.state.backups.handled_until.insert(operation, now);
+            } else {
+                self.state.backups.handled_until.remove(&operation);
             }
         }
     }
@@ -168,7 +181,7 @@ fn configured_repository(settings: &Settings) -> Option<&Repository> {
     settings.backup.as_ref().map(|backup| &backup.repository)
 }
 
-/// The schedules of backups and of restore tests, in that order.
+/// The schedules of backups and of drills, in that order.
 fn schedules(settings: &Settings) -> [Option<String>; 2] {
     let backup = settings.backup.as_ref();
     [backup.and_then(|backup| backup.schedule.clone()), backup.and_then(|backup| backup.drill.clone())]
@@ -229,7 +242,7 @@ mod tests {
         assert_eq!(state.due_backup(START + 2 * HOUR), None);
         assert_eq!(state.next_backup(START), Some(START + 3 * HOUR));
 
-        // Three days without a leader.
+        // After three days without a leader, it is 04:00. The next regular run is at 03:00 on the following day.
         let late = START + 76 * HOUR;
         assert_eq!(state.due_backup(late), Some(ScheduledOperation::Backup));
 
@@ -251,6 +264,7 @@ mod tests {
         update(&mut state, run, BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
 
+        // The times are seconds since the run started. The delay equals that time, between 30 seconds and 4 hours.
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
             let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
             update(&mut state, failed, BackupUpdate::StateFailed { reason: "no space".to_owned() });
@@ -267,11 +281,14 @@ mod tests {
         let mut state = State::default();
         apply_change(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let failed = START + 3 * HOUR;
+        // The leader's clock, which dates the start of the run, is 2 seconds ahead of the one that dates the failure.
         let mark_handled =
             BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: failed + Duration::from_secs(2) };
         update(&mut state, failed, BackupUpdate::StateFailed { reason: "connection refused".to_owned() });
         update(&mut state, failed, mark_handled.clone());
         assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
+
+        // The schedule is removed before the run records its start.
         apply_change(&mut state, failed, Command::SetSettings(Box::default()));
         update(&mut state, failed, mark_handled);
         assert_eq!(state.backup_retry(), None);

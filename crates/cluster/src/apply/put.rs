@@ -1,6 +1,9 @@
 //! The `PutServices` command (a "put"), which checks a project's services against the cluster and stores them.
 //! `orca deploy` proposes this command, and `orca plan` shows its effect without proposing it. All conflicts are
 //! reported together, so that the CLI can show each at its position in the file.
+//!
+//! This file computes the effect of a put without changing the state: whether each service is created, changed,
+//! unchanged or removed. The `store` module applies that effect.
 
 mod certificates;
 mod conflict;
@@ -46,6 +49,7 @@ pub fn dry_run(state: &State, put: &PutServices, rights: &Rights) -> Result<PutO
     Ok(PutOutcome { untrusted, opened_ports: find_opened_ports(state, put), ..outcome })
 }
 
+/// The ports that each service exposes for the first time, or exposes differently than before.
 fn find_opened_ports(state: &State, put: &PutServices) -> SortedMap<ServiceName, Vec<ExposedPort>> {
     let mut opened: SortedMap<ServiceName, Vec<ExposedPort>> = SortedMap::new();
     for (label, spec) in put.services.iter().filter(|(_, spec)| !spec.expose.is_empty()) {
@@ -60,6 +64,7 @@ fn find_opened_ports(state: &State, put: &PutServices) -> SortedMap<ServiceName,
     opened
 }
 
+/// Computes the effect of `put`, or the reason why it is refused under these rules.
 fn dry_run_with_rules(
     rules: ConflictRules,
     state: &State,
@@ -88,6 +93,9 @@ fn dry_run_with_rules(
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let service_outcome = dry_run_service(state, put, &name, spec)?;
+
+        // Deploying the configuration that is serving withdraws an update that failed and was rolled back, so that the
+        // failure is no longer reported.
         if state.version >= ClusterVersion::V3
             && service_outcome.is_settled()
             && state.services[&name].abandoned_update().is_some()
@@ -97,6 +105,7 @@ fn dry_run_with_rules(
         outcome.services.insert(name, service_outcome);
     }
 
+    // The project's services that the put does not list are removed with `prune`, and otherwise only reported.
     for (name, deployed) in &state.services {
         let is_retained = name.project != put.project || put.services.contains_key(&name.service);
         if is_retained || deployed.removal.is_some() {
@@ -120,18 +129,16 @@ pub fn dry_run_with_limits(
     limits: &Limits,
 ) -> Result<PutOutcome, Refusal> {
     let outcome = dry_run(state, put, rights)?;
-    match super::limited::exceeded_limit(
-        limits,
-        state,
-        &Command::PutServices(put.clone()),
-        &mut ServiceSizes::default(),
-    ) {
+
+    let command = Command::PutServices(put.clone());
+    match super::limited::exceeded_limit(limits, state, &command, &mut ServiceSizes::default()) {
         // The services of a preview are put by another command, whose limits are checked when it is proposed.
         None | Some(Refusal::Preview(_)) => Ok(outcome),
         Some(refusal) => Err(refusal),
     }
 }
 
+/// Compares one service of the put with the deployed service of that name.
 fn dry_run_service(
     state: &State,
     put: &PutServices,
@@ -142,14 +149,15 @@ fn dry_run_service(
         return Ok(ServiceOutcome::Created { revision: Revision(1), replicas: spec.replicas });
     };
 
+    // A service that is being removed can be deployed again only if its removal waits for another service to take over
+    // its routes, and keeps its volumes.
     let cancels_removal = match deployed.removal {
         Some(Removal { awaits_route_handover: true, volumes: false }) if put.cancels_removal => true,
         Some(_) => return Err(Refusal::Removing(name.clone())),
         None => false,
     };
 
-    // While a failed rollout is rolling back, compare with the last requested revision, not the rollback target.
-    let is_rolling_back = deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward);
+    // Besides a different specification, a new image, a changed secret or an earlier failure can require a rollout.
     let mut difference = compare_specs(deployed.spec(), spec);
     if let Some((_, old_digest, new_image)) = put.find_changed_image(state, name, deployed, spec) {
         let description =
@@ -166,14 +174,13 @@ fn dry_run_service(
         difference.note(Effect::Replace, "its dependency was rolled back, so it is deployed again");
     }
 
+    // During a rollback, `deployed.spec()` is that of the revision to which the service returns. A put is then a change
+    // even if it has the same specification.
+    let is_rolling_back = deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward);
     if difference.is_empty() && !is_rolling_back && !cancels_removal {
         let rolling_out = deployed.rollout.is_some();
-        let proven = deployed.target_uses_settled_template() && !state.lacks_volume(name);
-        return Ok(ServiceOutcome::Unchanged {
-            revision: deployed.target,
-            rolling_out,
-            is_known_to_become_ready: proven,
-        });
+        let is_known_to_become_ready = deployed.target_uses_settled_template() && !state.lacks_volume(name);
+        return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, is_known_to_become_ready });
     }
     if let Some(rollout) = &deployed.rollout
         && !put.replace
@@ -181,15 +188,17 @@ fn dry_run_service(
         return Err(busy_refusal(name, rollout));
     }
 
+    let mut differences = Vec::new();
+    if cancels_removal {
+        differences.push("removal cancelled".to_owned());
+    }
+    differences.extend(difference.describe());
+
     Ok(ServiceOutcome::Changed {
         from: deployed.target,
         revision: next_revision(deployed),
         replaces: difference.needs_new_replicas() || deployed.settled.is_none(),
-        differences: cancels_removal
-            .then(|| "removal cancelled".to_owned())
-            .into_iter()
-            .chain(difference.describe())
-            .collect(),
+        differences,
         stopped: deployed.stopped,
         downtime_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.downtime_ms),
         pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),

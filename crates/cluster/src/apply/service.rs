@@ -1,9 +1,14 @@
 //! Commands about one service. Except for removal, each creates a revision or changes the rollout of the newest one.
 //!
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
-//! containers are created; later revisions that need no new containers share it.
+//! containers are created; later revisions that need no new containers share it. The *target* is the revision that
+//! the service should run. A *canary* is a target that runs beside the old replicas until it is *promoted*. A *release
+//! command*, such as a database migration, must succeed once for a template before its replicas are created.
+//!
+//! Replaying an old log must produce the same state as before. Behaviour that was added later therefore depends on the
+//! cluster version, and newer checks, such as [`check_scale`], run before a command is proposed.
 
-use orca_model::collections::SortedMap;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Generation, Revision, ServiceName};
@@ -21,22 +26,25 @@ const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` 
 
 impl StateChange<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<CommandDetail>, Refusal> {
-        let scaled = self.state.version >= ClusterVersion::V2;
+        // From cluster version 2, the count is marked as set by `orca scale`, and survives a rollback.
+        let survives_rollback = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
         let record = deployed.target_record();
         let before = record.spec.replicas;
         if before == replicas {
             return Ok(None);
         }
+
         let mut spec = record.spec.clone();
         spec.replicas = replicas;
         if let Some(reason) = scale_refusal_reason(&spec) {
             return Err(Refusal::CannotScale { service: name.clone(), replicas, reason });
         }
-        let record = RevisionRecord { spec, note: format!("scale to {replicas}"), scaled, ..record.clone() };
+        let record =
+            RevisionRecord { spec, note: format!("scale to {replicas}"), scaled: survives_rollback, ..record.clone() };
 
         let revision = self.add_revision(name, record);
-        if scaled {
+        if survives_rollback {
             self.scale_settled(name, replicas);
         }
         self.emit(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
@@ -46,11 +54,11 @@ impl StateChange<'_> {
     /// Also scales the last successful revision, which serves until the rollout completes and again if it fails.
     /// If the rollout changes only the count, that revision is left alone, so an unreachable count is rolled back.
     fn scale_settled(&mut self, name: &ServiceName, replicas: u32) {
-        let Some(deployed) =
-            self.state.services.get_mut(name).filter(|deployed| !deployed.target_uses_settled_template())
-        else {
+        let Some(deployed) = self.state.services.get_mut(name) else { return };
+        if deployed.target_uses_settled_template() {
             return;
-        };
+        }
+
         if let Some(record) = deployed.settled.and_then(|settled| deployed.revisions.get_mut(&settled)) {
             apply_scaled_count(record, replicas);
         }
@@ -65,11 +73,15 @@ impl StateChange<'_> {
         }
 
         deployed.stopped = stopped;
-        // A deliberate stop is not an outage, and a failure to start again must be reported.
-        deployed.is_down &= !stopped;
+        // A deliberate stop is not an outage. Clearing the flag also lets a failure to start again be reported.
+        if stopped {
+            deployed.is_down = false;
+        }
+
         let target = deployed.target;
         let has_been_ready = deployed.target_uses_settled_template();
         match &mut deployed.rollout {
+            // The rollout could not progress while the service was stopped, so its time counts from now.
             Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
                 rollout.started = at;
                 rollout.had_no_replicas = had_no_replicas;
@@ -92,14 +104,19 @@ impl StateChange<'_> {
         name: &ServiceName,
         enabled: bool,
     ) -> Result<Option<CommandDetail>, Refusal> {
-        if std::mem::replace(&mut self.active_service(name)?.maintenance, enabled) == enabled {
+        let deployed = self.active_service(name)?;
+        if deployed.maintenance == enabled {
             return Ok(None);
         }
+
+        deployed.maintenance = enabled;
         let message = if enabled { "maintenance mode turned on" } else { "maintenance mode turned off" };
         self.emit(EventKind::SettingsChanged, Some(name), message.to_owned());
         Ok(Some(CommandDetail::None))
     }
 
+    /// Replaces the replicas by adding a copy of the target that is its own template. With `pull`, which is a redeploy,
+    /// the image is resolved again.
     pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<CommandDetail>, Refusal> {
         let records_promotions = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
@@ -107,11 +124,14 @@ impl StateChange<'_> {
             return Err(busy_refusal(name, rollout));
         }
         let record = deployed.target_record();
-        // A canary that was stopped before its promotion must still be promoted after the restart.
+
+        // A restart normally skips the canary phase. But a canary that was stopped before its promotion still needs
+        // that promotion after the restart.
         let stays_canary = records_promotions
             && deployed.settled.is_some()
             && !deployed.target_uses_settled_template()
             && deployed.is_unpromoted_canary(record);
+
         let record = RevisionRecord {
             template: next_revision(deployed),
             awaited_dependencies: if deployed.target_uses_settled_template() {
@@ -163,6 +183,8 @@ impl StateChange<'_> {
         }
     }
 
+    /// Adds a copy of the revision `to` as the new target. Without `to`, this cancels the active rollout, or returns to
+    /// the previous revision if there is no rollout.
     pub(super) fn rollback(
         &mut self,
         name: &ServiceName,
@@ -176,9 +198,9 @@ impl StateChange<'_> {
         let version = self.state.version;
         let deployed = self.active_service(name)?;
 
-        // During a rollout, a rollback returns to the source revision, whose replicas still exist.
+        // Cancelling a rollout adds no revision. The rollout reverses, and returns to the settled revision.
         if let (Some(rollout), None) = (&deployed.rollout, to) {
-            let to = rollout.to;
+            let cancelled = rollout.to;
             if deployed.settled.is_none() {
                 return Err(Refusal::NoEarlierRevision(name.clone()));
             }
@@ -192,12 +214,12 @@ impl StateChange<'_> {
                 is_user_requested: true,
             };
             self.start_rollback(name, failure);
-            self.emit(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
+            self.emit(EventKind::RolledBack, Some(name), format!("rollout of {cancelled} cancelled"));
             return Ok(Some(CommandDetail::None));
         }
 
-        // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
-        // an earlier release wrote it.
+        // The proposer normally chooses the revision. `to` is still absent here if there was none to return to, if the
+        // rollout to cancel has finished since the proposal, or if an earlier release wrote the entry.
         let previous =
             || if version >= ClusterVersion::V2 { deployed.previous_revision() } else { previous_template(deployed) };
         let to = to.or_else(previous).ok_or_else(|| Refusal::NoEarlierRevision(name.clone()))?;
@@ -208,43 +230,35 @@ impl StateChange<'_> {
             return Ok(None);
         }
 
-        // Requesting an unreleased revision again does not make it released.
+        // If the revision's release command has never succeeded, it must still run.
         let awaits_release_command =
             deployed.revisions.get(&record.template).is_some_and(|template| template.awaits_release_command);
-        // If the revision's replicas still exist, they are reused without a restart.
-        let next = next_revision(deployed);
+        let new_template = next_revision(deployed);
         let mut record = record.clone();
-        // Naming a revision that differs only in its count undoes the `scale`.
+
+        // A count that `orca scale` has set survives the rollback. The exception is a rollback to a revision that
+        // differs only in its count, because its purpose is to undo the `scale`.
         let target = deployed.target_record();
-        let scaled_count = (target.scaled && !record.has_configuration_of(target)).then_some(target.spec.replicas);
+        let keeps_scaled_count = target.scaled && !record.has_configuration_of(target);
+        let scaled_count = keeps_scaled_count.then_some(target.spec.replicas);
         if let Some(replicas) = scaled_count {
             apply_scaled_count(&mut record, replicas);
         }
 
+        // If the revision's replicas still exist, they are reused without a restart.
         let has_replicas = self
             .state
             .placements_of(name)
             .any(|(_, placement)| placement.revision == record.template && placement.state == PlacementState::Serve);
         let record = RevisionRecord {
-            template: if has_replicas { record.template } else { next },
+            template: if has_replicas { record.template } else { new_template },
             awaits_release_command,
             pull: false,
             awaited_dependencies: SortedMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };
-
-        let claimed = self.state.claimed_routes();
-        let mut routes = record.spec.routes.iter();
-        if let Some((route, owner)) =
-            routes.find_map(|route| Some((route.clone(), claimed.owner(route, name)?.clone())))
-        {
-            return Err(Refusal::RouteTaken { service: name.clone(), route, owner });
-        }
-        let mut ports = record.spec.expose.keys();
-        if let Some((port, owner)) = ports.find_map(|port| Some((*port, self.state.port_owner(*port, name)?.clone()))) {
-            return Err(Refusal::PortTaken { service: name.clone(), port, owner });
-        }
+        check_routes_and_ports(self.state, name, &record.spec)?;
 
         let revision = self.add_revision(name, record);
         if let Some(replicas) = scaled_count {
@@ -257,14 +271,14 @@ impl StateChange<'_> {
 
     /// Lets the target revision replace all replicas, skipping any remaining canary phase.
     pub(super) fn set_promoted(&mut self, name: &ServiceName) {
-        let is_recorded = self.state.version >= ClusterVersion::V2;
+        let records_promotions = self.state.version >= ClusterVersion::V2;
         let Some(deployed) = self.state.services.get_mut(name) else { return };
         let template = deployed.template();
         if let Some(rollout) = &mut deployed.rollout {
             rollout.promoted = true;
         }
         if let Some(record) = deployed.revisions.get_mut(&template) {
-            record.promoted = is_recorded;
+            record.promoted = records_promotions;
         }
     }
 
@@ -339,21 +353,48 @@ impl StateChange<'_> {
         }
     }
 
+    /// Deletes all revisions except the newest ones, those that are in use, and the templates of both.
     pub(super) fn forget_old_revisions(&mut self, service: &ServiceName) {
-        let in_use: Vec<_> = self.state.placements_of(service).map(|(_, placement)| placement.revision).collect();
+        let mut needed: Vec<Revision> =
+            self.state.placements_of(service).map(|(_, placement)| placement.revision).collect();
         let Some(deployed) = self.state.services.get_mut(service) else { return };
-        let rollout = deployed.rollout.as_ref();
-        let in_rollout: Vec<_> =
-            rollout.iter().flat_map(|rollout| [Some(rollout.to), rollout.from]).flatten().collect();
-        let newest: Vec<_> = deployed.revisions.keys().rev().take(REVISIONS_KEPT).copied().collect();
-        let roots = newest.iter().chain(&in_use).chain(&in_rollout).chain([&deployed.target]).chain(&deployed.settled);
-        let kept: orca_model::collections::SortedSet<_> = roots
-            .filter_map(|revision| Some([*revision, deployed.revisions.get(revision)?.template]))
-            .flatten()
-            .collect();
+
+        needed.extend(deployed.revisions.keys().rev().take(REVISIONS_KEPT).copied());
+        needed.push(deployed.target);
+        needed.extend(deployed.settled);
+        if let Some(rollout) = &deployed.rollout {
+            needed.push(rollout.to);
+            needed.extend(rollout.from);
+        }
+
+        let mut kept: SortedSet<Revision> = SortedSet::new();
+        for revision in needed {
+            if let Some(record) = deployed.revisions.get(&revision) {
+                kept.insert(revision);
+                kept.insert(record.template);
+            }
+        }
+
         deployed.revisions.retain(|revision, _| kept.contains(revision));
         deployed.finished.retain(|template, _| kept.contains(template));
     }
+}
+
+/// Refuses an earlier specification of a service if another service has since taken one of its routes or ports.
+fn check_routes_and_ports(state: &State, name: &ServiceName, spec: &Service) -> Result<(), Refusal> {
+    let route_owners = state.claimed_routes();
+    for route in &spec.routes {
+        if let Some(owner) = route_owners.owner(route, name) {
+            return Err(Refusal::RouteTaken { service: name.clone(), route: route.clone(), owner: owner.clone() });
+        }
+    }
+
+    for port in spec.expose.keys() {
+        if let Some(owner) = state.port_owner(*port, name) {
+            return Err(Refusal::PortTaken { service: name.clone(), port: *port, owner: owner.clone() });
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn busy_refusal(name: &ServiceName, rollout: &Rollout) -> Refusal {
@@ -383,16 +424,16 @@ pub fn check_scale(state: &State, service: &ServiceName, replicas: u32) -> Resul
 /// stopped for one that cannot start. Runs before the command is proposed.
 pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>) -> Result<(), Refusal> {
     // The command itself reports a missing service or revision.
-    let deployed = state.services.get(service);
-    if to.is_none()
-        && deployed.is_some_and(|deployed| {
-            deployed.rollout.is_none() && deployed.removal.is_none() && deployed.previous_revision().is_none()
-        })
-    {
-        return Err(Refusal::NoEarlierRevision(service.clone()));
-    }
+    let Some(deployed) = state.services.get(service) else { return Ok(()) };
+    let Some(to) = to else {
+        let needs_previous_revision = deployed.rollout.is_none() && deployed.removal.is_none();
+        if needs_previous_revision && deployed.previous_revision().is_none() {
+            return Err(Refusal::NoEarlierRevision(service.clone()));
+        }
+        return Ok(());
+    };
+    let Some(record) = deployed.revisions.get(&to) else { return Ok(()) };
 
-    let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
     let missing = record.spec.secrets().into_iter().filter(|secret| state.secret(&service.project, secret).is_none());
     let missing: Vec<_> = missing.map(|secret| (service.clone(), secret.to_owned())).collect();
     if missing.is_empty() { Ok(()) } else { Err(Refusal::SecretsMissing { missing }) }
@@ -414,12 +455,14 @@ fn scale_refusal_reason(spec: &Service) -> Option<String> {
         return Some(format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
     }
 
-    let written = spec.volumes.iter().find_map(|volume| match &volume.source {
+    if replicas <= 1 {
+        return None;
+    }
+    let written_volume = spec.volumes.iter().find_map(|volume| match &volume.source {
         VolumeSource::Named(name) if !volume.read_only && !volume.shared => Some(name),
         VolumeSource::Named(_) | VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
     });
-    let volume = written.filter(|_| replicas > 1)?;
-    Some(format!("{replicas} replicas cannot all use the volume `{volume}`"))
+    written_volume.map(|volume| format!("{replicas} replicas cannot all use the volume `{volume}`"))
 }
 
 /// Gives a revision the count that `orca scale` set, unless it cannot run that many replicas.
@@ -535,6 +578,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_redeploy_is_another_configuration_only_if_the_image_has_changed() {
+        // Revision 3 redeploys revision 2. If it pulls the same image, a rollback skips revision 2.
         for (pulled, expected) in [("sha256:2", Revision(1)), ("sha256:3", Revision(2))] {
             let mut state = State::default();
             for tag in 1..=2 {
@@ -564,6 +608,7 @@ pub(crate) mod tests {
     #[test]
     fn a_rollback_keeps_the_scaled_count_unless_the_cluster_or_the_revision_cannot() {
         const VOLUME: &str = "volume = [{ name = \"data\", path = \"/data\" }]\n";
+        // Three replicas cannot share the volume, and cluster version 1 does not keep the count.
         for (version, keys, expected) in
             [(ClusterVersion::V2, "", 3), (ClusterVersion::V2, VOLUME, 1), (ClusterVersion::V1, "", 1)]
         {

@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use crate::node::support::{Client, Node, WAIT_TIMEOUT, deploy_request, exec_request, now, web_service_file};
 
 /// Collects the samples of all arms. The patterns also form a `match`, so a new request does not compile until it has
-/// an arm with at least one sample.
+/// an arm with at least one sample. An arm is written as `PATTERN => (ROLE, SAMPLE) and (ROLE, SAMPLE)`.
 macro_rules! samples {
     ($($pattern:pat => $(($role:expr, $sample:expr))and+,)*) => {{
         fn matching_pattern(request: &Request) -> &'static str {
@@ -66,7 +66,8 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
 
         Request::MissingModules { .. } => (Deployer, Request::MissingModules { digests: Vec::new() }),
         Request::PutModule { .. } => (Deployer, Request::PutModule { digest: unknown_name(), size: 0 }),
-        Request::PushImage { .. } => (Admin, Request::PushImage { name: "orca.invalid/web:1".to_owned(), project: None }),
+        Request::PushImage { .. } =>
+            (Admin, Request::PushImage { name: "orca.invalid/web:1".to_owned(), project: None }),
         Request::Build(_) => (Viewer, build(true)) and (Deployer, build(false)),
         Request::Cleanup { .. } => (Admin, Request::Cleanup { dry_run: true, recent: false }),
 
@@ -76,7 +77,8 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::History { .. } => (Viewer, Request::History { service: service() }),
         Request::Spec { .. } => (Deployer, Request::Spec { service: service() }),
         Request::RevisionSpec { .. } => (Deployer, Request::RevisionSpec { service: service(), revision: Revision(1) }),
-        Request::Metrics { .. } => (Viewer, Request::Metrics { subject: MetricSubject::Cluster, period: Default::default() }),
+        Request::Metrics { .. } =>
+            (Viewer, Request::Metrics { subject: MetricSubject::Cluster, period: Default::default() }),
         Request::Events(_) => (Viewer, events()),
         Request::Logs(_) => (Viewer, logs()),
         Request::SearchLogs(_) =>
@@ -222,7 +224,7 @@ async fn every_request_is_refused_exactly_for_the_roles_below_its_minimum() {
     node.stop().await;
 }
 
-/// The handler's own check would hide a declared role that is too low from the test above.
+/// If a request declared too low a role, its handler would still refuse the caller, and the test above would pass.
 #[test]
 fn every_request_declares_its_minimum_role() {
     for (minimum_role, request) in samples() {
@@ -237,6 +239,7 @@ pub(super) async fn first_refusal(client: &Client, request: &Request) -> Option<
     // This fails if the server has already responded and stopped reading.
     let _ = stream.finish().await;
 
+    // The response to a stale read follows a message about the age of the state.
     if matches!(request, Request::Stale(_)) {
         let staleness: Value = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
         assert!(staleness.get("stale").is_some(), "{staleness}");
@@ -244,6 +247,7 @@ pub(super) async fn first_refusal(client: &Client, request: &Request) -> Option<
 
     let received = timeout(WAIT_TIMEOUT, stream.next::<Value>()).await;
     let Ok(Ok(message)) = received else { panic!("no response to {request:?}: {received:?}") };
+    // A stream that ends without a message was not refused.
     let refused = message?.get("refused")?.clone();
     Some(serde_json::from_value(refused).unwrap())
 }

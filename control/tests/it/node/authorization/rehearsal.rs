@@ -1,4 +1,5 @@
-//! A rehearsal refuses the same requests over QUIC and over HTTP.
+//! A *rehearsal* is a copy of a cluster that was restored to test a backup. It refuses the requests that would affect
+//! the original or an external service, and it must refuse the same ones over QUIC and over HTTP.
 
 use std::collections::BTreeSet;
 
@@ -116,6 +117,7 @@ async fn a_rehearsal_refuses_the_same_requests_over_both_transports() {
             ["the path is", "the query is", "the body is"].iter().any(|part| response.body.contains(part));
         assert!(!is_undecodable, "{method} {path}: {}", response.body);
 
+        // Many samples are refused for other reasons, such as a missing service. Those refusals are not compared.
         let is_for_rehearsal = |message: &String| message.contains("is a rehearsal");
         let quic_refusal = quic_refusal.filter(is_for_rehearsal);
         assert_eq!(http_refusal.filter(is_for_rehearsal), quic_refusal, "{method} {path}");
@@ -136,8 +138,8 @@ fn the_table_has_every_route() {
             continue;
         }
         for method in operations.as_object().unwrap().keys() {
-            let mut routes = ROUTES.iter().filter(|route| route.1.eq_ignore_ascii_case(method));
-            assert!(routes.any(|route| matches_pattern(route.2, pattern)), "add {method} {pattern} to `ROUTES`");
+            let mut routes = ROUTES.iter().filter(|(_, listed, _, _)| listed.eq_ignore_ascii_case(method));
+            assert!(routes.any(|(_, _, path, _)| matches_pattern(path, pattern)), "add {method} {pattern} to `ROUTES`");
         }
     }
 }

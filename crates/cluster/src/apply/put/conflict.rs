@@ -27,9 +27,10 @@ pub(super) enum ConflictRules {
 /// Returns all conflicts with the cluster, so that they can be reported together.
 pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServices, rights: &Rights) -> Vec<Refusal> {
     let mut conflicts = Vec::new();
-    let mut missing = Vec::new();
-    // Computed once, because a scan per service would be slow with hundreds of services.
-    let claimed = state.claimed_routes();
+    let mut missing_secrets = Vec::new();
+
+    // The owners of routes and domains are indexed once, because a scan for each of hundreds of services would be slow.
+    let route_owners = state.claimed_routes();
     let domain_owners =
         (rules == ConflictRules::Current).then(|| DomainOwners::new(Claimant::of_put(state, put, rights)));
 
@@ -41,7 +42,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
         };
         for secret in secrets {
             if value_after(state, put, secret).is_none() {
-                missing.push((name.clone(), secret.to_owned()));
+                missing_secrets.push((name.clone(), secret.to_owned()));
             }
         }
 
@@ -53,7 +54,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
         }
 
         for route in &spec.routes {
-            if let Some(owner) = claimed.owner(route, &name)
+            if let Some(owner) = route_owners.owner(route, &name)
                 && !changes_or_removes(put, owner)
             {
                 let service = name.clone();
@@ -74,11 +75,17 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
             let uncertified = uncertified_wildcards(state, put, &name, spec).into_iter();
             conflicts.extend(uncertified.map(|host| Refusal::NoCertificate { service: name.clone(), host }));
         }
-        conflicts.extend(domain_owners.as_ref().and_then(|owners| owners.check(&name, spec).err()));
+        if let Some(owners) = &domain_owners
+            && let Err(conflict) = owners.check(&name, spec)
+        {
+            conflicts.push(conflict);
+        }
 
         for dependency in &spec.depends_on {
             let dependency_name = ServiceName::new(put.project.clone(), dependency.clone());
-            if !put.services.contains_key(dependency) && (put.prune || !state.services.contains_key(&dependency_name)) {
+            let is_in_put = put.services.contains_key(dependency);
+            let stays_deployed = !put.prune && state.services.contains_key(&dependency_name);
+            if !is_in_put && !stays_deployed {
                 conflicts.push(Refusal::NoDependency { service: name.clone(), needs: dependency.clone() });
             }
         }
@@ -88,8 +95,8 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
         conflicts.extend(find_shared_hosts(state, put));
     }
 
-    if !missing.is_empty() {
-        conflicts.push(Refusal::SecretsMissing { missing });
+    if !missing_secrets.is_empty() {
+        conflicts.push(Refusal::SecretsMissing { missing: missing_secrets });
     }
     conflicts
 }

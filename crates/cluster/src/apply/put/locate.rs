@@ -1,4 +1,5 @@
-//! Maps each conflict to the key that causes it, so that the CLI can show its position in the file.
+//! Maps each conflict between a deploy and the cluster to the key of `service.toml` that causes it, so that the CLI can
+//! show its position in the file. For example, a route that another service has is reported at its entry in `routes`.
 
 use orca_model::command::claim::SharedName;
 use orca_model::command::{Refusal, WILDCARD_HINT};
@@ -127,7 +128,7 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
     errors
 }
 
-/// Describes how to grant this allowance.
+/// Describes how to grant this allowance, which is a permission to access the host, such as one of its directories.
 pub fn allowance_hint(allowance: &Allowance) -> String {
     let warning = if *allowance == Allowance::Monitoring { "; this grants root access to the nodes" } else { "" };
     format!(
@@ -180,6 +181,7 @@ fn secret_key_path(spec: &Service, secret: &str) -> KeyPath {
         }
     }
 
+    // The credentials of the registry are the only remaining place that can refer to a secret.
     let is_username = spec.registry.as_ref().is_some_and(|registry| uses_secret(&registry.username, secret));
     KeyPath::of(if is_username { "registry.username" } else { "registry.password" })
 }

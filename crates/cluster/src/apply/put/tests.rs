@@ -1,3 +1,5 @@
+//! Tests of the `PutServices` command (a "put"): its dry run, its conflicts, and their positions in the file.
+
 use orca_config::toml::{SourceFile, project};
 use orca_model::certificate::UntrustedReason;
 use orca_model::collections::{SortedMap, SortedSet};
@@ -39,6 +41,8 @@ fn all_conflicts_are_reported_together() {
     let hello = put("hello", "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
     let command = Command::PutServices(hello.clone());
     state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+
+    // A module without routes receives `/*`, so this service has two conflicts: that route and a missing secret.
     let api =
         "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\nroutes = [\"/*\"]\nenv = { A = \"${secrets.A}\" }\n";
     let refusal = dry_run(&state, &put("shop", api), &Rights::CLUSTER_ADMIN).unwrap_err();
@@ -48,6 +52,7 @@ fn all_conflicts_are_reported_together() {
          shop/api needs secret A, which is not set: `orca secrets set A --project shop`"
     );
 
+    // A service does not conflict with its own route.
     let again = dry_run(&state, &hello, &Rights::CLUSTER_ADMIN).unwrap().services.into_values().next();
     let unproven =
         ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: true, is_known_to_become_ready: false };
@@ -107,7 +112,7 @@ fn missing_tls_and_basic_auth_secrets_are_reported_at_their_keys() {
     assert_eq!(locations, ["basic_auth[0]", "tls.cert", "tls.key"]);
 }
 
-/// A state with this project deployed, and with or without agreement to the CA's terms.
+/// A state in which the services in `text`, if any, are deployed. Setting `email` enables the ordering of certificates.
 fn state_with(email: Option<&str>, project: &str, text: &str) -> State {
     let mut state = State::default();
     state.settings.acme_email = email.map(str::to_owned);
@@ -122,6 +127,7 @@ fn web(keys: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n{keys}\n")
 }
 
+/// The hosts that would get no trusted certificate if `web` were deployed with these keys, each with the reason.
 fn untrusted_hosts(state: &State, keys: &str) -> Vec<(String, UntrustedReason)> {
     let outcome = dry_run(state, &put("shop", &web(keys)), &Rights::CLUSTER_ADMIN).unwrap();
     outcome.untrusted.into_iter().collect::<Vec<_>>()
@@ -180,6 +186,7 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
     assert_eq!(outcome.untrusted, SortedMap::from([("*.example.com".to_owned(), UntrustedReason::Wildcard)]));
 }
 
+/// The first error in a deploy of the service `api` with these additional keys.
 fn first_error(state: &State, text: &str) -> Option<String> {
     let request = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));
     let refusal = dry_run(state, &request, &Rights::CLUSTER_ADMIN).err()?;
@@ -193,6 +200,7 @@ fn a_value_that_is_too_long_after_secret_substitution_is_refused_at_its_key() {
     let key = orca_model::secret::DataKeyId { scope: orca_model::secret::Scope::Global, version: 1 };
     let value = orca_model::secret::Ciphertext {
         nonce: orca_model::secret::OpaqueBytes(vec![]),
+        // A secret of 64 KiB, and the 16 bytes of its authentication tag.
         bytes: orca_model::secret::OpaqueBytes(vec![0; 64 * 1024 + 16]),
     };
 
@@ -282,6 +290,7 @@ fn first_outcome(state: &State, put: &PutServices) -> ServiceOutcome {
     dry_run(state, put, &Rights::CLUSTER_ADMIN).unwrap().services.into_values().next().unwrap()
 }
 
+/// A put for which a node has reported that its `web:latest` has this image ID and these registry digests.
 fn put_with_local_image(text: &str, id: &str, digests: &[&str]) -> PutServices {
     let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
     let image = LocalImage { id: id.to_owned(), digests, ..LocalImage::default() };
@@ -300,12 +309,15 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     apply_put(&mut state, put("shop", text));
     let unchanged = put("shop", text);
     assert!(unchanged.mutable_image_names(&state).is_empty(), "the digest is not known yet");
+
+    // Once the digest of the deployed image is known, a put can be compared with it.
     let digest = Some(old.clone());
     state.services.get_mut(&name).unwrap().revisions.get_mut(&Revision(1)).unwrap().digest = digest;
     assert_eq!(unchanged.mutable_image_names(&state), ["web:latest"].into());
     let other_tag = put("shop", &text.replace("latest", "2"));
     assert!(other_tag.mutable_image_names(&state).is_empty(), "a different tag is a change in any case");
 
+    // The image is the same if its ID or one of its digests matches, or if no node has reported it.
     for mut same_image in
         [put_with_local_image(text, &old, &[]), put_with_local_image(text, &new, &[&old]), put("shop", text)]
     {
@@ -313,6 +325,8 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
         same_image.retain_changed_images(&state);
         assert!(same_image.images.is_empty());
     }
+
+    // The tag now names another image.
     let mut retagged = put_with_local_image(text, &new, &[]);
     let reported = retagged.images.clone();
     retagged.retain_changed_images(&state);
