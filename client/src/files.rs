@@ -8,6 +8,10 @@
 //!
 //! Each project therefore has a service.toml text. That text is kept after parsing, so that a problem can be shown at
 //! its line and column even if only the cluster detects it, such as a route that another project owns.
+//!
+//! A project that comes from Compose files is called *converted*. The cluster stores a *record* of such a project, with
+//! the options and variables of its last deploy, which the next conversion reuses. The passwords in its Compose files
+//! become secrets, whose values are sent with the deploy.
 
 pub mod compose;
 mod foreign;
@@ -121,6 +125,7 @@ impl ProjectFiles {
 
         let mut files = parse_generated(sources, self.settings.clone(), self.colour)?;
         let services = files.projects.iter_mut().flat_map(|project| project.services.values_mut());
+        // The copy has the same projects and services as the original, in the same order.
         for (service, original) in services.zip(self.services()) {
             // Remove the references that could not be replaced in the text.
             if let Some(build) = &mut service.build {

@@ -1,8 +1,12 @@
 //! This node's part in a volume move: it sends its volumes, or receives those of another node. The initial content
 //! of a new volume is sent in the same format, by a node or by the CLI.
 //!
-//! The work stops when the stream ends. The leader records a copy before it is
-//! created, and has an incomplete one deleted.
+//! Volumes are sent in *passes*, each of which the leader requests. The first pass has all files, and each later one
+//! has the changes since the previous pass. Nothing may write to the volumes during the final pass, so their containers
+//! are either gone or paused.
+//!
+//! The work stops when the stream ends. Nothing is cleaned up here: the leader records a copy before it is created, and
+//! has an incomplete one deleted.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,11 +95,14 @@ async fn measure(docker: &Docker, locations: &[Location]) -> Result<TransferRepl
     let mut bytes = 0;
     for location in locations {
         let directory = docker.api().source_directory(location).await?;
-        bytes += spawn_blocking(move || directory::measure(&directory)).await??;
+        let measured = spawn_blocking(move || directory::measure(&directory)).await?;
+        bytes += measured?;
     }
     Ok(TransferReply::Measured { bytes })
 }
 
+/// Checks that this node can run the replicas after the move, and pulls their images. Then chooses an unused location
+/// for each volume, and reports the free disk space.
 async fn prepare(
     docker: &Docker,
     volumes: &SortedMap<VolumeName, SortedSet<Location>>,
@@ -134,13 +141,20 @@ async fn tree_senders(docker: &Docker, locations: &[Location]) -> Result<Vec<Tre
     Ok(senders)
 }
 
+/// Sends the passes that the leader requests. The final one fails if a container mounts a volume before or after it.
 async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> Result<(), TransferError> {
     let mut senders = tree_senders(docker, locations).await?;
     while let Some(SendPass { is_final }) = stream.next().await? {
-        let unmounted = if is_final { locations } else { &[] };
-        check_unmounted(docker, unmounted).await?;
-        senders = send_pass(senders, is_final, stream, |_| {}).await??;
-        check_unmounted(docker, unmounted).await?;
+        if is_final {
+            check_unmounted(docker, locations).await?;
+        }
+
+        let read_result = send_pass(senders, is_final, stream, |_| {}).await?;
+        senders = read_result?;
+
+        if is_final {
+            check_unmounted(docker, locations).await?;
+        }
         stream.send(&TransferReply::PassDone).await?;
     }
     Ok(())
@@ -156,9 +170,11 @@ async fn send_in_use(
 ) -> Result<(), TransferError> {
     let mut senders = tree_senders(docker, locations).await?;
     while let Some(SendPass { is_final }) = stream.next().await? {
-        senders = match is_final {
-            true => Box::pin(send_paused(docker, locations, pause_limit, senders, stream)).await?,
-            false => send_pass(senders, false, stream, |_| {}).await??,
+        senders = if is_final {
+            Box::pin(send_paused(docker, locations, pause_limit, senders, stream)).await?
+        } else {
+            let read_result = send_pass(senders, is_final, stream, |_| {}).await?;
+            read_result?
         };
         stream.send(&TransferReply::PassDone).await?;
     }
@@ -178,10 +194,14 @@ async fn send_paused(
     });
 
     let paused = docker.containers().pause_writers(locations, pause_limit).await.map_err(TransferError::Pause)?;
-    let sent = timeout_at(paused.deadline, send_pass(senders, true, stream, |_| {})).await;
+    let is_final = true;
+    let sent = timeout_at(paused.deadline, send_pass(senders, is_final, stream, |_| {})).await;
+    // The writers resume before any failure of the pass is returned.
     paused.resume().await.map_err(TransferError::Pause)?;
 
-    Ok(sent.map_err(|_| TransferError::PauseLimit(pause_limit))???)
+    let stream_result = sent.map_err(|_| TransferError::PauseLimit(pause_limit))?;
+    let read_result = stream_result?;
+    Ok(read_result?)
 }
 
 /// Sends a directory of an existing Docker volume as the initial content of a new volume.
@@ -192,7 +212,11 @@ async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stre
 
     stream.allow_long_pauses();
     stream.send(&TransferReply::Progress { done: 0 }).await?;
-    send_pass(vec![TreeSender::new(directory)], true, stream, |_| {}).await??;
+
+    // There is only one pass, so the copy is consistent only if no container uses the volume.
+    let is_final = true;
+    let read_result = send_pass(vec![TreeSender::new(directory)], is_final, stream, |_| {}).await?;
+    read_result?;
     docker.api().check_unmounted(&Location::Docker(name.to_owned())).await?;
     Ok(stream.send(&TransferReply::PassDone).await?)
 }
@@ -204,6 +228,7 @@ async fn check_unmounted(docker: &Docker, locations: &[Location]) -> Result<(), 
     Ok(())
 }
 
+/// Creates the volumes, and writes the passes to them until the stream ends. Each complete pass is acknowledged.
 async fn receive(
     docker: &Docker,
     volumes: &[(VolumeName, Location)],
@@ -214,6 +239,8 @@ async fn receive(
         directories.push((volume.clone(), docker.storage().create_location(volume, location).await?));
     }
 
+    // A blocking thread writes the files, and reports the result of each pass. A pass has one tree for each volume, in
+    // the order of `volumes`.
     let (result_sender, mut result_receiver) = mpsc::channel(1);
     let writer = ChunkConsumer::start(move |mut reader| {
         loop {
@@ -221,6 +248,7 @@ async fn receive(
                 let result = receive_pass(directory, &mut reader);
                 result.map_err(|error| io::Error::new(error.kind(), format!("cannot write {volume}: {error}")))
             });
+            // Without volumes a pass reads nothing, so the loop would never wait for input.
             let is_last = result.is_err() || directories.is_empty();
             if result_sender.blocking_send(result).is_err() || is_last {
                 return Ok(());

@@ -1,5 +1,9 @@
 //! Displays the progress of a rollout, as a log of changes or as a redrawn block. It only reads the cluster's reports,
 //! so killing the CLI does not affect the rollout.
+//!
+//! Each report has the complete status of the services. The [`Tracker`] compares it with the previous one to find the
+//! changes, and derives a [`Verdict`] for each service: whether the awaited change is in progress, done or has failed.
+//! A replica is *old* if the first report has it with another revision than the awaited one, and otherwise *new*.
 
 mod result;
 
@@ -25,7 +29,7 @@ pub type ServiceDependencies = SortedMap<ServiceName, SortedSet<ServiceName>>;
 #[derive(Debug)]
 struct TrackedRollout {
     awaited: AwaitedChange,
-    /// The replicas that existed before the rollout.
+    /// The old replicas, which existed before the rollout.
     old: SortedSet<ReplicaId>,
     replicas: SortedMap<ReplicaId, TrackedReplica>,
     latest_status: Option<ServiceStatus>,
@@ -83,7 +87,8 @@ impl Tracker {
             rollout.verdict = verdicts[name];
         }
 
-        // The failure of a single service is reported in full immediately.
+        // With several services the command keeps waiting after a failure, so each failure gets a line when it occurs.
+        // With one service, the command ends and reports the failure in full.
         if self.rollouts.len() > 1 {
             for (name, rollout) in &mut self.rollouts {
                 let has_failed = rollout.verdict.is_failure();
@@ -144,7 +149,7 @@ impl TrackedRollout {
         match self.verdict {
             Verdict::InProgress | Verdict::Canary => false,
             Verdict::Done | Verdict::RolledBack | Verdict::Superseded => true,
-            // Without a rollout it can still recover, for example when its dependency does.
+            // A service for which no new revision is awaited can still recover, for example when its dependency does.
             Verdict::Degraded => self.awaited.revision().is_some(),
         }
     }
@@ -156,6 +161,8 @@ impl TrackedRollout {
         if reasons.is_empty() { "for the next report".to_owned() } else { reasons.join("; ") }
     }
 
+    /// Records the status of the service in one report, and returns a line for each change. `service` is `None` if the
+    /// report does not have it.
     fn apply(
         &mut self,
         name: &ServiceName,
@@ -172,70 +179,16 @@ impl TrackedRollout {
             lines.push(line.append(TextStyle::Plain, ": ").append(style, text));
         };
 
-        let is_first_report = self.latest_status.is_none();
-        let replicas = service.map_or(&[][..], |service| &service.replicas);
-        for replica in replicas {
-            let is_new = self.awaited.revision() == Some(replica.revision);
-            if is_first_report && !is_new {
-                self.old.insert(replica.id);
-            }
-
-            let before = self.replicas.get(&replica.id).map(|tracked| &tracked.status);
-            if !self.old.contains(&replica.id) {
-                report_new_replica(before, replica, units, |style, text| emit(Some(replica), style, text));
-            }
-
-            if !replica.leaving
-                && (before.is_some() || !self.old.contains(&replica.id))
-                && let Some(exit) = &replica.last_exit
-                && before.and_then(|before| before.last_exit.as_ref()).is_none_or(|known| !is_same_exit(known, exit))
-            {
-                let outcome = if exit.ended_by_reboot {
-                    "was stopped by a reboot of its node".to_owned()
-                } else if exit.out_of_memory {
-                    "ran out of memory and was killed".to_owned()
-                } else {
-                    format!("exited with code {}", exit.code)
-                };
-                let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
-                let last_line =
-                    exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
-                let is_final_success = exit.code == 0 && replica.phase == Phase::Ended;
-                let style = if is_final_success { TextStyle::Plain } else { TextStyle::Red };
-                emit(Some(replica), style, format!("{outcome} after {runtime}{last_line}"));
-            }
-
-            if let (Some(service), Some(error)) = (service, &replica.current_error)
-                && before.is_none_or(|before| !has_same_error(before, replica))
-                && !replica.leaving
-            {
-                match error.cause {
-                    // An exit is reported separately, and the first probe of every start is too early.
-                    Cause::Exited | Cause::ProbeFailing { .. } => {}
-                    _ => emit(Some(replica), TextStyle::Red, error_text(service, replica, &error.cause)),
+        if let Some(service) = service {
+            for replica in &service.replicas {
+                for (style, text) in self.apply_replica(service, replica, at, units) {
+                    emit(Some(replica), style, text);
                 }
             }
-
-            let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
-            let connections = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
-            if starts_leaving && !(is_first_report && before.is_none()) {
-                let text =
-                    if replica.is_one_off { "running to completion".to_owned() } else { draining_text(connections) };
-                emit(Some(replica), TextStyle::Plain, text);
-            }
-
-            let tracked = self.replicas.entry(replica.id).or_insert_with(|| TrackedReplica {
-                first_seen: at,
-                status: replica.clone(),
-                connections_at_drain: None,
-                stopped_at: None,
-            });
-            if starts_leaving {
-                tracked.connections_at_drain = Some(connections);
-            }
-            tracked.status = replica.clone();
         }
 
+        // A replica that the report no longer lists has stopped.
+        let replicas = service.map_or(&[][..], |service| &service.replicas);
         for tracked in self.replicas.values_mut() {
             let is_present =
                 replicas.iter().any(|replica| replica.id == tracked.status.id && replica.phase != Phase::Gone);
@@ -245,23 +198,74 @@ impl TrackedRollout {
             }
         }
 
-        if let Some(service) = service
-            && is_rolling_back(service)
-            && !self.latest_status.as_ref().is_some_and(is_rolling_back)
-        {
+        // A removed service keeps its last observed status.
+        let Some(service) = service else { return lines };
+
+        let was_rolling_back = self.latest_status.as_ref().is_some_and(is_rolling_back);
+        if is_rolling_back(service) && !was_rolling_back {
             let reason = service.rollout.as_ref().and_then(|rollout| rollout.reason.clone()).unwrap_or_default();
             emit(None, TextStyle::Red, format!("rolling back to {}: {reason}", service.revision));
         }
 
-        // A removed service keeps its last observed status.
-        if let Some(service) = service {
-            self.was_canary |= service.state == ServiceState::Canary;
-            self.latest_status = Some(service.clone());
-        }
-
+        self.was_canary |= service.state == ServiceState::Canary;
+        self.latest_status = Some(service.clone());
         lines
     }
 
+    /// Records the status of one replica, and describes its changes since the previous report.
+    fn apply_replica(
+        &mut self,
+        service: &ServiceStatus,
+        replica: &ReplicaStatus,
+        at: Timestamp,
+        units: SizeUnits,
+    ) -> Vec<(TextStyle, String)> {
+        let is_first_report = self.latest_status.is_none();
+        let has_awaited_revision = self.awaited.revision() == Some(replica.revision);
+        if is_first_report && !has_awaited_revision {
+            self.old.insert(replica.id);
+        }
+
+        let is_old = self.old.contains(&replica.id);
+        let before = self.replicas.get(&replica.id).map(|tracked| &tracked.status);
+        let mut changes = Vec::new();
+        if !is_old {
+            report_new_replica(before, replica, units, |style, text| changes.push((style, text)));
+        }
+
+        // A leaving replica is expected to exit, so its exits and errors are not reported.
+        if !replica.leaving {
+            // An exit that an old replica already has in its first report occurred before the rollout.
+            let exit_predates_rollout = is_old && before.is_none();
+            if !exit_predates_rollout {
+                changes.extend(describe_new_exit(before, replica));
+            }
+            changes.extend(describe_new_error(service, before, replica));
+        }
+
+        // A drain that is already in the first report started before the command watched, so it gets no line.
+        let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
+        let connections = open_connections(replica);
+        if starts_leaving && !is_first_report {
+            let text = if replica.is_one_off { "running to completion".to_owned() } else { draining_text(connections) };
+            changes.push((TextStyle::Plain, text));
+        }
+
+        let tracked = self.replicas.entry(replica.id).or_insert_with(|| TrackedReplica {
+            first_seen: at,
+            status: replica.clone(),
+            connections_at_drain: None,
+            stopped_at: None,
+        });
+        if starts_leaving {
+            tracked.connections_at_drain = Some(connections);
+        }
+        tracked.status = replica.clone();
+
+        changes
+    }
+
+    /// This service's part of the redrawn block. `has_several` means that the block has other services too.
     fn draw(&self, screen: &Screen, name: &ServiceName, has_several: bool) -> Vec<Text> {
         let mut lines = Vec::new();
         let Some(service) = &self.latest_status else {
@@ -281,6 +285,8 @@ impl TrackedRollout {
             );
         }
 
+        // Each row pairs a new replica with an old one that is leaving or has stopped. They are paired by position
+        // only: the new ones in the order of their appearance, and the old ones with the stopped ones first.
         let mut new: Vec<&TrackedReplica> =
             self.replicas.values().filter(|tracked| !self.old.contains(&tracked.status.id)).collect();
         let mut old: Vec<&TrackedReplica> = self
@@ -298,18 +304,13 @@ impl TrackedRollout {
         let alignments = [Align::Left, Align::Left, Align::Right];
         lines.extend(table(indent, &alignments, rows.collect()));
 
+        let prefix = " ".repeat(indent);
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_rollback) {
             let reason = rollout.reason.clone().unwrap_or_default();
-            lines.push(
-                Text::styled(
-                    TextStyle::Yellow,
-                    format!("{}rolling back to {}: ", " ".repeat(indent), service.revision),
-                )
-                .append(TextStyle::Plain, reason),
-            );
+            let label = Text::styled(TextStyle::Yellow, format!("{prefix}rolling back to {}: ", service.revision));
+            lines.push(label.append(TextStyle::Plain, reason));
         }
 
-        let prefix = " ".repeat(indent);
         if self.verdict == Verdict::InProgress {
             let waiting = status::wait_reasons(screen, &[], service).into_iter();
             lines.extend(waiting.map(|text| Text::styled(TextStyle::Dim, format!("{prefix}waiting {text}"))));
@@ -326,6 +327,7 @@ fn is_rolling_back(service: &ServiceStatus) -> bool {
     service.rollout.as_ref().is_some_and(|rollout| rollout.is_rollback)
 }
 
+/// Emits the steps of a new replica's start since its status `before`: the pull of its image, and its changes of phase.
 fn report_new_replica(
     before: Option<&ReplicaStatus>,
     current: &ReplicaStatus,
@@ -344,8 +346,9 @@ fn report_new_replica(
         emit(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
 
-    let phase = before.map(|before| before.phase);
-    if phase == Some(current.phase) {
+    // The phase `Pulling` includes the preparation before the download, so the start of the download gets its own line.
+    let previous_phase = before.map(|before| before.phase);
+    if previous_phase == Some(current.phase) {
         if is_transferring(current) && !before.is_some_and(is_transferring) {
             emit(TextStyle::Plain, phase_label(Phase::Pulling).to_owned());
         }
@@ -376,6 +379,52 @@ fn report_new_replica(
         | Phase::Stopping
         | Phase::Gone => {}
     }
+}
+
+/// Describes the last exit of a replica, unless its status `before` already had that exit.
+fn describe_new_exit(before: Option<&ReplicaStatus>, current: &ReplicaStatus) -> Option<(TextStyle, String)> {
+    let exit = current.last_exit.as_ref()?;
+    let known_exit = before.and_then(|before| before.last_exit.as_ref());
+    if known_exit.is_some_and(|known| is_same_exit(known, exit)) {
+        return None;
+    }
+
+    let outcome = if exit.ended_by_reboot {
+        "was stopped by a reboot of its node".to_owned()
+    } else if exit.out_of_memory {
+        "ran out of memory and was killed".to_owned()
+    } else {
+        format!("exited with code {}", exit.code)
+    };
+    let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
+    let last_line = exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
+
+    let is_final_success = exit.code == 0 && current.phase == Phase::Ended;
+    let style = if is_final_success { TextStyle::Plain } else { TextStyle::Red };
+    Some((style, format!("{outcome} after {runtime}{last_line}")))
+}
+
+/// Describes the error of a replica, unless its status `before` had an error of the same kind.
+fn describe_new_error(
+    service: &ServiceStatus,
+    before: Option<&ReplicaStatus>,
+    current: &ReplicaStatus,
+) -> Option<(TextStyle, String)> {
+    let error = current.current_error.as_ref()?;
+    if before.is_some_and(|before| has_same_error(before, current)) {
+        return None;
+    }
+
+    match error.cause {
+        // An exit is reported separately, and the first probe of every start is too early.
+        Cause::Exited | Cause::ProbeFailing { .. } => None,
+        _ => Some((TextStyle::Red, error_text(service, current, &error.cause))),
+    }
+}
+
+/// The open requests and upgraded connections, such as WebSockets.
+fn open_connections(replica: &ReplicaStatus) -> u64 {
+    u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded)
 }
 
 fn is_transferring(replica: &ReplicaStatus) -> bool {
@@ -445,15 +494,12 @@ fn replica_row(
 
     if let Some(tracked) = old {
         let connections_at_drain = tracked.connections_at_drain.unwrap_or(0);
-        let connections = u64::from(tracked.status.in_flight.requests) + u64::from(tracked.status.in_flight.upgraded);
-        match tracked.stopped_at {
-            Some(_) if connections_at_drain > 0 => {
-                parts.push((TextStyle::Plain, format!("{} drained", count(connections_at_drain, "connection"))))
+        if tracked.stopped_at.is_none() {
+            parts.push((TextStyle::Plain, draining_text(open_connections(&tracked.status)) + " ..."));
+        } else {
+            if connections_at_drain > 0 {
+                parts.push((TextStyle::Plain, format!("{} drained", count(connections_at_drain, "connection"))));
             }
-            Some(_) => {}
-            None => parts.push((TextStyle::Plain, draining_text(connections) + " ...")),
-        }
-        if tracked.stopped_at.is_some() {
             parts.push((TextStyle::Dim, if new.is_some() { "old stopped" } else { "stopped" }.to_owned()));
         }
     }
@@ -466,6 +512,7 @@ fn replica_row(
         text = text.append(style, part);
     }
 
+    // The last cell has the duration of the replacement, once the old replica has stopped.
     let first_seen = new.or(old).map(|tracked| tracked.first_seen);
     let stopped_at = old.and_then(|tracked| tracked.stopped_at);
     let elapsed = match (first_seen, stopped_at) {
@@ -631,6 +678,7 @@ mod tests {
         .assert_eq(&transcript);
         assert!(!tracker.is_finished());
 
+        // The same exit with a slightly different time is not reported again.
         let mut shifted = crash.clone();
         shifted.services[0].replicas[0].last_exit.as_mut().unwrap().at.0 += 1;
         assert_eq!(to_plain_text(&tracker.apply(&shifted)), "");

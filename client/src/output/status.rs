@@ -4,7 +4,8 @@
 //! its cells name their own unit, as in `4 replicas`; see [`Screen::cell`].
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. A witness
-//! is a server that votes in Raft but runs no services.
+//! is a server that votes in Raft but runs no services. A finding is a problem that the cluster's health checks have
+//! detected, and a diagnosis explains the state of one service. A rehearsal is a restored, isolated copy of a cluster.
 
 use std::time::Duration;
 
@@ -53,6 +54,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         lines.push(Text::styled(TextStyle::Yellow, notice));
     }
 
+    // The load column stays empty in this view.
     lines.extend(render_node_resources(screen, &status.nodes, |_| Text::new()));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(status.public_dns.iter().map(public_name_line));
@@ -408,7 +410,12 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         row
     });
 
-    // Columns are dropped in this order: address, CPUs, engine, disk. Labels go last, because placement uses them.
+    // The indexes of the optional columns. Labels are dropped last, because placement uses them.
+    const ADDRESS: usize = 2;
+    const CPUS: usize = 4;
+    const FREE_DISK: usize = 7;
+    const ENGINE: usize = 8;
+    const LABELS: usize = 9;
     let columns = [
         left("NODE"),
         left("STATUS"),
@@ -421,7 +428,7 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         left("ENGINE"),
         left("LABELS"),
     ];
-    Table::fitted(screen, 2, &columns, rows.collect(), &[2, 4, 8, 7, 9]).into_lines()
+    Table::fitted(screen, 2, &columns, rows.collect(), &[ADDRESS, CPUS, ENGINE, FREE_DISK, LABELS]).into_lines()
 }
 
 /// The role and workloads of each node.
@@ -444,8 +451,13 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         row
     });
 
-    // The last contact is dropped first, since unreachable nodes show it anyway, then the versions and the load.
-    // Labels go last, because placement uses them.
+    // The indexes of the optional columns. The last contact is dropped first, since unreachable nodes show it anyway.
+    // Labels are dropped last, because placement uses them.
+    const LAST_SEEN: usize = 5;
+    const LOAD: usize = 6;
+    const VERSION: usize = 7;
+    const ENGINE: usize = 8;
+    const LABELS: usize = 9;
     let columns = [
         left("NODE"),
         left("STATUS"),
@@ -458,7 +470,8 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         left("ENGINE"),
         left("LABELS"),
     ];
-    let mut lines = Table::fitted(screen, 2, &columns, rows.collect(), &[5, 7, 8, 6, 9]).into_lines();
+    let drop_order = [LAST_SEEN, VERSION, ENGINE, LOAD, LABELS];
+    let mut lines = Table::fitted(screen, 2, &columns, rows.collect(), &drop_order).into_lines();
     lines.extend(floating_address_line(nodes));
     lines.extend(scheduling::render_gpus(screen, nodes));
     lines
@@ -509,7 +522,8 @@ pub fn render_service(
 
     if !service.replicas.is_empty() {
         lines.push(Text::new());
-        lines.extend(render_replicas(screen, std::slice::from_ref(service), false));
+        let with_service = false;
+        lines.extend(render_replicas(screen, std::slice::from_ref(service), with_service));
     }
 
     if let Some(receipt) = &service.last_receipt {
@@ -564,6 +578,7 @@ fn service_fields(
     }
     if let Some(standby) = &service.standby {
         push_field("standby", standby_text(standby));
+        // If the service has a diagnosis, that is shown instead.
         if let Some(reason) = &standby.reason
             && service.diagnosis.is_none()
         {
@@ -709,7 +724,7 @@ pub fn describe_strategy(strategy: Strategy) -> String {
     }
 }
 
-/// One line for each replica.
+/// One line for each replica. `with_service` adds a column with the name of its service.
 pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
     let mut rows = Vec::new();
     for service in services {
@@ -717,7 +732,10 @@ pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service
         rows.extend(service.replicas.iter().map(|replica| replica_row(screen, &name, replica)));
     }
 
-    // Columns are dropped in this order: addresses, requests in flight, age.
+    // The indexes of the optional columns.
+    const ADDRESS: usize = 5;
+    const IN_FLIGHT: usize = 7;
+    const AGE: usize = 9;
     let columns = [
         left("SERVICE"),
         left("REPLICA"),
@@ -731,7 +749,7 @@ pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service
         right("AGE"),
     ];
     let indent = if with_service { 0 } else { 2 };
-    Table::fitted(screen, indent, &columns, rows, &[5, 7, 9]).into_lines()
+    Table::fitted(screen, indent, &columns, rows, &[ADDRESS, IN_FLIGHT, AGE]).into_lines()
 }
 
 fn replica_row(screen: &Screen, service: &str, replica: &ReplicaStatus) -> Vec<Text> {
@@ -752,8 +770,8 @@ fn replica_row(screen: &Screen, service: &str, replica: &ReplicaStatus) -> Vec<T
     ]
 }
 
-/// The style and label of a replica. Scripts read piped output, so a pull has the phase's own name and decimal sizes
-/// there.
+/// The style and label of a replica. A terminal shows a pull as `preparing` or with binary sizes. Scripts read piped
+/// output, so there it is always `pulling`, and has decimal sizes.
 pub fn phase_appearance(screen: &Screen, replica: &ReplicaStatus) -> (TextStyle, String) {
     let (style, label) = labels::phase(replica);
     let is_pulling = replica.phase == Phase::Pulling || replica.pulling.is_some();
@@ -860,9 +878,9 @@ fn describe_wait_reason(
     };
 
     match waiting {
-        WaitReason::ForReady { replica, since, current_error: error } => {
+        WaitReason::ForReady { replica, since, current_error } => {
             let mut text = format!("for {replica} to become ready, {} so far", screen.age_of(*since));
-            let Some(error) = error else { return text };
+            let Some(error) = current_error else { return text };
             text.push_str(&format!(": {}", describe_cause(&error.cause)));
 
             let until_retry = error.retry_at.map_or(Duration::ZERO, |at| at.since(screen.now));

@@ -51,6 +51,7 @@ impl Text {
             return self;
         }
 
+        // Three columns are reserved for the ellipsis.
         let mut remaining = columns.saturating_sub(3);
         let mut truncated = Text::new();
         for (style, text) in self.spans {
@@ -121,6 +122,7 @@ pub fn table(indent: usize, alignments: &[Align], rows: Vec<Vec<Text>>) -> Vec<T
 }
 
 fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Text>) -> Text {
+    // The line ends with its last cell that has text, so that it has no trailing spaces.
     let last = row.iter().rposition(|cell| cell.width() > 0);
     let mut line = Text::plain(" ".repeat(indent));
     let mut is_first = true;
@@ -129,9 +131,10 @@ fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Te
         if widths[index] == 0 || last.is_none_or(|last| index > last) {
             continue;
         }
-        if !std::mem::take(&mut is_first) {
+        if !is_first {
             line = line.append(TextStyle::Plain, " ".repeat(COLUMN_GAP));
         }
+        is_first = false;
 
         let padding = " ".repeat(widths[index] - cell.width());
         line = match alignments.get(index).copied().unwrap_or(Align::Left) {
@@ -152,6 +155,7 @@ fn sanitize(text: &str) -> String {
 fn sanitize_char(c: char) -> char {
     match c {
         '\t' | '\n' => ' ',
+        // These characters change the direction of text, and so could reorder what the user sees.
         '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => '\u{fffd}',
         c if c.is_control() => '\u{fffd}',
         c => c,

@@ -4,6 +4,10 @@
 //! The name of an image is derived from its source. If the cluster already has an image of that name, nothing is built.
 //! Otherwise, the leader chooses a node, and [relays](orca_wire::message::build) the files to it and its output back.
 //! The files come from the client or from a Git checkout on the leader.
+//!
+//! The *context* of a build is the set of files that it can read, and the *manifest* lists those files with their
+//! digests. The node requests only the files that it lacks. A service that is a Wasm *module* is built in the same way,
+//! but its result, a WebAssembly *component*, is returned to the leader.
 
 mod checkout;
 mod module;
@@ -114,6 +118,7 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
     let closed = client.closed();
     let building = Box::pin(async {
         let mut build = Build::new(core, caller, request, Some(&mut client)).await?;
+        // A client sends a manifest if the files are on its machine.
         match build.request.manifest.take() {
             Some(manifest) => build.build_context(&manifest, None).await,
             None => build.build_repository().await,
@@ -144,7 +149,8 @@ pub async fn build_missing_images(
 ) -> Result<Vec<String>, Refused> {
     let mut warnings = SortedSet::new();
     for service in put.services.values_mut() {
-        let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
+        let dry_run = false;
+        let Some(mut build) = Build::for_service(core, caller, &put.project, service, dry_run).await? else { continue };
         let state = core.raft.state();
         let name = build.request.service.clone();
         if build.has_current_image(&state, service).await? || module::is_built(&state, &name, service) {
@@ -343,6 +349,7 @@ impl<'a> Build<'a> {
             });
         }
 
+        // If the usual name belongs to an image that this service cannot run, the new image gets a name of its own.
         let image = match self.find_image(&names.shared).await? {
             Presence::OtherArchitecture => names.separate,
             Presence::Usable | Presence::Absent => names.shared,
@@ -456,6 +463,7 @@ impl<'a> Build<'a> {
         (!holders.is_empty()).then(|| local.architecture.clone())
     }
 
+    /// The nodes that are considered for this build, and the state from which they were derived.
     async fn candidates(&self) -> Result<(Arc<State>, Vec<Candidate>), Refused> {
         let overview = self.core.overview_after_reports().await?;
         let BuildRequest { service, placement, .. } = &self.request;
@@ -508,6 +516,7 @@ impl<'a> Build<'a> {
             }
         }
 
+        // From cluster version 3, the job identifies the project on whose behalf the build uses images.
         let has_owners = state.version >= ClusterVersion::V3;
         let image_user = has_owners.then(|| image::selection::image_user(state, state.owner(project)));
 
@@ -606,6 +615,7 @@ impl<'a> Build<'a> {
         Ok(())
     }
 
+    /// Whether the caller may use the host's own access, for example to fetch a repository with the server's SSH key.
     fn may_reach_host(&self) -> bool {
         auth::authorize(self.caller, Verb::ReachHost, Object::Cluster).is_ok()
     }

@@ -122,13 +122,14 @@ pub async fn check(core: &Core, caller: &Caller, request: &PreviewRequest) -> Re
 /// Derives and validates the preview from the current state.
 async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<Plan, Refused> {
     let PreviewRequest { params, secrets: own_secrets, inherit, with_data } = request;
+    // These are the secrets that the caller has explicitly allowed the preview to inherit.
     let accepted = inherit.iter().cloned().collect();
     let state = core.read().await?;
     let PreviewServices { project, mut notes } =
         preview::copy(&state, params).map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
-    // Sealing the first secret of a project creates its data key, which changes the state's generation. A command with
-    // `if_generation` then conflicts and is retried.
+    // Sealing encrypts the preview's own secrets with its project's data key. The first secret creates that key, which
+    // changes the state's generation. A command with `if_generation` then conflicts, and `commit` retries it.
     let secrets = secrets::seal(core, caller, &project.name, own_secrets).await?;
     if !secrets.is_empty() && state.previews.contains_key(&project.name) {
         notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());

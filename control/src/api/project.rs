@@ -1,4 +1,5 @@
-//! Reads and updates the [record of a project's files](orca_model::project).
+//! Reads and updates the [record of a project's files](orca_model::project). The record holds what the last deploy read
+//! from those files, such as the variables of a Compose project, so that the next deploy can tell what has changed.
 
 use orca_model::id::Label;
 use orca_model::project::{DeployedProject, ProjectRecord, RECORD_BYTES_MAX};
@@ -9,6 +10,7 @@ use crate::auth::{self, Action, Caller, Object, Verb};
 use crate::core::{ApiResult, Core};
 use crate::refusal::invalid_request;
 
+/// Returns the services and the record of a project. They are redacted for a caller who may not export its services.
 pub async fn show(core: &Core, caller: &Caller, project: Label) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Project(&project))?;
 
@@ -42,7 +44,8 @@ pub fn changed_record(
         return Ok(None);
     }
 
-    if !serde_json::to_vec(&record).is_ok_and(|json| json.len() <= RECORD_BYTES_MAX) {
+    let is_within_limit = serde_json::to_vec(&record).is_ok_and(|json| json.len() <= RECORD_BYTES_MAX);
+    if !is_within_limit {
         let message = format!("the variables of project {project} exceed the limit of {} KiB", RECORD_BYTES_MAX >> 10);
         return Err(invalid_request(message, Some("move large values into the image or a mounted file")));
     }

@@ -1,5 +1,9 @@
 //! Compares the secrets in a project's files with the stored ones, and adds the new values to the deploy's command. The
 //! values and the services that use them then change in one log entry, so a refused deploy stores nothing.
+//!
+//! Only a project that was converted from Compose files has secrets in its files. The deploy sends them as its
+//! *inputs*. The cluster keeps a *record* of such a project, with a digest of the value that the files last gave each
+//! secret. With that digest, [`decision`] can tell a change in the files from one that a user made in the cluster.
 
 mod decision;
 
@@ -41,9 +45,12 @@ struct SecretDeploy<'a> {
     may_compare: bool,
 }
 
+/// The combined decisions about all secrets of a deploy.
 #[derive(Default)]
 struct Changes {
+    /// The new values to store, in plain text.
     values: SortedMap<SecretName, String>,
+    /// The entries of the project's record after the deploy, by the name of the secret without its project.
     records: SortedMap<String, RecordedSecret>,
     report: SecretReport,
 }
@@ -56,10 +63,9 @@ pub fn add_to_command(
     inputs: Option<&DeployInputs>,
     put: &mut PutServices,
 ) -> Result<SecretReport, Refused> {
-    // Only a converted project has a record of its variables.
-    if inputs.is_none_or(|inputs| inputs.record.services.is_empty())
-        && let Some(undefined) = find_undefined_variable(state, put)
-    {
+    // The variables of a Compose project were substituted during its conversion, so only other projects are checked.
+    let is_converted = inputs.is_some_and(|inputs| !inputs.record.services.is_empty());
+    if !is_converted && let Some(undefined) = find_undefined_variable(state, put) {
         let hint = "provide the `.env`; for a variable of the container's shell, write `$NAME` or set it in `env`";
         return Err(invalid_request(undefined.to_string(), Some(hint)));
     }
@@ -69,7 +75,8 @@ pub fn add_to_command(
     let deploy = SecretDeploy { core, state, put, inputs: &inputs.secrets, may_compare };
     let Changes { values, records, mut report } = deploy.decide_all()?;
 
-    // Every caller who may deploy may also change secrets, so the others only plan.
+    // Changing a secret that a service with host access depends on needs a further permission. A caller without
+    // `may_compare` is not checked: it cannot deploy either, so its request is only a plan.
     if may_compare && !values.is_empty() {
         let host_inputs = HostInputs::of(state);
         host_access::authorize(core, caller, values.keys().find_map(|name| host_inputs.secret_change(name)))?;
@@ -107,10 +114,12 @@ impl SecretReport {
 }
 
 impl SecretDeploy<'_> {
+    /// Decides for each secret in the inputs whether its value is stored, and how its entry in the record changes.
     fn decide_all(&self) -> Result<Changes, Refused> {
         let project = &self.put.project;
         let stored_record = self.state.projects.get(project);
         let mut records = stored_record.map(|record| record.inputs.secrets.clone()).unwrap_or_default();
+        // Drop the entries of secrets that have been deleted since the last deploy.
         records.retain(|name, _| {
             SecretName::new(Some(project.clone()), name).is_ok_and(|name| self.state.secrets.contains_key(&name))
         });
@@ -149,7 +158,11 @@ impl SecretDeploy<'_> {
 
         let stored = vault.open_secret(self.state, name).map_err(vault_refusal)?;
         let mut decision = match &stored {
-            None => decide_new(input, self.state.secret(&self.put.project, name.name()).is_some(), &digest),
+            None => {
+                // The project has no secret of this name, so one that is found here is a global one.
+                let is_inherited = self.state.secret(&self.put.project, name.name()).is_some();
+                decide_new(input, is_inherited, &digest)
+            }
             Some(stored) => Comparison {
                 input,
                 stored: stored.expose(),
@@ -162,7 +175,9 @@ impl SecretDeploy<'_> {
             .decide(),
         };
 
-        // An update also reaches the replicas that missed a value which is already stored.
+        // A deploy replaces the replicas that are older than `deployed_version`. A new value gets the next version. If
+        // the value is already stored, an update of all secrets sets the current version, so that replicas which still
+        // run with an earlier value are replaced too. Otherwise the field keeps its recorded value.
         let is_current = stored.is_some_and(|stored| input.value.text().map(str::as_bytes) == Some(stored.expose()));
         if let Some(record) = &mut decision.record {
             record.deployed_version = if decision.value.is_some() {
@@ -178,26 +193,36 @@ impl SecretDeploy<'_> {
 
     /// Whether the deploy replaces a certificate in the files of a service that uses this secret.
     fn renews_certificate(&self, secret: &str) -> bool {
-        let mut deployed_services = self.state.services.iter().filter(|(name, _)| name.project == self.put.project);
-        deployed_services.any(|(name, deployed)| {
-            let Some(spec) = self.put.services.get(&name.service) else { return false };
-            let mut old_files = deployed.spec().container.files.iter();
-            spec.container.secrets().any(|name| name == secret)
-                && old_files.any(|old| {
-                    old.content.contains("-----BEGIN CERTIFICATE-----") && !spec.container.files.contains(old)
-                })
-        })
+        for (name, deployed) in self.state.services.iter().filter(|(name, _)| name.project == self.put.project) {
+            let Some(spec) = self.put.services.get(&name.service) else { continue };
+            let uses_secret = spec.container.secrets().any(|used| used == secret);
+            if !uses_secret {
+                continue;
+            }
+
+            let old_files = deployed.spec().container.files.iter();
+            let mut old_certificates = old_files.filter(|old| old.content.contains("-----BEGIN CERTIFICATE-----"));
+            if old_certificates.any(|old| !spec.container.files.contains(old)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Warns if the file of a key or certificate is missing, while its service gets a new certificate or key.
     fn incomplete_pair_warnings(&self, values: &SortedMap<SecretName, String>) -> SortedSet<String> {
         const PEM_START: &str = "-----BEGIN ";
+        if !self.may_compare {
+            return SortedSet::new();
+        }
+
+        // These secrets already exist, and get a new key or certificate.
         let renewed =
             values.iter().filter(|(name, value)| self.state.secrets.contains_key(*name) && value.contains(PEM_START));
         let renewed: SortedSet<&str> = renewed.map(|(name, _)| name.name()).collect();
 
         let mut warnings = SortedSet::new();
-        for spec in self.put.services.values().filter(|_| self.may_compare) {
+        for spec in self.put.services.values() {
             let has_renewed_secret = spec.container.secrets().any(|name| renewed.contains(name));
             for name in spec.container.secrets() {
                 if let Some(SecretInput { origin, value: SecretValue::Missing }) = self.inputs.values.get(name)
@@ -216,9 +241,15 @@ impl SecretDeploy<'_> {
         warnings
     }
 
+    /// Warns about the project's services that use a changed secret, but are not part of the deploy.
     fn unselected_user_warnings(&self, values: &SortedMap<SecretName, String>) -> Vec<String> {
+        // With `--prune`, such services are removed.
+        if self.put.prune {
+            return Vec::new();
+        }
+
         let mut warnings = Vec::new();
-        for name in values.keys().filter(|_| !self.put.prune) {
+        for name in values.keys() {
             let mut users = self.state.secret_users(name);
             users.retain(|user| user.project == self.put.project && !self.put.services.contains_key(&user.service));
             warnings.extend(users.iter().map(|user| {
@@ -228,6 +259,7 @@ impl SecretDeploy<'_> {
         warnings
     }
 
+    /// Encrypts the values with the project's data key. If a new key is needed, it becomes part of the same command.
     fn seal(&self, values: SortedMap<SecretName, String>) -> Result<Option<Box<PutSecrets>>, Refused> {
         if values.is_empty() {
             return Ok(None);

@@ -1,5 +1,9 @@
 //! Requests that change the roles of a PostgreSQL primary and its standby. They return when the change is stored; the
 //! status of the service shows when the new primary serves.
+//!
+//! A *switchover* exchanges the roles without losing a commit. A *forced promotion* makes the standby the primary when
+//! the old one does not work, and may lose commits. The *epoch* is a number that increases with each change of the
+//! roles or of the replication mode.
 
 use orca_cluster::plan::standby::{Blocker, check_forced_promotion, check_switchover};
 use orca_cluster::view::View;
@@ -57,7 +61,7 @@ fn check(view: View<'_>, service: &ServiceName, request: StandbyRequest) -> Resu
         StandbyRequest::Switchover => {
             check_switchover(view, service).map_err(|blocker| refusal(service, "switch over", &blocker))
         }
-        // The primary would acknowledge commits that the promotion discards.
+        // A working primary would keep acknowledging commits that the promotion discards.
         StandbyRequest::ForcePromotion if is_primary_working(view, service) => {
             let hint = format!("`orca standby switchover {service}` changes the roles without a loss");
             Err(conflict(

@@ -2,6 +2,10 @@
 //!
 //! Stored facts, such as revisions, are read from the cluster state. Facts about running replicas come from the
 //! leader's [`Overview`], which combines that state with the reports of the nodes.
+//!
+//! A *watch* is a request that stays open and streams [`Progress`] messages. It repeatedly *scans* its services, which
+//! means that it compares their status with the one that it last sent. An *evaluation* is a run of the health checks,
+//! and its *findings* are the problems that they detect.
 
 pub mod events;
 
@@ -32,7 +36,8 @@ use crate::leader::Overview;
 use crate::raft::RaftId;
 use crate::refusal::{invalid_request, no_service, refusal_to_error};
 
-/// The pause between scans of a watch, per watched service. When hundreds are rolling out, changes are continuous.
+/// The pause between scans of a watch, per watched service. While hundreds of services are rolling out, the overview
+/// changes continuously, and the watch would otherwise scan without a break.
 const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);
 /// Maximum services that one watch may name.
 const WATCHED_SERVICES_MAX: usize = 500;

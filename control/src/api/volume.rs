@@ -1,5 +1,8 @@
 //! Requests about volumes. Moving one needs the right to operate its project, renaming one the right to deploy it, and
 //! deleting one the right to remove its services.
+//!
+//! A volume has one *current* copy, which its services use. It may also have *retained* copies, such as the data that a
+//! restore has replaced. An *unrecorded* copy exists on a node, but not in the cluster state.
 
 pub mod copies;
 pub mod copy;
@@ -59,8 +62,9 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     let renamed = VolumeName { project: volume.project.clone(), volume: to.clone() };
     host_access::authorize_volume_changes(core, caller, &*core.read().await?, [&volume, &renamed])?;
 
+    // Until the rename is applied, no deploy may add a mount and no operation may start. An operation records its
+    // results under the names with which it started, so an active one prevents the rename.
     let _mounts = core.mount_change_lock.lock().await;
-    // Operations record their results under the names with which they started.
     let _operations = core.operations.update_lock.lock().await;
     let operations = Table::read(core).operations;
     if operations.active().any(|operation| operation.volume_sets.iter().any(|set| set.contains(&volume))) {
@@ -71,8 +75,8 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
 
-/// Lists the copies that [`remove`] must delete for `scope`, such as all retained copies on one node. The CLI makes this
-/// selection itself, because it shows the copies before it asks for confirmation.
+/// Lists the copies that [`remove`] must delete for `scope`, such as all retained copies on one node. The CLI makes
+/// this selection itself, because it shows the copies before it asks for confirmation.
 pub async fn select_copies(
     core: &Core,
     caller: &Caller,

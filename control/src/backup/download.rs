@@ -1,5 +1,7 @@
 //! Finds a node that can read a backup, and relays the backup's files from it to a client. A download changes nothing
 //! and stores nothing, so it is not an operation: it ends with the client's connection.
+//!
+//! The repository is either a bucket, which all nodes share, or a directory, whose contents may differ between nodes.
 
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::restore::recreated_volume_warning;
@@ -48,6 +50,7 @@ pub async fn locate(
     let mut nodes = repository_readers(&state, &access.repository, &core.sessions.workers().await);
     nodes.retain(|node| Some(*node) != preferred);
 
+    // Collect the snapshots of all nodes. `readers` has the first node that listed each snapshot.
     let mut all: Vec<Snapshot> = Vec::new();
     let mut readers = SortedMap::new();
     let mut read_errors = Vec::new();
@@ -55,7 +58,8 @@ pub async fn locate(
         match snapshots_on(core, node, &access).await {
             Ok(snapshots) => {
                 for snapshot in snapshots {
-                    if *readers.entry(snapshot.id.clone()).or_insert(node) == node {
+                    let first_reader = *readers.entry(snapshot.id.clone()).or_insert(node);
+                    if first_reader == node {
                         all.push(snapshot);
                     }
                 }
@@ -74,12 +78,18 @@ pub async fn locate(
 
     let volumes = SortedSet::from([source.volume.clone()]);
     let cluster = cluster_name(&state);
-    let recovery = recovery_query.map(|query| query.select(&state, &all)).transpose()?.flatten();
+    let recovery = match recovery_query {
+        Some(query) => query.select(&state, &all)?,
+        None => None,
+    };
+
+    // If WAL is to be replayed, the backup must be the one from which the replay starts.
     let id = recovery.as_ref().map(|recovery| recovery.base.id.as_str()).or(source.snapshot.as_deref());
     let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: &cluster };
     let Selection { mut snapshots, mut warnings } = selection::select(core, caller, &state, &all, query)?;
     let snapshot = snapshots.pop().ok_or_else(|| operation_failed("no backup was selected".to_owned()))?;
 
+    // If the user has named no backup, the selected one may not be the one that they expect.
     if source.snapshot.is_none() {
         warnings.extend(recreated_volume_warning(&snapshot, &all));
         warnings.extend(read_errors.iter().map(|error| format!("a newer backup may be unreadable on {error}")));
@@ -99,6 +109,7 @@ pub async fn relay(
     let task = BackupTask::Export { volume: snapshot.volume.clone(), snapshot: snapshot.id.clone(), path };
 
     let mut call = call_node(core, backup.node, &access, task).await;
+    // A call that could not be opened has no stream, and `finish` returns its error.
     let Some(mut source) = call.stream.take() else {
         return call.finish().await.map_err(|error| read_failure(snapshot, &error_chain(&error)));
     };

@@ -1,4 +1,9 @@
 //! Drills: test restores, which verify backups without changing any volume.
+//!
+//! Volumes are tested in *batches*, each of which has volumes that are backed up together. A node restores their newest
+//! backups to temporary copies, and runs the services' check commands on them. If the write-ahead log (WAL) of a
+//! PostgreSQL volume is archived, the node also replays it on the *base*, the backup that the archive continues. In
+//! addition, each repository is read completely once per drill, to find corrupt data.
 
 use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup::restore::recovery::History;
@@ -43,7 +48,7 @@ enum SelectionError {
 #[derive(Debug)]
 pub struct DrillSteps<'a> {
     progress: &'a ProgressSender,
-    /// The findings in the repositories that were read completely: that of a node, or `None` for a bucket.
+    /// The findings in the repositories that this drill has read completely. The key is from [`repository_reader`].
     checked_repositories: SortedMap<Option<NodeId>, RepositoryReport>,
 }
 
@@ -82,12 +87,15 @@ impl<'a> DrillSteps<'a> {
         Ok(())
     }
 
+    /// Tests the volumes of a batch on one node, and then records and reports a result for each of them.
     async fn drill_batch(&mut self, context: &StepContext<'_>, state: &State, access: &Access, batch: Batch) {
         let core = context.core;
         let Batch { service, node, volumes, .. } = batch;
-        // A lost volume is tested on a node that can restore it.
+
+        // Prefer the node that a real restore would use. It differs from the batch's node if the volume is lost.
         let node = restore::plan(state, &service, None).map_or(node, |plan| plan.node);
         let node = Box::pin(super::drill_node::select(core, access, &volumes, node, self.progress)).await;
+
         let repository = repository_reader(&core.raft.state(), access, &volumes, node);
         let is_unchecked = !self.checked_repositories.contains_key(&repository);
         // A node of an earlier release checks the repository only as a part of a volume's drill.
@@ -95,16 +103,20 @@ impl<'a> DrillSteps<'a> {
         let checks_repository = is_unchecked && !has_separate_check;
         let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, checks_repository, self.progress)).await;
 
+        // Run the tasks. `failure` is the first error that concerns the whole batch instead of one volume.
         let mut failure = tasks.as_ref().err().map(|error| error_chain(error));
         let mut results = SortedMap::<VolumeName, Drill>::new();
         for task in tasks.unwrap_or_default() {
             let mut call = call_node_for(context, node, access, task).await;
             while let Some(step) = call.next().await {
                 match step {
-                    // If several services check a volume, its first failure is kept.
-                    BackupStep::Drilled { volume, .. }
-                        if results.get(&volume).is_some_and(|drill| drill.reason.is_some()) => {}
-                    BackupStep::Drilled { volume, drill } => _ = results.insert(volume, drill),
+                    BackupStep::Drilled { volume, drill } => {
+                        // If several services check a volume, its first failure is kept.
+                        let has_failed = results.get(&volume).is_some_and(|earlier| earlier.reason.is_some());
+                        if !has_failed {
+                            results.insert(volume, drill);
+                        }
+                    }
                     step => forward_step(context, self.progress, step).await,
                 }
             }
@@ -126,6 +138,8 @@ impl<'a> DrillSteps<'a> {
             };
             let mut drill =
                 results.remove(&volume).unwrap_or_else(|| untested(failure.clone().unwrap_or(missing_result)));
+            // `reason` is the cause of a failure. A volume that passed its own test still fails with its batch, or if
+            // the check of the repository has found a problem with its backups.
             drill.reason = drill.reason.or_else(|| failure.clone());
             drill.reason =
                 drill.reason.or_else(|| check::volume_failure(&self.checked_repositories[&repository], &volume));
@@ -168,9 +182,14 @@ pub async fn drill(
 /// Identifies the repository that a node reads: `None` for a bucket, and otherwise the first node that shares its
 /// directory.
 fn repository_reader(state: &State, access: &Access, volumes: &SortedSet<VolumeName>, node: NodeId) -> Option<NodeId> {
+    if !access.repository.is_directory() {
+        return None;
+    }
+
+    // The readers of a volume are the nodes that have found its newest backup in their directory, so they share it.
     let records = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume));
     let mut readers = records.filter(|record| record.readers.contains(&node)).flat_map(|record| &record.readers);
-    access.repository.is_directory().then(|| readers.next().copied().unwrap_or(node))
+    Some(readers.next().copied().unwrap_or(node))
 }
 
 /// The result for a backup that could not be tested.
@@ -190,10 +209,12 @@ async fn drill_tasks(
     progress: &ProgressSender,
 ) -> Result<Vec<BackupTask>, SelectionError> {
     let cluster = cluster_name(state);
+    // Before cluster version 2, the node selects the backups itself.
     if !state.has_volume_records() {
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
     }
 
+    // Have the latest WAL uploaded before the backups are listed.
     for warning in recovery::flush(core, volumes).await {
         report_note(progress, format!("warning: {warning}"));
     }
@@ -202,6 +223,8 @@ async fn drill_tasks(
     let snapshots =
         restore::drill_snapshots(state, all.clone(), volumes, &cluster).map_err(SelectionError::Unavailable)?;
 
+    // The tasks for the newest backups can include one replay. Every other replay gets a task of its own, which
+    // restores the backups that were taken together with its base.
     let mut tasks = Vec::new();
     let mut replay = None;
     for base in bases_to_replay(state, &all, volumes, &snapshots)? {
@@ -209,8 +232,8 @@ async fn drill_tasks(
         let prepared = recovery.prepare(core, state, node, &base.volume, progress).await;
         let prepared = Some(prepared.map_err(SelectionError::Replay)?);
 
-        // A base that is not the newest backup needs a restore of its own set.
-        if replay.is_none() && snapshots.get(&base.volume) == Some(&base.id) {
+        let is_newest_backup = snapshots.get(&base.volume) == Some(&base.id);
+        if replay.is_none() && is_newest_backup {
             replay = prepared;
         } else {
             let set = all.iter().filter(|other| other.at == base.at && volumes.contains(&other.volume));
@@ -234,7 +257,10 @@ async fn drill_tasks(
     Ok(tasks)
 }
 
-/// The newest base of each volume whose WAL is archived. A rehearsal archives nothing, but tests the original's archive.
+/// The newest base of each volume whose WAL is archived. `tested` has the IDs of the backups that the drill restores.
+///
+/// A volume that is not archived now is included only if its tested backup is a base. This applies to a rehearsal, a
+/// restored copy of a cluster, which archives nothing but tests the archive of the original.
 fn bases_to_replay(
     state: &State,
     all: &[Snapshot],

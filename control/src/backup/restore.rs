@@ -1,5 +1,16 @@
-//! Restores the volumes of a service, or a single [`volume`]. No service stops before the data is verified, and all start
-//! again in any case.
+//! Restores the volumes of a service, or a single [`volume`]. No service stops before the data is verified, and all
+//! start again in any case.
+//!
+//! A restore is an [`operation`] with these steps:
+//!
+//! 1. *Stage*: a node restores the backups to copies beside the volumes, while the services keep running. For a
+//!    PostgreSQL volume it may also replay the archived write-ahead log (WAL), which is called a *recovery*.
+//! 2. Stop the services that use the volumes.
+//! 3. *Switch*: the staged copies replace the volumes.
+//! 4. Start the services, and wait until they are ready.
+//!
+//! A *snapshot* is the backup of one volume, and a *set* has the snapshots that were taken together. The `required`
+//! volumes of a plan have no data on its node, for example because they were lost, so each of them needs a backup.
 
 pub mod lost;
 mod refusal;
@@ -72,7 +83,7 @@ struct StagedRestore {
 /// The steps of a restore.
 pub struct RestoreSteps<'a> {
     progress: &'a ProgressSender,
-    /// Absent if the operation was taken over. It then only cleans up or starts the services.
+    /// Absent if the operation was taken over from an earlier leader. It then only cleans up or starts the services.
     caller: Option<&'a Caller>,
     requested_node: Option<RequestedNode>,
     /// The state at the time of the request.
@@ -114,6 +125,7 @@ impl Steps for RestoreSteps<'_> {
 }
 
 impl<'a> RestoreSteps<'a> {
+    /// The steps for an operation that is taken over, without its request. A new restore starts from these defaults.
     pub fn for_recovery(progress: &'a ProgressSender) -> RestoreSteps<'a> {
         RestoreSteps {
             progress,
@@ -130,6 +142,7 @@ impl<'a> RestoreSteps<'a> {
         }
     }
 
+    /// Stages the backups of a service. The restore is planned again, because it may have waited in the queue.
     async fn stage(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
@@ -144,6 +157,9 @@ impl<'a> RestoreSteps<'a> {
         if self.is_lost_only {
             lost::limit_plan(&state, service, &mut plan)?;
         }
+
+        // Refuse now whatever would prevent the switch, before any data is read. The list of services is not needed
+        // yet.
         plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?;
         core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
         check_locked(context, &state, &plan)?;
@@ -182,6 +198,8 @@ impl<'a> RestoreSteps<'a> {
         id: Option<String>,
     ) -> Result<(BackupTask, Vec<String>), Refused> {
         let cluster = cluster_name(state);
+
+        // Volumes have no records in the state before cluster version 2. The node then selects the newest backups.
         let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
         if !has_records && id.is_none() && self.recovery_target.is_none() {
             return Ok((
@@ -190,6 +208,7 @@ impl<'a> RestoreSteps<'a> {
             ));
         }
 
+        // Have the latest WAL uploaded before the backups are listed.
         let target = self.recovery_target;
         let is_cluster_admin = caller.rights().is_cluster_admin();
         let recovery_query =
@@ -201,11 +220,17 @@ impl<'a> RestoreSteps<'a> {
         let mut all =
             snapshots_on(core, plan.node, access).await.map_err(|error| failed_without_changes(error_chain(&error)))?;
         let recovery = recovery_query.select(state, &all)?;
+
+        // A recovery determines the snapshot, because its replay must start from a particular base backup.
         let is_default = id.is_none() && target.is_none();
         let id = recovery.as_ref().map(|recovery| recovery.base.id.clone()).or(id);
 
+        // A backup that was stored while the restore was queued has the data that the user wants to replace, so it must
+        // not be selected as the newest one.
         let requested = self.requested_state.as_deref().unwrap_or(state);
-        all.retain(|snapshot| id.is_some() || !planning::is_newer_than_request(snapshot, requested, state));
+        if id.is_none() {
+            all.retain(|snapshot| !planning::is_newer_than_request(snapshot, requested, state));
+        }
 
         let query =
             SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
@@ -221,6 +246,7 @@ impl<'a> RestoreSteps<'a> {
                 _ => selection::to_refusal(core, caller, query, &error),
             })?;
 
+        // Without records, only the snapshot that the ID names is restored, and not the rest of its set.
         if !has_records && recovery.is_none() {
             let named = snapshots.iter().filter(|snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id)));
             plan.volumes = named.map(|snapshot| snapshot.volume.clone()).collect();
@@ -236,6 +262,7 @@ impl<'a> RestoreSteps<'a> {
         warnings
             .extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));
 
+        // Prepare the replay. Without one, a user who has not chosen the backup is warned about the later commits.
         let mut replay = None;
         if let Some(recovery) = recovery {
             if recovery.target == RecoveryTarget::Latest {
@@ -243,12 +270,15 @@ impl<'a> RestoreSteps<'a> {
             }
             replay = Some(recovery.prepare(core, state, plan.node, &recovery.base.volume, self.progress).await?);
             self.recovery_notice = Some(recovery.describe(&recovery.base.volume));
-        } else if let Some(volume) =
-            plan.required.iter().find(|volume| is_default && state.wal_archiving_of(volume).is_some())
-        {
-            warnings.push(format!("no archived WAL continues this backup of {volume}, so later commits are lost"));
         } else if is_default {
-            warnings.extend(snapshots.iter().filter_map(unused_wal_warning));
+            match plan.required.iter().find(|volume| state.wal_archiving_of(volume).is_some()) {
+                Some(volume) => {
+                    let warning =
+                        format!("no archived WAL continues this backup of {volume}, so later commits are lost");
+                    warnings.push(warning);
+                }
+                None => warnings.extend(snapshots.iter().filter_map(unused_wal_warning)),
+            }
         }
 
         let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
@@ -267,6 +297,7 @@ impl<'a> RestoreSteps<'a> {
         let state = core.read().await?;
         let access = repository_access(core, &state)?;
         let plan = prepared.plan(&state)?;
+        // Refuse now if the services could not be stopped later.
         plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?;
         check_locked(context, &state, &plan)?;
 
@@ -292,10 +323,10 @@ impl<'a> RestoreSteps<'a> {
     async fn stop_services(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
-        let StagedRestore { subject, plan, state: planned, .. } =
+        let StagedRestore { subject, plan, state: staged_state, .. } =
             self.staged.as_ref().ok_or_else(|| context.unexpected_step())?;
 
-        // The services may have changed while the backup was read.
+        // The services and volumes may have changed while the backup was read, so the checks of the plan are repeated.
         let state = core.read().await?;
         let services_to_stop = SortedSet::from_iter(
             plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?,
@@ -309,7 +340,8 @@ impl<'a> RestoreSteps<'a> {
         if let Some(prepared) = self.single_volume {
             prepared.plan(&state)?;
         }
-        if let Some(volume) = plan.recovered_volume(planned, &state) {
+        // If the data of a lost volume has been found meanwhile, it is newer than the backup.
+        if let Some(volume) = plan.recovered_volume(staged_state, &state) {
             let hint = "nothing was changed; to replace that data with the backup, repeat the command";
             return Err(conflict(format!("the data of {volume} was found during the restore"), hint));
         }
@@ -327,6 +359,7 @@ impl<'a> RestoreSteps<'a> {
         }
     }
 
+    /// Replaces the volumes with the staged copies, and records the restore in the cluster state.
     async fn switch(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
@@ -379,7 +412,7 @@ impl<'a> RestoreSteps<'a> {
 
     async fn wait_until_ready(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        // The leader that knew the started services is lost.
+        // After a takeover it is unknown which services were started, so all that use the volumes are awaited.
         if self.caller.is_none() {
             let state = core.raft.state();
             let volumes = context.operation.volumes();
@@ -505,7 +538,8 @@ async fn stage_data(
     }
 }
 
-/// A node that is unreachable is not notified, and the services start anyway.
+/// Has the node delete the staged copies. A failure is only logged, so that an unreachable node does not keep the
+/// services from starting.
 async fn discard_staged(context: &StepContext<'_>) -> Result<(), Refused> {
     let (OperationKind::Restore { node, .. } | OperationKind::RestoreVolume { node, .. }) = context.operation.kind
     else {

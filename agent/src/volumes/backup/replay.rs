@@ -1,7 +1,10 @@
-//! Replays archived WAL on the staged copy of a PostgreSQL base backup.
+//! Replays the archived write-ahead log (WAL) of PostgreSQL on a restored base backup.
 //!
-//! The server runs in a temporary container without a network, and with archiving disabled. It has only staged copies, so
-//! a failure or a crash leaves the live data as it is. The result is a promoted database that was shut down cleanly.
+//! A restore first writes each backup to a *staged copy* beside its volume. The WAL is downloaded to a temporary
+//! *scratch volume*, and `replay.sh` runs a server that applies it to the staged copy.
+//!
+//! The server runs in a temporary container without a network, and with archiving disabled. It has only staged copies,
+//! so a failure or a crash leaves the live data as it is. The result is a promoted database that was shut down cleanly.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -36,8 +39,8 @@ struct DataDirectory {
 }
 
 impl Backups<'_> {
-    /// `copies` has the staged copy of each volume, and `root` is the directory of the one with the base backup. Returns
-    /// whether the archive continues after a gap that ended the replay.
+    /// `copies` has the staged copy of each volume, and `root` is the directory of the one with the base backup.
+    /// Returns whether the archive continues after a gap that ended the replay.
     pub(super) async fn replay_wal(
         &self,
         replay: &WalReplay,
@@ -45,7 +48,8 @@ impl Backups<'_> {
         root: PathBuf,
     ) -> Result<bool, BackupError> {
         let WalReplay { volume, snapshot, until, container } = replay;
-        let data = spawn_blocking(move || find_data_directory(&root)).await??;
+        let found = spawn_blocking(move || find_data_directory(&root)).await?;
+        let data = found?;
         let data_path = path_in_container(container, volume, &data.path)?;
         if let Some((path, other)) = missing_mount(&container.mounts, copies, &data_path) {
             return Err(BackupError::Replay(format!(
@@ -53,11 +57,14 @@ impl Backups<'_> {
             )));
         }
 
+        // The claim keeps cleanups away from the scratch volume while this operation uses it. The marker identifies
+        // the volume as temporary data of a restore.
         let scratch = self.docker.storage().create_scratch_volume(volume).await.map_err(BackupError::Engine)?;
         let directory = self.directory_of(&scratch).await?;
         self.workspace().claim_new(docker_volume_at(&directory));
         fs::write(sibling_path(&directory, STAGED_MARKER), "").map_err(path_error(&directory))?;
 
+        // Download the WAL. The server runs as the owner of the data, and must be able to write to the scratch volume.
         let task = Task::FetchWal { snapshot: snapshot.clone(), until: *until, into: directory.join("wal") };
         let fetched = match self.run_job(Some(volume), task).await? {
             Outcome::WalFetched(fetched) => fetched,
@@ -68,6 +75,8 @@ impl Backups<'_> {
         let segments = orca_model::human::count(fetched.segments.len() as u64, "WAL segment");
         self.report(BackupStep::Note(format!("{volume}: replaying {segments}"))).await;
 
+        // The replay runs in the same kind of container as the check command of a test restore. On success, the script
+        // prints the time of the last replayed commit.
         let mut check = container.clone();
         check.container.options.user = Some(format!("{}:{}", data.uid, data.gid));
         check.command = replay_command(&data_path, *until, &container.command);
@@ -78,7 +87,7 @@ impl Backups<'_> {
             self.report(BackupStep::Note(note)).await;
         }
 
-        // After a failure, the cleanup at the end of the operation deletes it.
+        // If this fails or is not reached, the cleanup at the end of the operation deletes the scratch volume.
         let _ = self.docker.storage().remove_scratch_volume(&docker_volume_at(&directory)).await;
         Ok(until.is_none() && fetched.has_gap)
     }
@@ -93,7 +102,7 @@ fn find_data_directory(root: &Path) -> Result<DataDirectory, BackupError> {
         return Err(BackupError::Replay(format!("the backup must have one data directory, but has {count}")));
     };
 
-    // The root of a volume can belong to another user than the files.
+    // The owner is read from a file, because the root of a volume can belong to another user than the files.
     let version = fs::symlink_metadata(directory.join("PG_VERSION")).map_err(path_error(directory))?;
     let path = directory.strip_prefix(root).expect("the search starts at the root").to_owned();
     Ok(DataDirectory { path, uid: version.uid(), gid: version.gid() })
@@ -108,6 +117,7 @@ fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Re
     for (path, _) in check.mounts.iter().filter(|(_, mounted)| *mounted == volume) {
         let declared = check.container.volumes.iter().find(|declared| declared.path == *path);
         let subpath = declared.and_then(|declared| declared.subpath.as_deref()).unwrap_or_default();
+        // A mount with a subpath shows only that part of the volume.
         if let Ok(relative) = directory.strip_prefix(subpath) {
             return Ok(Path::new(path).components().chain(relative.components()).collect());
         }
@@ -117,19 +127,29 @@ fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Re
     Err(BackupError::Replay(format!("the service does not mount the data directory `{directory}` of the backup")))
 }
 
-/// A volume without a staged copy that is mounted on a part of the database. It would hide the replayed files.
+/// Finds a volume without a staged copy that is mounted on a part of the database in `data`, and returns its mount path
+/// and its name. Such a volume would hide the replayed files.
 fn missing_mount<'a>(
     mounts: &'a SortedMap<String, VolumeName>,
     copies: &SortedMap<VolumeName, Location>,
     data: &Path,
 ) -> Option<(&'a String, &'a VolumeName)> {
-    mounts.iter().filter(|(_, volume)| !copies.contains_key(*volume)).find(|(path, _)| {
-        let name = Path::new(path).strip_prefix(data).ok().and_then(|relative| relative.iter().next()?.to_str());
-        name.is_some_and(|name| matches!(name, "base" | "global") || (name.starts_with("pg_") && !name.contains('.')))
-    })
+    mounts.iter().find(|(path, volume)| !copies.contains_key(*volume) && is_part_of_database(Path::new(path), data))
 }
 
+/// Whether `path` is in one of the server's own directories in `data`, such as `base` or `pg_wal`. A configuration file
+/// such as `pg_hba.conf` does not count.
+fn is_part_of_database(path: &Path, data: &Path) -> bool {
+    let Ok(relative) = path.strip_prefix(data) else { return false };
+    let Some(first_component) = relative.iter().next() else { return false };
+    let Some(name) = first_component.to_str() else { return false };
+
+    matches!(name, "base" | "global") || (name.starts_with("pg_") && !name.contains('.'))
+}
+
+/// The command that runs `replay.sh`. `options` are the service's own options for `postgres`.
 fn replay_command(data: &Path, until: Option<Timestamp>, options: &[String]) -> Vec<String> {
+    // PostgreSQL gets the time with milliseconds and an offset, as in `1970-01-01 00:01:01.007+00`.
     let target = until.map(|at| at.format_utc_second().replace(" UTC", &format!(".{:03}+00", at.0 % 1_000)));
     let data = data.to_string_lossy();
 

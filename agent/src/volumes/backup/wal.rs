@@ -1,5 +1,10 @@
 //! Serves the leader's requests about [WAL archives](orca_model::backup::wal): it starts the uploads, reports their
 //! condition, and flushes an archive before a restore.
+//!
+//! PostgreSQL writes its write-ahead log (WAL) in files that are called *segments*. It passes each complete segment to
+//! Orca's *archive script*, which copies it to the volume's *spool*, a directory on this node. [`uploads`] moves the
+//! files from there to the backup repository. A *stall* means that segments have waited too long for either step. To
+//! *flush* an archive is to complete the current segment, and to wait until it has passed both steps.
 
 mod uploads;
 
@@ -45,12 +50,14 @@ pub struct WalArchiver {
 #[derive(Debug, Clone)]
 struct Server {
     data_directory: PathBuf,
-    /// A server that has just started may have old segments that it is about to archive.
+    /// Waits are counted from this time at the earliest, because a server that has just started may have old segments
+    /// that it is about to archive.
     first_seen: Instant,
 }
 
 impl WalArchiver {
-    /// Uploads the spools from now on, and responds with a report for each volume.
+    /// Uploads the spools from now on, and responds with a report for each volume. If `flushes` names one of the
+    /// volumes, its archive is flushed first. `host` is the name under which the repository stores the archives.
     pub(super) async fn archive(
         &self,
         docker: &Docker,
@@ -66,8 +73,11 @@ impl WalArchiver {
         self.uploads.set_target(docker, target);
 
         if let Some(volume) = volumes.iter().find(|volume| Some(volume.archiving.source.volume) == flushes) {
-            let flushed = timeout(FLUSH_TIMEOUT, Box::pin(self.flush(docker, volume))).await;
-            if let Err(reason) = flushed.unwrap_or_else(|_| Err("the upload did not finish in time".to_owned())) {
+            let flushed = match timeout(FLUSH_TIMEOUT, Box::pin(self.flush(docker, volume))).await {
+                Ok(result) => result,
+                Err(_) => Err("the upload did not finish in time".to_owned()),
+            };
+            if let Err(reason) = flushed {
                 return stream.respond(&BackupStep::Failed { volume: None, reason }).await;
             }
         }
@@ -95,6 +105,7 @@ impl WalArchiver {
         in_span::spawn_blocking(move || archiver.inspect(&directory, root.as_deref(), &host, &volume)).await.ok()
     }
 
+    /// Updates the settings of the archive script, and creates the report of a volume. It blocks on the file system.
     /// `root` is the directory of the volume, if its server runs.
     fn inspect(
         &self,
@@ -108,11 +119,13 @@ impl WalArchiver {
         let files = directory.update_settings(&volume.archiving).and_then(|()| list_spool(&directory.spool()));
         let upload_stall = match files {
             Ok(files) => self.uploads.find_stall(source.volume, &files),
-            // The first container creates the spool.
-            Err(error) => root.map(|_| format!("its spool cannot be used: {error}; restart the service")),
+            // The spool is created with the first container, so it may be absent while no server runs.
+            Err(_) if root.is_none() => None,
+            Err(error) => Some(format!("its spool cannot be used: {error}; restart the service")),
         };
 
         let server = self.observe_server(source.volume, root);
+        // The marker names the archive to which the server writes. The last upload may have been to an earlier one.
         let marker = server.as_ref().and_then(|server| Marker::read(&server.data_directory, host, source));
         let archive = marker.map(|marker| marker.archive);
         WalReport {
@@ -124,6 +137,8 @@ impl WalArchiver {
         }
     }
 
+    /// Records and returns the server that runs in `root`, or forgets the volume's server if there is none. The earlier
+    /// entry is kept while it is valid, which preserves `first_seen` and avoids a search for the data directory.
     fn observe_server(&self, volume: VolumeId, root: Option<&Path>) -> Option<Server> {
         let previous = self.servers.lock().remove(&volume);
         let root = root?;
@@ -149,6 +164,7 @@ impl WalArchiver {
         let last_file = list_spool(&directory.spool()).unwrap_or_default().pop();
         self.uploads.expedite(id);
 
+        // A file is deleted from the spool after its upload.
         while last_file.as_ref().is_some_and(SpooledFile::exists) {
             if let Some((_, reason)) = self.uploads.spool_state(id).failure {
                 return Err(reason);
@@ -164,6 +180,7 @@ impl Server {
         self.data_directory.starts_with(root) && self.data_directory.join("postmaster.pid").exists()
     }
 
+    /// The reason to report if a segment has waited too long for the archive script.
     fn stall(&self) -> Option<String> {
         let waited = longest_wait(&self.data_directory)?.min(self.first_seen.elapsed());
         let reason =
@@ -184,6 +201,7 @@ async fn archive_current_segment(docker: &Docker, location: &Location) -> Result
 
 /// The time for which the oldest segment has waited for the archive script.
 fn longest_wait(data_directory: &Path) -> Option<Duration> {
+    // The server creates a `.ready` file for each complete segment, and renames it when the script has succeeded.
     let entries = fs::read_dir(data_directory.join(STATUS_DIRECTORY)).ok()?.take(STATUS_ENTRIES_MAX).flatten();
     let waiting = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".ready"));
     waiting.filter_map(|entry| entry.metadata().ok()?.modified().ok()?.elapsed().ok()).max()

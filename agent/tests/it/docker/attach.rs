@@ -15,6 +15,7 @@ async fn attaching_to_a_container_that_docker_is_still_creating_returns_no_repli
     bed.fetch(&desired).await.unwrap();
     bed.create(replica, &desired).await;
 
+    // The relay imitates Docker during a creation: the container is found, but attaching to it fails with 404.
     let not_found = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
     let (docker, _relay) = bed.with_relay(|request| request.contains("/attach?").then(|| not_found.to_owned()));
     assert!(docker.containers().has_container(replica).await.unwrap());

@@ -154,7 +154,8 @@ impl TestBed {
         run("docker", &["inspect", &self.container(replica)]).unwrap()
     }
 
-    /// The same environment through a relay that overrides the responses to some requests.
+    /// A client of the same environment that connects through a [`Relay`]. `respond` receives the head of a request,
+    /// and returns a raw HTTP response, or `None` to forward the request to the engine.
     pub fn with_relay(&self, respond: impl Fn(&str) -> Option<String> + Send + Sync + 'static) -> (Docker, Relay) {
         let directory = tempfile::tempdir().unwrap();
         let mut config = self.config.clone();
@@ -188,7 +189,8 @@ impl Drop for TestBed {
     }
 }
 
-/// The value of a secret in these tests: `ORCA-CANARY-` followed by its name.
+/// The value of a secret in these tests: `ORCA-CANARY-` followed by its name, which is easy to search for. Two names
+/// simulate failures, and one has the password of the test registry.
 pub fn unseal(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
     match name.name() {
         "ABSENT" => Err(UnsealError::Absent),

@@ -1,4 +1,7 @@
 //! Tests with an engine that becomes unavailable and returns, refuses a request, or stops mid-response.
+//!
+//! A [`Relay`] between the client and the real engine simulates these faults. After each connection, the client first
+//! reports a `ReplicaList` of the existing containers, and then their events. Exit code 137 means SIGKILL.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,6 +45,7 @@ async fn all_containers_are_listed_after_every_reconnection() {
     let mut events = docker.containers().events();
     assert!(matches!(wait_for_event(&mut events, engine_status).await, Engine::Unreachable { .. }));
 
+    // The engine becomes reachable.
     let relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
     assert!(
         matches!(wait_for_event(&mut events, engine_status).await, Engine::Ready { version } if !version.is_empty())
@@ -51,6 +55,7 @@ async fn all_containers_are_listed_after_every_reconnection() {
     bed.create_and_start(replica, &bed.desired()).await;
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Running { .. })).await;
 
+    // The container exits while the engine is unreachable, so only a new listing can report it.
     drop(relay);
     assert!(matches!(wait_for_event(&mut events, engine_status).await, Engine::Unreachable { .. }));
     run("docker", &["kill", &bed.container(replica)]).unwrap();
@@ -120,7 +125,7 @@ async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
         "{replicas:?}"
     );
     let is_running = |event: &RuntimeEvent| match event {
-        // The container's start event, if it started very recently.
+        // The container is reported by a repeated inspection or, if it started very recently, by its start event.
         RuntimeEvent::Found(DiscoveredReplica { condition: Condition::Running { address: actual, .. }, .. })
         | RuntimeEvent::Running { address: actual, .. } => *actual == Some(address),
         _ => false,
@@ -143,12 +148,14 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     let replica = ReplicaId(1);
     let address = bed.create_and_start(replica, &bed.desired()).await;
 
+    // The event stream stays open, but never has an event.
     let empty_stream = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     let (docker, _relay) = bed.with_relay(move |request| request.contains("/events?").then(|| empty_stream.to_owned()));
     let mut events = docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     assert_eq!(docker.containers().confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
 
+    // The probe succeeds although the container exits during it, as if another container had taken its address.
     let probe_served_by_another_container = async {
         run("docker", &["kill", &bed.container(replica)]).unwrap();
         run("docker", &["wait", &bed.container(replica)]).unwrap();
@@ -157,6 +164,8 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     let result = docker.containers().confirm_probe(replica, Some(address), probe_served_by_another_container).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(text))) if text.contains("has exited")), "{result:?}");
     assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
+
+    // A probe that has failed keeps its own error.
     let refused = Some(Err(ProbeFailure::Refused));
     assert_eq!(docker.containers().confirm_probe(replica, Some(address), async { refused.clone() }).await, refused);
 
@@ -176,7 +185,9 @@ async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
 
     let id = run("docker", &["inspect", "--format", "{{.Id}}", &bed.container(replica)]).unwrap().trim().to_owned();
     let inspection: OnceLock<String> = OnceLock::new();
-    // Events are requested after the listing. The kernel kills the container then, and the engine reports only an exit.
+    // The client requests events after its listing. At that request, the relay makes the container exceed its memory
+    // limit. It then imitates an engine that has missed the OOM kill: the only event is `die`, and later inspections
+    // have `OOMKilled: false`.
     let (docker, _relay) = bed.with_relay(move |request| {
         let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n";
         if request.contains(&format!("/containers/{id}/json")) {

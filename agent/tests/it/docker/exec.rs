@@ -39,6 +39,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/unready").await).await;
 
+    // The application has logged its start and the request above.
     let request = LogRequest::default();
     let first = eventually(async || match read_logs(&bed, request).await {
         lines if lines.len() == 2 => Ok(lines),
@@ -48,6 +49,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     assert_eq!(texts(&first), ["version 1 listening on http://0.0.0.0:8080", "told to be unready"]);
     assert!(first.iter().all(|line| line.source == Source::Stdout && line.at > Timestamp(0)));
 
+    // A follower gets the last line, and then each new one.
     let mut follow = Box::pin(
         bed.docker.containers().logs(R1, LogRequest { follow: true, tail: Some(1), since: None }).await.unwrap(),
     );
@@ -64,7 +66,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     assert_eq!(texts(&since).last(), Some(&"told to be ready"));
     assert!(since.iter().all(|line| line.at >= all[2].at));
 
-    // The output reaches the store without a request, and a second process continues after the first one's last line.
+    // A running collector copies new output to the log store. `/say?N` makes the application print N lines.
     let directory = tempfile::tempdir().unwrap();
     let name = LogName::Output(desired.service.clone());
     let first_logs = Logs::open(directory.path());
@@ -75,6 +77,8 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let followed = first_logs.follow(name.clone(), Query::default()).take(all.len() + 3).count();
     assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, followed).await.unwrap(), all.len() + 3);
 
+    // A second collector of the same directory stands for a new agent process. It continues after the first one's last
+    // line, so the store has every line exactly once.
     let second_logs = Logs::open(directory.path());
     let second_collector = Collector::new(bed.docker.clone(), second_logs.clone());
     second_collector.notify(&desired.service, R1);
@@ -87,6 +91,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
         second_logs.read(&name, Query::default()).unwrap().into_iter().map(|line| line.text).collect();
     assert_eq!(stored, texts(&read_logs(&bed, request).await));
 
+    // The follower's stream ends with the container.
     let rest =
         tokio::time::timeout(WAIT_TIMEOUT, follow.map(|line| line.unwrap().text).collect::<Vec<_>>()).await.unwrap();
     assert_eq!(rest.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
@@ -124,6 +129,7 @@ async fn a_command_has_its_streams_and_its_exit_code() {
         .exec(R1, ExecRequest { stdin: true, ..exec_request(&["/orca-test-app", "cat"]) })
         .await
         .unwrap();
+    // The second text starts like a frame header of Docker's multiplexed stream.
     for text in ["one\n", "\u{1}\u{0} two"] {
         exec.input.write_all(text.as_bytes()).await.unwrap();
         assert_eq!(exec.output.next().await.unwrap().unwrap().bytes, text.as_bytes());
@@ -157,6 +163,7 @@ async fn a_terminal_can_be_resized() {
         text.push_str(&String::from_utf8_lossy(&output.bytes));
     }
 
+    // The command exits after one change of the size, so it can be resized only if it has not seen a change yet.
     if text == "100x30\r\n" {
         exec.control.resize(Size { columns: 120, rows: 40 }).await.unwrap();
         let output = tokio::time::timeout(WAIT_TIMEOUT, exec.output.next()).await.unwrap().unwrap().unwrap();
@@ -165,6 +172,7 @@ async fn a_terminal_can_be_resized() {
 
     assert!(exec.output.next().await.is_none());
     assert_eq!(exec.control.exit_code().await, Ok(0));
+    // Resizing the terminal of a finished command is not an error.
     exec.control.resize(Size { columns: 1, rows: 1 }).await.unwrap();
 }
 
@@ -180,7 +188,7 @@ async fn usage_is_memory_without_file_pages_and_cpu_between_readings() {
     let before = usage.next().await[&R1];
     assert_eq!(before.cpu, Cpu(0), "CPU usage needs two readings");
 
-    // The test application allocates 50 MiB.
+    // The test application allocates 50 MiB. The check below allows for 5 MiB of other changes.
     get(address, "/eat?50").await.unwrap();
     let mut has_used_cpu = false;
     let usage_increased = async {

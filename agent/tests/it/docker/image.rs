@@ -48,6 +48,7 @@ async fn only_the_names_of_existing_images_are_resolved() {
     let known = ["orca-test/app:1", "docker.io/orca-test/app:2"].map(str::to_owned);
     let unknown = (0..10).map(|number| format!("orca-test/none:{number}"));
 
+    // With more than eight names, the client first filters them by the engine's list of images. Both cases are tested.
     for names in [known.clone().into(), unknown.chain(known.clone()).collect::<SortedSet<String>>()] {
         let images = bed.docker.images().find_by_name(&names).await.unwrap();
         let expected = known.clone().map(|name| {
@@ -100,6 +101,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     let missing = Cause::ImageMissing { image: format!("{name}:2"), present: false };
     assert_eq!(bed.fetch(&replica_with_image(&bed, &format!("{name}:2"), None)).await, Err(missing));
 
+    // The first fetch pulls the image, and the second finds it locally.
     let (id, digest, pulled) = bed.fetch(&replica_with_image(&bed, &tag, None)).await.unwrap();
     let digest = digest.unwrap();
     assert!(pulled && digest.starts_with("sha256:") && digest != id);
@@ -163,9 +165,9 @@ async fn a_stalled_pull_fails_and_reports_the_cause() {
     };
 
     let result = tokio::select! {
-            result = fetching => result,
-    () = pause_clock => unreachable!("this future never completes"),
-        };
+        result = fetching => result,
+        () = pause_clock => unreachable!("this future never completes"),
+    };
     let ActionResult::Failed(Cause::PullFailed { image, reason, .. }) = result else { panic!("{result:?}") };
     assert_eq!(image, "127.0.0.1:1/silent:1");
     assert!(reason.contains("the registry sent no data"), "{reason}");
@@ -176,6 +178,7 @@ async fn a_private_registry_requires_the_correct_password() {
     requires_docker!();
     let bed = TestBed::new("denied");
     let storage = tempfile::tempdir().unwrap();
+    // The image is pushed without a login. A second registry then serves the same storage with a password.
     let open_registry = Registry::start(storage.path(), None).await;
     let pushed = format!("{}/private:1", open_registry.address);
     run("docker", &["tag", "orca-test/app:1", &pushed]).unwrap();
@@ -244,6 +247,8 @@ async fn a_pull_that_is_queued_behind_another_does_not_count_as_stalled() {
     };
 
     let (queued_secs, active_secs) = tokio::join!(queued_pull, active_pull);
+    // A pull times out after 120 s without progress. The active pull last progressed at 60 s, so it fails at 180 s. The
+    // queued pull is given another 120 s at its first timeout because of that progress, so it fails at 240 s.
     assert!((180..190).contains(&active_secs), "{active_secs}");
     assert!((240..250).contains(&queued_secs), "the queued pull timed out too early or too late: {queued_secs}");
 }

@@ -74,7 +74,7 @@ async fn an_init_process_is_added_unless_the_image_has_one_or_the_service_overri
         assert_eq!(init.trim(), has_init, "{image} {init_setting:?}");
     }
 
-    // The service's command takes precedence, if it has one.
+    // The service's command replaces the image's, which started `tini`, so an init process is added again.
     let mut desired = replica_with_image(&bed, &init_command.0, None);
     let Workload::Container(container) = &mut desired.workload else {
         unreachable!("the test workload is a container")
@@ -127,7 +127,8 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
 async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     requires_docker!();
     let bed = TestBed::new("starting");
-    // The exec form, and the shell form, whose shell is missing from the image.
+    // With an interval of an hour, the engine runs neither check during the test. The first has the exec form. The
+    // second has the shell form, and fails because the image has no shell.
     let health = "HEALTHCHECK --interval=1h --start-period=5m CMD [\"/orca-test-app\", \"echo\", \"fine\"]";
     let passing = Image::derive(&bed, "passes", APP, &[health]);
     let no_shell = Image::derive(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);

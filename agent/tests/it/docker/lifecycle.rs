@@ -1,4 +1,9 @@
 //! The container lifecycle: create, start, kill, stop, remove and rediscover.
+//!
+//! The containers run the test application, which variables such as `EXIT_AT_START` and requests control: `/eat`
+//! allocates memory without limit, `/env?NAME` returns a variable, and `/file?PATH` returns a file. Exit code 137 means
+//! SIGKILL. An event stream starts with a `ReplicaList` of the existing containers, so a test that waits for the list
+//! gets every later change as an event.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -16,6 +21,12 @@ use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run, unseal, wait_for_e
 
 const R1: ReplicaId = ReplicaId(1);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The timeout of a probe or a command that is expected to finish.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The values of the `erase` argument of `remove`.
+const KEEP_VOLUMES: bool = false;
+const ERASE_VOLUMES: bool = true;
 
 fn container(desired: &mut orca_model::desired::DesiredReplica) -> &mut orca_model::desired::Container {
     match &mut desired.workload {
@@ -45,6 +56,12 @@ fn with_host_mount(bed: &TestBed, source: &str) -> orca_model::desired::DesiredR
             shared: false,
         });
     })
+}
+
+/// The host path of the first mount in the output of `docker inspect`.
+fn first_mount_source(inspected: &str) -> String {
+    let source = inspected.lines().find_map(|line| line.trim().strip_prefix("\"Source\": \"")).unwrap();
+    source.trim_end_matches(['"', ',']).to_owned()
 }
 
 #[tokio::test]
@@ -79,7 +96,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
     assert_eq!(last_lines.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
 
     for _ in 0..2 {
-        assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
+        assert_eq!(bed.docker.containers().remove(R1, &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     }
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
     assert!(!bed.network_exists());
@@ -119,7 +136,7 @@ async fn an_externally_killed_container_is_reported_with_its_last_log_lines() {
     let killed = Exited { code: 137, last_lines, ..Exited::default() };
     assert_eq!(exited, RuntimeEvent::Exited { replica: R1, exited: killed });
 
-    // After a restart, the container writes the same logs, and none of the old lines is reported again.
+    // The container can be started again, and its removal by another client is reported too.
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { address: Some(_), .. }));
     run("docker", &["rm", "--force", &bed.container(R1)]).unwrap();
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
@@ -247,7 +264,7 @@ async fn services_of_a_project_find_each_other_by_name() {
     // Docker's resolver serves aliases, and the test app's lookup uses it.
     let argv = ["/orca-test-app", "fetch", "web:8080", "/version"].map(str::to_owned);
     let lookup = eventually(async || {
-        let result = bed.docker.containers().run(ReplicaId(2), &argv, STOP_GRACE_PERIOD).await.unwrap();
+        let result = bed.docker.containers().run(ReplicaId(2), &argv, PROBE_TIMEOUT).await.unwrap();
         if result.code == 0 { Ok(result) } else { Err(result) }
     });
     assert_eq!(lookup.await.output, "1");
@@ -308,8 +325,7 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     let inspected = bed.inspect(R1);
     assert!(!inspected.contains("ORCA-CANARY"));
 
-    let source = inspected.lines().find_map(|line| line.trim().strip_prefix("\"Source\": \"")).unwrap();
-    let source = source.trim_end_matches(['"', ',']).to_owned();
+    let source = first_mount_source(&inspected);
     let kind = run("stat", &["--file-system", "--format", "%T", &source]).unwrap();
     assert_eq!(kind.trim(), "tmpfs");
 
@@ -318,9 +334,10 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     std::fs::remove_dir_all(&source).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { .. }));
     assert!(std::fs::read_to_string(format!("{source}/DATABASE")).unwrap().contains("ORCA-CANARY"));
-    assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 
+    // `unseal` fails for ABSENT and DAMAGED, and UNKNOWN is not among the secrets of the replica.
     for (name, expected) in [
         ("ABSENT", Cause::SecretMissing { name: "ABSENT".to_owned() }),
         (
@@ -341,7 +358,7 @@ async fn the_secrets_of_a_replica_are_limited_in_total() {
     let bed = TestBed::new("expansion");
     let mut desired = bed.desired();
     desired.secrets.insert("PASSWORD".to_owned(), "PASSWORD".parse().unwrap());
-    // Each variable is within the limit for one variable.
+    // The secret has 20 bytes, so each variable expands to 100 kB, which is allowed. Together they have 10 MB.
     let value = "${secrets.PASSWORD}".repeat(5000);
     desired.env = (0..100).map(|number| (format!("A{number}"), value.parse().unwrap())).collect();
 
@@ -367,15 +384,13 @@ async fn secret_files_use_a_fallback_directory_if_the_preferred_one_is_unusable(
     let address = bed.create_and_start(R1, &desired).await;
     let text = eventually(async || get(address, "/file?/run/secrets/PASSWORD").await).await;
     assert_eq!(text, "ORCA-CANARY-PASSWORD");
-    let inspected = bed.inspect(R1);
-    let source = inspected.lines().find_map(|line| line.trim().strip_prefix("\"Source\": \"")).unwrap();
-    let source = source.trim_end_matches(['"', ',']).to_owned();
+    let source = first_mount_source(&bed.inspect(R1));
 
     // An Orca process started with a different preferred location also finds the files.
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     bed.config.runtime_directory = directory.path().join("orca");
     bed.docker = Docker::new(bed.config.clone());
-    assert_eq!(bed.docker.containers().remove(R1, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 }
 
@@ -389,6 +404,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume };
     let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
 
+    // The pause races with the start of a command, so the test makes several attempts.
     let mut pauses = 0;
     for _ in 0..6 {
         // The second command of `probes` is starting when the command of `pause` has finished.
@@ -429,15 +445,17 @@ async fn named_volumes_outlive_the_container_and_are_deleted_only_on_request() {
     let exists = || run("docker", &["volume", "inspect", &volume]).is_ok();
 
     bed.create_and_start(R1, &desired).await;
+
+    // The volume cannot be erased while another replica mounts it.
     let r2 = ReplicaId(2);
     assert_eq!(bed.create(r2, &desired).await, ActionResult::Created);
     let busy = Cause::VolumeBusy { volume: volume.clone(), by: r2 };
-    assert_eq!(bed.docker.containers().remove(R1, &desired, true).await, ActionResult::Failed(busy));
-    assert_eq!(bed.docker.containers().remove(r2, &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(R1, &desired, ERASE_VOLUMES).await, ActionResult::Failed(busy));
+    assert_eq!(bed.docker.containers().remove(r2, &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     assert!(exists());
 
     for _ in 0..2 {
-        assert_eq!(bed.docker.containers().remove(R1, &desired, true).await, ActionResult::Removed);
+        assert_eq!(bed.docker.containers().remove(R1, &desired, ERASE_VOLUMES).await, ActionResult::Removed);
     }
     assert!(!exists());
 
@@ -464,7 +482,7 @@ async fn sensitive_host_paths_are_not_mounted_under_any_name() {
     for forbidden in
         ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")]
     {
-        // The `monitoring` allowance covers some of these paths if they are read-only.
+        // The `monitoring` allowance permits some of these paths if they are read-only, so those are mounted writable.
         let mut desired = with_host_mount(&bed, forbidden);
         container(&mut desired).volumes[0].read_only = !orca_model::spec::host::is_monitoring_mount(forbidden, true);
         let refused = bed.create(R1, &desired).await;
@@ -483,6 +501,7 @@ async fn sensitive_host_paths_are_not_mounted_under_any_name() {
     let refused = bed.start(R1, &with_host_mount(&bed, &path("ok"))).await;
     assert!(matches!(&refused, ActionResult::Failed(Cause::Refused { .. })), "{refused:?}");
 
+    // A link to a harmless directory is refused too, and the error suggests mounting its target.
     std::fs::remove_file(path("ok")).unwrap();
     std::os::unix::fs::symlink(path("was-ok"), path("ok")).unwrap();
     let refused = bed.start(R1, &with_host_mount(&bed, &path("ok"))).await;
@@ -509,6 +528,7 @@ async fn the_error_for_a_missing_command_names_the_command() {
         assert_eq!(reported, command);
     }
 
+    // The same image starts with its own command.
     let desired = bed.desired_with(|desired, _| container(desired).image = "orca-test/bare:1".to_owned());
     bed.create_and_start(R1, &desired).await;
 }
@@ -547,7 +567,7 @@ async fn a_listener_on_loopback_is_reported_for_a_failing_probe() {
         other => Err(other),
     })
     .await;
-    let result = probe(&http_probe("/healthz"), Some(address), STOP_GRACE_PERIOD).await;
+    let result = probe(&http_probe("/healthz"), Some(address), PROBE_TIMEOUT).await;
     assert_eq!(result, Err(ProbeFailure::Refused));
     assert_eq!(bed.docker.containers().listening_addresses(ReplicaId(99)).await, None);
 }
@@ -560,14 +580,14 @@ async fn probes_check_a_real_replica() {
     let address = bed.create_and_start(R1, &desired).await;
 
     let run_probe = async |request: ProbeRequest, timeout: Duration| probe(&request, Some(address), timeout).await;
-    eventually(async || run_probe(ProbeRequest::Tcp, STOP_GRACE_PERIOD).await).await;
-    assert_eq!(run_probe(http_probe("/healthz"), STOP_GRACE_PERIOD).await, Ok(()));
-    assert_eq!(run_probe(http_probe("/nothing"), STOP_GRACE_PERIOD).await, Err(ProbeFailure::Status(404)));
+    eventually(async || run_probe(ProbeRequest::Tcp, PROBE_TIMEOUT).await).await;
+    assert_eq!(run_probe(http_probe("/healthz"), PROBE_TIMEOUT).await, Ok(()));
+    assert_eq!(run_probe(http_probe("/nothing"), PROBE_TIMEOUT).await, Err(ProbeFailure::Status(404)));
     assert_eq!(run_probe(http_probe("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
     // An HTTP/1.1 server fails a gRPC probe.
-    assert!(matches!(run_probe(ProbeRequest::Grpc, STOP_GRACE_PERIOD).await, Err(ProbeFailure::Error(_))));
+    assert!(matches!(run_probe(ProbeRequest::Grpc, PROBE_TIMEOUT).await, Err(ProbeFailure::Error(_))));
     get(address, "/unready").await.unwrap();
-    assert_eq!(run_probe(http_probe("/healthz"), STOP_GRACE_PERIOD).await, Err(ProbeFailure::Status(503)));
+    assert_eq!(run_probe(http_probe("/healthz"), PROBE_TIMEOUT).await, Err(ProbeFailure::Status(503)));
 }
 
 fn has_address(replica: ReplicaId, address: Option<SocketAddr>) -> impl Fn(&RuntimeEvent) -> bool {
@@ -586,7 +606,7 @@ async fn address_changes_on_the_project_network_are_tracked() {
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     let network = desired.network();
 
-    // In the other order, each gets the address that the other one had.
+    // Both containers are disconnected, and reconnected in reverse order, so each gets the other one's address.
     for replica in [R1, R2] {
         run("docker", &["network", "disconnect", "--force", &network, &bed.container(replica)]).unwrap();
         wait_for_runtime_event(&mut events, has_address(replica, None)).await;

@@ -53,7 +53,8 @@ async fn read_line_numbers(entries: &mut (impl Stream<Item = Result<LogEntry, Er
     numbers
 }
 
-/// Writes lines, and blocks the test's runtime, and so the log readers, until Docker has stored the last one.
+/// Makes the application print `count` lines, and waits until Docker has stored line number `last`. The wait blocks the
+/// test's runtime on purpose, so that no log reader makes progress meanwhile.
 fn write_while_blocked(bed: &TestBed, address: SocketAddr, count: u64, last: u64) {
     let container = bed.container(R1);
     let write = move || {
@@ -99,6 +100,7 @@ async fn a_stalled_consumer_gets_every_line_that_is_still_in_a_file() {
 async fn lines_that_were_rotated_away_are_reported() {
     requires_docker!();
     let bed = TestBed::new("gap");
+    // Docker keeps only two files, so most of the 3,000 lines are deleted before they are read.
     let address = start(&bed, 2).await;
     let (api_only, _relay) = client_without_log_files(&bed);
     let mut follower = Box::pin(api_only.containers().log_entries(R1, FOLLOW).await.unwrap());
@@ -110,6 +112,10 @@ async fn lines_that_were_rotated_away_are_reported() {
         let entries = docker.containers().log_entries(R1, LogRequest::default()).await.unwrap();
         results.push(read_line_numbers(&mut Box::pin(entries), 3_001).await);
     }
-    assert!(results[0][0] == 0 && results[0][1..].iter().copied().eq(results[0][1]..=3_001), "{:?}", results[0]);
-    assert!(results.iter().all(|numbers| *numbers == results[0]), "{results:?}");
+
+    // The follower reports one gap, and then every remaining line. The readers that start later report the same.
+    let followed = &results[0];
+    let first_remaining = followed[1];
+    assert!(followed[0] == 0 && followed[1..].iter().copied().eq(first_remaining..=3_001), "{followed:?}");
+    assert!(results.iter().all(|numbers| numbers == followed), "{results:?}");
 }

@@ -1,4 +1,9 @@
-//! Project networks with the subnets of the overlay: address assignment, migration, and the fallback to Docker's subnets.
+//! Project networks with the subnets of the overlay: address assignment, migration, and the fallback to Docker's
+//! subnets.
+//!
+//! The overlay is the network between the containers of all nodes. Each node has a block of its addresses, and each
+//! project has a subnet of that block. A project whose network has a subnet that Docker chose *migrates*: its new
+//! replicas join a second network with the overlay's subnet, and the old network is removed with its last replica.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -17,8 +22,8 @@ use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run};
 const BLOCK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
 const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
 
-/// Enables the overlay and returns the project's subnet. The tables have the test service, without a port and without
-/// ready replicas.
+/// Enables the overlay and returns the project's subnet, which is `198.19.INDEX.0/24`. Each test has its own index,
+/// because all share one engine. The routing tables have the test service, without a port and without ready replicas.
 fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
     let upstream = Upstream {
         backends: Vec::new(),
@@ -74,6 +79,7 @@ async fn addresses_are_assigned_round_robin_and_survive_restarts() {
     let options = run("docker", &["network", "inspect", "--format", "{{.Options}}", &desired.network()]).unwrap();
     assert!(options.contains(&format!("mtu:{}", bed.docker.networks().container_mtu())), "{options}");
 
+    // The address of a removed container is not reused immediately.
     assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
     assert_eq!(bed.create_and_start(ReplicaId(3), &desired).await, address(4));
     assert_eq!(bed.docker.containers().remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
@@ -97,6 +103,7 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     let old = bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 202);
 
+    // A start is announced to this receiver, and completes only when the announcement's `done` is dropped.
     let mut started = bed.docker.containers().started_containers();
     let acknowledge = async {
         let StartedContainer { container, done: _ } = started.recv().await.unwrap();
@@ -171,14 +178,14 @@ async fn docker_chooses_the_subnet_if_a_bridge_of_another_engine_has_it() {
     const BRIDGE: &str = "br-000000000206";
 
     requires_docker!();
-    // Like a test machine, a bridge needs root.
+    // Creating a bridge needs root, as do the tests with several machines, so it is skipped together with those.
     if orca_tests::machines::is_skipped() {
         return;
     }
 
     let bed = TestBed::new("bridge");
     let subnet = enable_overlay(&bed, 206);
-    // A killed run of this test leaves the bridge.
+    // This fails if a killed run of the test has left the bridge behind, which is then reused.
     let _ = run("ip", &["link", "add", BRIDGE, "up", "type", "bridge"]);
     run("ip", &["address", "replace", "198.19.206.1/24", "dev", BRIDGE]).unwrap();
 

@@ -52,6 +52,7 @@ async fn a_command_passes_or_fails_by_its_exit_code_and_has_no_result_without_an
 async fn a_command_that_times_out_leaves_no_process() {
     requires_docker!();
     let bed = start_busybox("exec-timeout").await;
+    // The script starts an orphan, a process in a session of its own, and an ordinary child.
     let script = shell("(sleep 7777 &); setsid sleep 7777 & sleep 7777 || exit 1");
 
     // The shorter timeout expires before the engine has started the command.
@@ -59,6 +60,7 @@ async fn a_command_that_times_out_leaves_no_process() {
         assert_eq!(bed.docker.containers().run_probe(R1, &script, timeout).await, Some(Err(ProbeFailure::TimedOut)));
     }
 
+    // All of the probe's processes exit, and the container's main process keeps running.
     eventually(async || match run("docker", &["top", &bed.container(R1)]).unwrap() {
         processes if processes.contains("7777") || !processes.contains("sleep 600") => Err(processes),
         _ => Ok(()),

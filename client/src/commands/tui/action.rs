@@ -25,6 +25,15 @@ use crate::exit::Failure;
 use crate::output::backup::STATE_LABEL;
 use crate::session::{ResponseStreamError, Session, decode};
 
+/// What a push to a new webhook deploys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WebhookKind {
+    /// The configuration files in the repository.
+    Infra,
+    /// One service.
+    Service,
+}
+
 /// Requests a change. Its progress appears in the updates that the cluster pushes.
 pub async fn request_change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
     let name = service.to_string();
@@ -76,7 +85,7 @@ pub async fn change_node(
     let result = connection.session.request(&request).await;
     send(&sender, notice_update(result_message(result, &node, success_message))).await;
 
-    // The next poll would show the change only after seconds. It also reports errors.
+    // Refresh the nodes now, because the next poll is seconds away. An error is left for that poll to report.
     if let Ok(nodes) = connection.session.call(call::Nodes).await {
         send(&sender, ModelUpdate::Nodes(nodes)).await;
     }
@@ -87,19 +96,22 @@ pub async fn cancel_operation(connection: Arc<FeedConnection>, sender: Sender, i
     send(&sender, notice_update(result_message(result, &id.to_string(), format!("{id} is being cancelled")))).await;
 }
 
+/// Sends the request for a webhook action. The result is shown in the action's form if it has one, as a notice, and for
+/// a new webhook or a test also as a report.
 pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender, name: String, action: WebhookAction) {
     let session = &connection.session;
     let webhook = name.clone();
     let is_form = matches!(action, WebhookAction::AddInfra(_) | WebhookAction::AddService(_) | WebhookAction::Edit(_));
     let (request, verb) = match action {
-        WebhookAction::AddInfra(settings) => (new_webhook(webhook, *settings, true), "created"),
-        WebhookAction::AddService(settings) => (new_webhook(webhook, *settings, false), "created"),
+        WebhookAction::AddInfra(settings) => (new_webhook(webhook, *settings, WebhookKind::Infra), "created"),
+        WebhookAction::AddService(settings) => (new_webhook(webhook, *settings, WebhookKind::Service), "created"),
         WebhookAction::Edit(settings) => (Request::EditWebhook { webhook, settings }, "changed"),
         WebhookAction::Remove => (Request::RemoveWebhook { webhook }, "removed"),
         WebhookAction::Test => (Request::TestWebhook { webhook, deploy: false }, "tested"),
         WebhookAction::Deploy => (Request::TestWebhook { webhook, deploy: true }, "triggered"),
     };
 
+    // Of these requests, only a test without a deploy changes nothing.
     let is_test = !request.may_change();
     let response = if is_test { session.request_slow(&request).await } else { session.request(&request).await };
     let success_message = format!("webhook {name} was {verb}");
@@ -110,10 +122,8 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
         Ok(Response::WebhookTested { commit, planned_changes }) => {
             let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
             let lines = commit.into_iter().chain(planned_changes).collect();
-            (
-                Ok(success_message),
-                is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }),
-            )
+            let report = is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines });
+            (Ok(success_message), report)
         }
         other => (result_message(other, &name, success_message), None),
     };
@@ -128,7 +138,7 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
     }
 }
 
-fn new_webhook(service_name: String, settings: WebhookSettings, infra: bool) -> Request {
+fn new_webhook(service_name: String, settings: WebhookSettings, kind: WebhookKind) -> Request {
     let WebhookSettings { repo, branch, path, credential, role } = settings;
     let secret = None;
     let role = Some(role);
@@ -137,7 +147,7 @@ fn new_webhook(service_name: String, settings: WebhookSettings, infra: bool) -> 
         service_name,
         branch,
         secret,
-        infra,
+        infra: kind == WebhookKind::Infra,
         path,
         credential,
         role,
@@ -180,6 +190,7 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
         },
     };
 
+    // An interruption means that the outcome is unknown. A definite failure is shown as the last step instead.
     let interruption = match result {
         Ok(()) => None,
         // The operation may continue after the server has lost the leader.
@@ -198,8 +209,8 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
 fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
     match step {
         BackupStep::Note(text) => vec![OperationStep::Note(text)],
-        BackupStep::Progress { volume, done, total: of } => {
-            vec![OperationStep::Progress { volume: volume.to_string(), done, total: of }]
+        BackupStep::Progress { volume, done, total } => {
+            vec![OperationStep::Progress { volume: volume.to_string(), done, total }]
         }
         BackupStep::Created(snapshot) => {
             let done =
@@ -275,7 +286,7 @@ async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failu
         route.no_prompts = true;
     }
     let session = Session::open(target, timeout).await?;
-    // After the switch, rejected credentials would end the dashboard.
+    // Test the credentials now. If they were rejected after the switch, the dashboard would exit.
     session.call(call::Whoami).await?;
     session.refresh_server_list(environment);
     Ok(session)

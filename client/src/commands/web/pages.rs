@@ -2,6 +2,8 @@
 //!
 //! The pages use the wording of the CLI's output. The browser receives only what it displays, so the size of the
 //! overview does not depend on the number of replicas.
+//!
+//! A finding is a problem that the cluster's health checks have detected, with its cause, its evidence and a fix.
 
 pub mod actions;
 pub mod backups;
@@ -58,7 +60,7 @@ pub struct Section {
 #[serde(rename_all = "snake_case")]
 enum Block {
     Lines(Vec<Text>),
-    /// Users' text, in which spaces and backticks have no meaning to the page.
+    /// Text from users or their programs. The page shows it as it is, without interpreting spaces or backticks.
     Verbatim(Vec<Text>),
     Fields(Vec<(&'static str, Text)>),
     Table(Table),
@@ -87,7 +89,7 @@ struct Row {
     /// Lines below the row.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<Text>,
-    /// Users' text below the notes.
+    /// Lines below the notes, which are shown like a [`Block::Verbatim`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     verbatim: Vec<Text>,
     /// The target of each cell that is a link, by column.

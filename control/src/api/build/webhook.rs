@@ -1,5 +1,8 @@
-//! The checks of a build that concern webhooks: who may choose what a confirmed webhook builds, and whether a node would
-//! accept the build of a push.
+//! The checks of a build that concern webhooks: who may choose what a confirmed webhook builds, and whether a node
+//! would accept the build of a push.
+//!
+//! The webhook of a service normally has only the rights of its project. A *confirmed* webhook was approved by an admin
+//! of the cluster, and builds and deploys its service with that admin's rights.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -28,8 +31,9 @@ impl Build<'_> {
     /// Applies the policy that the node applies before it builds.
     pub(super) async fn check_dockerfile(&self, context: Arc<Context>) -> Result<(), Refused> {
         let reading = spawn_blocking(move || read_dockerfile(&context));
-        let dockerfile =
-            reading.await.map_err(|error| operation_failed(format!("reading the Dockerfile failed: {error}")))??;
+        let read_result =
+            reading.await.map_err(|error| operation_failed(format!("reading the Dockerfile failed: {error}")))?;
+        let dockerfile = read_result?;
 
         build_policy::check(&dockerfile, &self.request.spec.args, self.may_reach_host())
             .map_err(|error| invalid_request(format!("{}: {error}", self.request.service), None))

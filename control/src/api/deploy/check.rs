@@ -1,5 +1,8 @@
 //! The stage that decides whether a command may be applied. Most checks examine the outcome of a dry run, which applies
 //! the command to a copy of the state.
+//!
+//! *Host access* is a setting that lets a container reach its node, such as the host's network or a mounted host path.
+//! The cluster's policy must allow it, and deploying it requires a separate permission.
 
 use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
 use orca_cluster::host_inputs::Restriction;
@@ -42,7 +45,8 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
     certificate::check_services(core, state, &put.project, &put.services)?;
 
-    // The services are moved instead of copied, because a plan has all services of its project.
+    // The check of the volumes takes a `Command`. `put` is moved into one and back, because a copy of all services of a
+    // project would be expensive.
     let command = Command::PutServices(put);
     warnings.add(Topic::DataLoss, check_volumes(deployment, &command).await?);
     let Command::PutServices(put) = command else { unreachable!("the command was created above") };
@@ -59,8 +63,8 @@ async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result
     let Deployment { core, intent, .. } = deployment;
     match deployment.mode {
         Mode::Plan => guard::check_dry_run(core, command, intent).await,
-        // A deploy is refused only if it changes something, so its commit makes this check under a lock. Only the
-        // warnings are needed here, and only a loss that the user has accepted causes one.
+        // For a deploy, the commit stage makes this check, under a lock and only if something changes. A refusal is
+        // therefore ignored here. Only the warnings are needed, and they arise only if the user has accepted a loss.
         Mode::Apply if intent.allow_empty_volumes => {
             Ok(guard::check_dry_run(core, command, intent).await.unwrap_or_default())
         }
@@ -128,6 +132,7 @@ pub fn authorize_put(
     match dry_run_result {
         Ok(outcome) if conflicts.is_empty() => Ok((outcome, has_host_access)),
         Ok(_) => Err(refusal_to_error(combine_refusals(conflicts))),
+        // A refusal that is not a conflict is reported alone.
         Err(refusal) if conflicts_of(&refusal).is_empty() => Err(refusal_to_error(refusal)),
         Err(refusal) => {
             conflicts.extend(conflicts_of(&refusal).iter().cloned());

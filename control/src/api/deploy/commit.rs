@@ -26,16 +26,19 @@ pub async fn commit(deployment: &Deployment<'_>, state: &State, checked: Checked
     let needs_same_state = is_authorized_only_in_checked_state(deployment, &checked);
     let Checked { mut put, outcome: planned, .. } = checked;
 
+    // `record` is present if the stored description of the project's files changes, which also needs a log entry.
     if !planned.needs_applying() && put.record.is_none() {
         return Ok(Commit::Applied { generation: state.generation, outcome: Box::new(planned) });
     }
 
-    // If the caller has asked for this generation itself, it expects a conflict to be reported.
+    // `if_generation` makes the proposal fail with a conflict if the state has changed since the checks, and the deploy
+    // then repeats them. But if the caller has set that condition itself, it expects the conflict to be reported.
     let repeats_on_conflict = needs_same_state && put.if_generation != Some(state.generation);
     if needs_same_state {
         put.if_generation = Some(state.generation);
     }
 
+    // The log entry also adds the deploy to the project's history. The mount lock is held until the entry is applied.
     let start = describe_start(caller, &put.project, context, &planned.warnings);
     let command = Command::PutServices(put);
     let _mount_lock = guard::check_and_lock(core, &command, intent).await?;

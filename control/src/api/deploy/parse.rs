@@ -83,8 +83,9 @@ pub fn parse<'a>(
     let (services, unselected) =
         project.services.into_iter().partition(|(name, _)| !has_selection || only.contains(name));
 
-    // A current CLI leaves out the services that need no change, and lists them in `omitted`. Other clients have no
-    // such list, and send the records of all services even if they select some.
+    // `inputs.record` has an entry for each service of a Compose project, which the cluster stores. A current CLI has
+    // already chosen these entries, and sets `omitted` if it leaves out services that need no change. Other clients
+    // send all entries even if they select some services, so those of the other services are dropped here.
     let has_unlisted_omissions = has_selection && omitted.is_none();
     let mut inputs = inputs.map(|inputs| *inputs);
     if has_unlisted_omissions && let Some(inputs) = &mut inputs {

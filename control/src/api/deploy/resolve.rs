@@ -39,8 +39,9 @@ pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -
     let secrets = secret_inputs::add_to_command(core, caller, state, inputs.as_ref(), &mut put)?;
     warnings.add(Topic::Secrets, secrets.warnings);
 
-    let omitted = ownership::omit_unavailable(core, &caller.rights(), state, &mut put, inputs.as_ref());
-    warnings.add(Topic::PortsAndDomains, omitted);
+    // The optional ports and domains of a Compose project are left out if they are already in use.
+    let omission_warnings = ownership::omit_unavailable(core, &caller.rights(), state, &mut put, inputs.as_ref());
+    warnings.add(Topic::PortsAndDomains, omission_warnings);
 
     warnings.add(Topic::Images, resolve_node_images(core, state, &mut put, None).await?);
     Ok(Resolved { put, warnings, changed_secrets: secrets.changed })
@@ -80,6 +81,7 @@ pub async fn resolve_node_images(
 /// Until every server is upgraded, the command must have the form that the older servers can apply.
 async fn record_images_before_v3(core: &Core, state: &State, put: &mut PutServices) {
     let mut names: SortedSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
+    // From version 2, the cluster copies images between its nodes.
     let copies_images = state.version >= ClusterVersion::V2;
     if copies_images || core.sessions.workers().await.len() > 1 {
         // Any of these images may exist only on nodes, and in no registry.
@@ -94,7 +96,7 @@ async fn record_images_before_v3(core: &Core, state: &State, put: &mut PutServic
     }
 
     put.images = image::look_up(core, state, &names).await;
-    // The images become part of the log entry.
+    // The descriptions of the images become part of the log entry, so they are converted to their stored form.
     for image in put.images.values_mut().flat_map(SortedMap::values_mut) {
         *image = std::mem::take(image).into_stored();
     }

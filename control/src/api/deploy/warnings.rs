@@ -60,7 +60,8 @@ pub async fn configuration_warnings(
 
     let mut warnings = Vec::new();
     warnings.extend(image_warnings::for_planned_deploy(core, state, put).await);
-    warnings.extend(warning::service_warnings(state, put, &rights, !deployment.has_selection));
+    let has_all_services = !deployment.has_selection;
+    warnings.extend(warning::service_warnings(state, put, &rights, has_all_services));
     warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
     warnings.extend(secret_warning::url_encoding_warnings(put, |name, part| {
         secret::is_invalid_in_url(core, state, &put.project, name, part)
@@ -71,6 +72,8 @@ pub async fn configuration_warnings(
     warnings.extend(warning::forward_auth::warnings(state, put, &rights));
     warnings.extend(ownership::port_warnings(core, &rights, state, put));
     warnings.extend(warning::capacity::address_warning(state, put));
+
+    // These warnings apply whenever the request has settings. `put.settings` is present only if they have changed.
     if deployment.settings.is_some() {
         let settings = put.settings.as_deref().unwrap_or(&state.settings);
         warnings.extend(warning::ineffective::settings_warnings(settings));

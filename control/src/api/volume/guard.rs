@@ -1,5 +1,9 @@
 //! Checks that a deploy, scaling or rollback does not endanger the data in volumes. It runs [`orca_cluster::guard`]
 //! with current measurements from the nodes.
+//!
+//! Docker creates a volume for each `VOLUME` of an image. Nodes *scan* these volumes periodically, and the cluster
+//! state gets a record of one only after a scan has found data in it. An *unrecorded* volume may have received data
+//! since the last scan, so it is measured before a command that could abandon it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +64,7 @@ fn check(
     intent: &Intent,
     unrecorded: Vec<UnrecordedVolume>,
 ) -> Result<Vec<String>, Refused> {
+    // The check uses a private copy of the state, in which the unrecorded volumes have records.
     let mut state = core.raft.state();
     for volume in unrecorded {
         volume.record_in(Arc::make_mut(&mut state));
@@ -70,11 +75,12 @@ fn check(
 
 /// The affected volumes that have data on a node, but no record in the cluster state yet.
 async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
-    // Only a replica can have such a volume.
+    // Only a replica can have such a volume, so a cluster without replicas has none.
     if core.overview().await?.state.placements.is_empty() {
         return Ok(Vec::new());
     }
 
+    // A failed attempt is repeated after each change of the overview, because a new report may have the missing scan.
     let mut changes = core.overview.clone();
     let deadline = Instant::now() + SCAN_TIMEOUT;
     loop {
@@ -84,7 +90,13 @@ async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Res
             Ok(volumes) => return Ok(volumes),
             Err(hazard) => hazard,
         };
-        if Instant::now() >= deadline || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+
+        let may_retry = if Instant::now() < deadline {
+            timeout_at(deadline, changes.changed()).await.is_ok_and(|changed| changed.is_ok())
+        } else {
+            false
+        };
+        if !may_retry {
             return Err(conflict(hazard.message, &hazard.hint));
         }
     }
@@ -112,17 +124,21 @@ async fn measure_unrecorded(
     Ok(with_data)
 }
 
-/// Measures a volume that was last reported empty. An error is the cause of a failed measurement.
+/// Whether a volume has data. It is measured unless the last scan found some. An error is the cause of a failed
+/// measurement.
 async fn has_data(core: &Core, volume: &UnrecordedVolume) -> Result<bool, String> {
     if volume.reported.content == Content::Data {
         return Ok(true);
     }
 
     let request = TransferRpc::Measure(vec![volume.reported.location.clone()]);
-    match timeout(MEASURE_TIMEOUT, relay::request(core, volume.node, request)).await {
-        Ok(Ok(TransferReply::Measured { bytes })) => Ok(bytes > 0),
-        Ok(Ok(_)) => Err("the response was unexpected".to_owned()),
-        Ok(Err(error)) => Err(error_chain(&error)),
-        Err(_) => Err("the request timed out".to_owned()),
+    let Ok(response) = timeout(MEASURE_TIMEOUT, relay::request(core, volume.node, request)).await else {
+        return Err("the request timed out".to_owned());
+    };
+
+    match response {
+        Ok(TransferReply::Measured { bytes }) => Ok(bytes > 0),
+        Ok(_) => Err("the response was unexpected".to_owned()),
+        Err(error) => Err(error_chain(&error)),
     }
 }

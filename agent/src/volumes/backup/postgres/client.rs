@@ -1,4 +1,5 @@
-//! Access to a running server for purposes other than backups: a superuser's session, and a reload that needs none.
+//! Access to a running PostgreSQL server for purposes other than backups: a `psql` session as a superuser, and a reload
+//! of the settings, which uses a signal and so needs no session.
 
 use std::fs::File;
 use std::io;
@@ -44,7 +45,7 @@ impl ReadyServer {
 
     /// Makes the server reload its settings. This also works while Docker is down, or all connections are in use.
     pub fn reload(&self) -> io::Result<()> {
-        // The kernel accepts the directory of a process as its descriptor.
+        // The kernel accepts an open `/proc/PID` directory as a pidfd.
         let process = File::open(&self.0.process_directory)?;
         Ok(pidfd_send_signal(&process, Signal::HUP)?)
     }

@@ -1,5 +1,8 @@
 //! A `psql` session in a server's container that starts and stops a non-exclusive base backup. Each request prints one
 //! line of JSON. After an error, `psql` prints it and exits.
+//!
+//! The session also holds a temporary replication slot, which stops the server from deleting the write-ahead log (WAL)
+//! that the backup needs. A statement that ends with `\gset` stores its result in variables, and so prints nothing.
 
 use std::time::Duration;
 
@@ -23,13 +26,14 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// PostgreSQL 15 renamed the functions and removed exclusive backups.
 const RENAMED_FUNCTIONS_VERSION: u32 = 150_000;
 
-/// The session is idle while the files are read. Older releases lack some of these settings.
+/// Disables the session's timeouts, and prints a [`ServerDescription`]. The session is idle while the files are read,
+/// and must not be closed then. The settings are selected from `pg_settings`, because older releases lack some of them.
 const DESCRIBE_SERVER: &str = "\
     SELECT count(set_config(name, '0', false)) FROM pg_settings \
     WHERE name IN ('idle_session_timeout', 'lock_timeout', 'transaction_timeout') \\gset\n\
     SELECT json_build_object('version', current_setting('server_version_num')::int, 'is_standby', pg_is_in_recovery());";
 
-/// The commit must not wait for a standby.
+/// Commits an empty transaction without waiting for a standby, completes the current WAL segment, and prints its name.
 const SWITCH_SEGMENT: &str = "\
     SET synchronous_commit = local;\n\
     SELECT txid_current() \\gset\n\
@@ -38,6 +42,7 @@ const SWITCH_SEGMENT: &str = "\
 /// Dropping the session ends backup mode and drops the slot.
 pub(super) struct Session {
     psql: Exec,
+    /// The statement that ends backup mode.
     stop_request: String,
 }
 
@@ -61,6 +66,8 @@ impl Session {
         let slot = format!("orca_backup_{:016x}", rand::random::<u64>());
         let create_slot = format!("SELECT count(*) FROM pg_create_physical_replication_slot('{slot}', true, true);");
         request::<u64>(&mut psql, &create_slot).await?;
+
+        // A slot has a directory in the data directory of its server. If it is absent, `psql` reached another server.
         if !server.directories.data.join("pg_replslot").join(&slot).is_dir() {
             return Err(BackupModeError::OtherServer);
         }
@@ -82,6 +89,7 @@ pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<S
     request(&mut psql, SWITCH_SEGMENT).await
 }
 
+/// The command that starts `psql` in the server's container. `connect.sh` describes its arguments.
 pub(super) fn connect_request(server: &Server) -> ExecRequest {
     let mut argv = Vec::from(["/bin/sh", "-c", CONNECT_SCRIPT, "orca-backup"].map(str::to_owned));
     argv.extend([
@@ -94,7 +102,8 @@ pub(super) fn connect_request(server: &Server) -> ExecRequest {
     ExecRequest { argv, stdin: true, ..ExecRequest::default() }
 }
 
-/// Requests an immediate checkpoint, because a scheduled one takes minutes.
+/// The statement that starts backup mode, and prints the WAL position as a number of bytes. It requests an immediate
+/// checkpoint, because a scheduled one takes minutes.
 fn start_request(version: u32) -> String {
     let call = match version {
         ..RENAMED_FUNCTIONS_VERSION => "pg_start_backup('orca', true, false)",
@@ -104,7 +113,8 @@ fn start_request(version: u32) -> String {
     format!("SELECT {call} - '0/0'::pg_lsn;")
 }
 
-/// Does not wait for WAL archiving, because the backup includes its WAL.
+/// The statement that ends backup mode, and prints a [`BackupModeResult`]. It does not wait for WAL archiving, because
+/// the backup includes its WAL. The timeline is taken from the first eight hexadecimal digits of a segment's name.
 fn stop_request(version: u32, start_position: u64) -> String {
     let call = match version {
         ..RENAMED_FUNCTIONS_VERSION => "pg_stop_backup(false, false)",
@@ -122,13 +132,14 @@ fn stop_request(version: u32, start_position: u64) -> String {
 }
 
 async fn request<T: DeserializeOwned>(psql: &mut Exec, sql: &str) -> Result<T, BackupModeError> {
-    let response = timeout(REQUEST_TIMEOUT, exchange(psql, sql)).await.map_err(|_| BackupModeError::TimedOut)??;
+    let exchanged = timeout(REQUEST_TIMEOUT, exchange(psql, sql)).await.map_err(|_| BackupModeError::TimedOut)?;
+    let response = exchanged?;
     serde_json::from_slice(&response).map_err(|_| BackupModeError::InvalidResponse)
 }
 
 /// Sends the statements, and returns their line of output.
 pub(super) async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, BackupModeError> {
-    // If `psql` has exited, its output has the cause.
+    // A write fails if `psql` has exited. The error is ignored, because the output that is read below has the cause.
     let _ = psql.input.write_all(format!("{sql}\n").as_bytes()).await;
     let _ = psql.input.flush().await;
 
@@ -140,7 +151,7 @@ pub(super) async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, Back
             response.extend_from_slice(&chunk.bytes);
         }
 
-        // The engine reports a command that cannot start on standard output, in a line that ends with CRLF.
+        // A line that ends with CRLF is not a response. It is Docker's report that the command could not start.
         if response.ends_with(b"\n") && !response.ends_with(b"\r\n") {
             return Ok(response);
         }
@@ -149,6 +160,7 @@ pub(super) async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, Back
         }
     }
 
+    // The output ended without a response, so it holds the error message, if there is one.
     let output = String::from_utf8_lossy(&all_output);
     let message = output_tail(&Vec::from_iter(output.split_whitespace()).join(" "));
     Err(BackupModeError::Psql(if message.is_empty() { "the session was closed".to_owned() } else { message }))

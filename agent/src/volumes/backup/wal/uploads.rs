@@ -1,5 +1,9 @@
-//! Uploads the WAL spools of this node. The leader provides the repository's credentials, which stay in memory only. The
-//! uploads continue without a leader, and end when the leader requests none and no spool is left.
+//! Uploads the WAL spools of this node. A *spool* is the directory in which the complete write-ahead log segments of
+//! one volume's PostgreSQL server wait for their upload to the backup repository.
+//!
+//! One background task scans all spools, and starts a worker process for each upload. The leader provides the
+//! repository's credentials, which stay in memory only. The task continues without a leader, and ends when the leader
+//! requests no uploads and no spool is left.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,14 +26,14 @@ use crate::volumes::backup::OWN_BINARY;
 use crate::volumes::backup::error::{BackupError, unexpected_outcome};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Each attempt starts a process and derives the repository's key.
+/// The pause after a failed upload. An attempt is costly, because it starts a process and derives the repository's key.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Ends an upload whose repository hangs. The files that it has stored by then are not uploaded again.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SLOW_REPOSITORY: &str = "the repository does not respond, or accepts WAL more slowly than it is written";
 /// A segment that waits this long is reported. Shorter outages of the repository are not worth a notification.
 pub const STALL_MIN: Duration = Duration::from_secs(60);
-/// A directory exists shortly before its container does.
+/// A newer spool is never deleted as unused, because it is created shortly before the container that mounts it.
 const UNUSED_AGE_MIN: Duration = Duration::from_secs(60);
 /// The files of a spool that no container has are deleted after this time, even if they could not be uploaded.
 const ABANDONED_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -45,6 +49,7 @@ pub struct WalUploads {
 #[derive(Debug, Clone)]
 pub struct UploadTarget {
     pub access: Access,
+    /// The name under which the repository stores the archives.
     pub host: String,
     pub volumes: SortedSet<VolumeId>,
 }
@@ -52,6 +57,7 @@ pub struct UploadTarget {
 #[derive(Debug, Default)]
 struct UploadState {
     target: Option<UploadTarget>,
+    /// Whether the background task exists.
     is_running: bool,
     spools: SortedMap<VolumeId, SpoolState>,
 }
@@ -59,6 +65,7 @@ struct UploadState {
 /// The results of the uploads from one spool.
 #[derive(Debug, Clone, Default)]
 pub struct SpoolState {
+    /// The consecutive segments with which the archive ends, as of the last upload.
     pub tail: Option<ArchiveTail>,
     /// The time and the cause of the last upload, if it failed.
     pub failure: Option<(Instant, String)>,
@@ -70,12 +77,14 @@ impl WalUploads {
     /// Starts the uploads unless they are running.
     pub fn set_target(&self, docker: &Docker, target: UploadTarget) {
         let mut state = self.state.lock();
+        // The results of earlier uploads do not describe the archives of another repository or host.
         if state.target.as_ref().is_none_or(|previous| !previous.has_same_archives(&target)) {
             state.spools.clear();
         }
         state.target = Some(target);
 
-        if !std::mem::replace(&mut state.is_running, true) {
+        if !state.is_running {
+            state.is_running = true;
             orca_task::spawn(self.clone().run(docker.clone()));
         }
     }
@@ -99,14 +108,18 @@ impl WalUploads {
     pub fn find_stall(&self, volume: VolumeId, files: &[SpooledFile]) -> Option<String> {
         let mut state = self.state.lock();
         let spool = state.spools.entry(volume).or_default();
-        spool.nonempty_since = spool.nonempty_since.or(Some(Instant::now())).filter(|_| !files.is_empty());
+        if files.is_empty() {
+            spool.nonempty_since = None;
+        } else if spool.nonempty_since.is_none() {
+            spool.nonempty_since = Some(Instant::now());
+        }
         spool.stall(files)
     }
 
     async fn run(self, docker: Docker) {
         loop {
-            let listed = docker.clone();
-            let spools = in_span::spawn_blocking(move || list_spools(&listed)).await.unwrap_or_default();
+            let thread_docker = docker.clone();
+            let spools = in_span::spawn_blocking(move || list_spools(&thread_docker)).await.unwrap_or_default();
             let Some(target) = self.continue_or_finish(&spools) else { return };
 
             let mut has_uploaded = false;
@@ -120,7 +133,7 @@ impl WalUploads {
             }
 
             if !has_uploaded {
-                // The timeout is the usual case.
+                // Wait for the next scan, or for `expedite`. The timeout is the usual case, and not an error.
                 let _ = timeout(SCAN_INTERVAL, self.wake.notified()).await;
             }
         }
@@ -131,12 +144,14 @@ impl WalUploads {
         let mut state = self.state.lock();
         state.spools.retain(|volume, _| spools.iter().any(|(directory, _)| directory.volume == *volume));
 
+        // `is_running` is cleared under the lock that `set_target` takes, so a later target starts a new task.
         state.target.take_if(|target| target.volumes.is_empty() && spools.is_empty());
         state.is_running = state.target.is_some();
         state.target.clone()
     }
 
-    /// Returns whether files were uploaded.
+    /// Uploads the files of a spool, unless its last upload failed within [`RETRY_PAUSE`]. Returns whether files were
+    /// uploaded.
     async fn upload_unless_paused(&self, target: &UploadTarget, directory: &SpoolDirectory) -> bool {
         let volume = directory.volume;
         let SpoolState { tail, failure, .. } = self.spool_state(volume);
@@ -155,9 +170,14 @@ impl WalUploads {
             (Err(_), Some(_)) | (Ok(_), None) => {}
         }
 
+        // The target may have changed during the upload. The resulting tail then belongs to another archive.
         let is_current = self.state.lock().target.as_ref().is_some_and(|current| current.has_same_archives(target));
+        let new_tail = match &result {
+            Ok(tail) if is_current => *tail,
+            Ok(_) | Err(_) => None,
+        };
         self.update_spool(volume, |spool| {
-            spool.tail = result.as_ref().ok().copied().flatten().filter(|_| is_current);
+            spool.tail = new_tail;
             spool.failure = result.as_ref().err().map(|reason| (Instant::now(), reason.clone()));
         });
         result.is_ok()
@@ -175,6 +195,7 @@ impl UploadTarget {
 }
 
 impl SpoolState {
+    /// The reason to report if the oldest of `files`, which is the first, has waited too long for its upload.
     fn stall(&self, files: &[SpooledFile]) -> Option<String> {
         let waited = now().since(files.first()?.closed_at).min(self.nonempty_since?.elapsed());
         (waited >= STALL_MIN).then(|| match &self.failure {
@@ -210,8 +231,8 @@ async fn upload(access: Access, request: UploadRequest) -> Result<Option<Archive
 
 /// Deletes the directories that a previous process has left behind.
 pub async fn remove_unused_spools(docker: Docker) {
-    let listed = docker.clone();
-    for (directory, files) in in_span::spawn_blocking(move || list_spools(&listed)).await.unwrap_or_default() {
+    let thread_docker = docker.clone();
+    for (directory, files) in in_span::spawn_blocking(move || list_spools(&thread_docker)).await.unwrap_or_default() {
         remove_if_unused(&docker, &directory, &files).await;
     }
 }
@@ -219,6 +240,7 @@ pub async fn remove_unused_spools(docker: Docker) {
 /// Deletes the directory of a volume that is no longer archived here, after its last upload.
 async fn remove_if_unused(docker: &Docker, directory: &SpoolDirectory, files: &[SpooledFile]) {
     let has_recent_files = files.last().is_some_and(|file| now().since(file.closed_at) < ABANDONED_AGE);
+    // If Docker cannot tell whether a container mounts the spool, it is kept.
     if has_recent_files || docker.storage().is_spool_mounted(directory).await.unwrap_or(true) {
         return;
     }

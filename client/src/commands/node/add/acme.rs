@@ -36,12 +36,16 @@ pub fn prompt(output: &Output) -> Option<Settings> {
 
 /// The next step after a failure. Once the cluster exists, a repeated command does not prompt for the address.
 pub fn retry_hint(args: &NodeAddArgs, settings: Option<&Settings>) -> String {
-    let prompted = settings.and_then(|settings| settings.acme_email.clone()).filter(|_| args.acme_email.is_none());
-    let flag =
-        prompted.map(|email| format!(" with --acme-email {}", shell::quote_command(&[email]))).unwrap_or_default();
+    let email = settings.and_then(|settings| settings.acme_email.clone());
+    let flag = match email {
+        // The address was entered at the prompt, so the repeated command needs it as a flag.
+        Some(email) if args.acme_email.is_none() => format!(" with --acme-email {}", shell::quote_command(&[email])),
+        Some(_) | None => String::new(),
+    };
     format!("repeat this command{flag}; it skips the steps that are complete")
 }
 
+/// Stores the settings if the cluster still has the defaults. Other settings are kept, with a warning.
 pub async fn enable(cluster: &Cluster, settings: &Settings, output: &Output) -> Result<(), Failure> {
     if cluster.has_settings(settings).await? {
         return Ok(());
@@ -59,12 +63,11 @@ fn settings(email: &str, directory: Option<&str>) -> Result<Settings, Failure> {
     let settings = Settings { acme_email: Some(email.to_owned()), acme_directory, ..Settings::default() };
     let Some(violation) = check::settings(&settings).into_iter().next() else { return Ok(settings) };
 
+    // The flags are named after the keys: `cluster.acme_email` is `--acme-email`.
     let key = violation.at.to_string();
     let flag = key.trim_start_matches("cluster.").replace('_', "-");
-    Err(violation
-        .hint
-        .into_iter()
-        .fold(Failure::invalid_input(format!("invalid --{flag}: {}", violation.message)), Failure::with_fix))
+    let failure = Failure::invalid_input(format!("invalid --{flag}: {}", violation.message));
+    Err(violation.hint.into_iter().fold(failure, Failure::with_fix))
 }
 
 #[cfg(test)]

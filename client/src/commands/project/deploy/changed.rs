@@ -1,6 +1,9 @@
 //! Reduces a deploy to the services that its plan does not show as settled. Every server decodes, validates and stores
 //! the services of a deploy, which is most of the cost of changing one service in a large project. A service is
 //! settled if it is unchanged, has become ready, and has no rollout in progress.
+//!
+//! The reduced request sorts the services into three groups. Those in `only` are deployed. Others stay in the project
+//! only so that the server can validate it, such as a dependency. Of the rest, just the names are sent, in `omitted`.
 
 use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
@@ -12,8 +15,9 @@ use orca_wire::message::client::Deploy;
 pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
     let project = &mut deploy.project;
     let mut outcomes = planned.services.iter().filter(|(name, _)| name.project == project.name);
+    let prunes_service = outcomes.any(|(_, outcome)| *outcome == ServiceOutcome::Removed);
     // Pruning needs the complete list, and new settings are checked against every service.
-    if !planned.settings.is_empty() || outcomes.any(|(_, outcome)| *outcome == ServiceOutcome::Removed) {
+    if !planned.settings.is_empty() || prunes_service {
         return Some(deploy);
     }
 
@@ -35,7 +39,7 @@ pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Opt
         }
     }
 
-    // The server checks that the files declare all writers of a volume.
+    // The server checks that the files declare all writers of a volume, so every service with a writable mount stays.
     let writers = project.services.iter().filter(|(_, service)| service.volumes.iter().any(|mount| !mount.read_only));
     let required: Vec<Label> = writers.map(|(label, _)| label).chain(&only).cloned().collect();
     let referenced = with_references(project, &required);
@@ -52,6 +56,7 @@ fn with_references(project: &Project, services: &[Label]) -> SortedSet<Label> {
     while let Some(label) = pending.pop() {
         let Some(service) = project.services.get(&label) else { continue };
         if found.insert(label) {
+            // A `forward_auth` that names a project is not a reference within this one.
             let auth = service.edge.forward_auth.as_ref().filter(|auth| auth.project.is_none());
             pending.extend(service.depends_on.iter().chain(auth.map(|auth| &auth.service)).cloned());
         }

@@ -1,5 +1,6 @@
-//! The project in the current directory, for `orca env create` without `--from`. A preview copies the deployed project, so
-//! the files provide only its name and the source code of its local builds.
+//! The project in the current directory, for `orca env create` without `--from`. A preview copies the deployed project,
+//! so the files provide only its name and the source code of its local builds. A preview is a temporary copy of a
+//! project, for example for a pull request.
 
 use orca_model::collections::SortedMap;
 use orca_model::id::Label;
@@ -23,7 +24,7 @@ pub struct LocalProject(ProjectFiles);
 impl LocalProject {
     pub fn read(output: &Output) -> Result<LocalProject, Failure> {
         let files = files::read(&[], output.stderr_screen(time::now()).colour).map_err(|mut failure| {
-            // This command has no `-f`.
+            // This command has no `-f`, so the hints that suggest it are removed.
             failure.fixes.retain(|fix| !fix.contains(" -f"));
             failure.with_fix(FROM_FLAG_HINT)
         })?;
@@ -53,10 +54,14 @@ impl LocalProject {
         let project = self.project().clone();
         let status = session.status(None).await?;
 
-        let mut only = Vec::new();
-        // Without any deployed service, the cluster refuses the preview.
+        // Without any deployed service, the cluster refuses the preview, so nothing needs to be built.
         let is_deployed = status.services.iter().any(|service| service.name.project == project.name);
-        for service in project.services.values().filter(|_| is_deployed) {
+        if !is_deployed {
+            return Ok(());
+        }
+
+        let mut only = Vec::new();
+        for service in project.services.values() {
             let name = project.service_name(&service.name);
             match status.services.iter().find(|deployed| deployed.name == name).map(|deployed| deployed.state) {
                 None => output.warn(&format!("{name} is not deployed, so the preview does not have it")),
@@ -73,9 +78,12 @@ impl LocalProject {
         }
 
         let deploys = [Deploy { only, ..Deploy::new(project) }];
-        let builds = Builds::resolve(session, output, &mut self.0, &deploys, false).await?;
+        let rebuild = false;
+        let builds = Builds::resolve(session, output, &mut self.0, &deploys, rebuild).await?;
         builds.warnings().iter().for_each(|warning| output.warn(warning));
         builds.run(session, output, &mut self.0).await?;
+
+        // The builds have set the source of each service to its image.
         for label in &deploys[0].only {
             if let Source::Image(image) = &self.project().services[label].source {
                 images.insert(label.clone(), image.clone());

@@ -56,13 +56,21 @@ pub fn render_log_line(screen: &Screen, record: &LogRecord, prefix: Prefix) -> S
         line_prefix = line_prefix.append(TextStyle::Dim, format!("{} ", time::format_rfc3339(record.at)));
     }
 
-    let service = record.service.as_ref();
-    let names = [
-        service.filter(|_| prefix.project).map(|name| name.project.to_string()),
-        service.filter(|_| prefix.service).map(|name| name.service.to_string()),
-        record.replica.filter(|_| prefix.replica).map(|replica| replica.to_string()),
-    ];
-    let names: Vec<String> = names.into_iter().flatten().collect();
+    let mut names = Vec::new();
+    if let Some(name) = &record.service {
+        if prefix.project {
+            names.push(name.project.to_string());
+        }
+        if prefix.service {
+            names.push(name.service.to_string());
+        }
+    }
+    if prefix.replica
+        && let Some(replica) = record.replica
+    {
+        names.push(replica.to_string());
+    }
+
     if !names.is_empty() {
         let name_style = record.replica.map_or(TextStyle::Dim, replica_style);
         let bar_style = match record.stream {
@@ -79,6 +87,8 @@ pub fn render_log_line(screen: &Screen, record: &LogRecord, prefix: Prefix) -> S
 /// Prints the last line of a JSON stream, which includes the exit code of the process.
 pub fn report_stream_end(output: &Output, count: u64) -> ExitCode {
     if output.json {
+        // Stale output comes from a server without a quorum. The command itself still succeeds: the code that runs it
+        // applies the policy for stale results to the process's exit code.
         let exit = if output.staleness().is_some() { Exit::NoQuorum } else { Exit::Success };
         output.print_json("result", &StreamResult { outcome: "done", exit_code: exit.code(), count });
     }

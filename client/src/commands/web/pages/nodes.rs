@@ -22,7 +22,7 @@ pub fn table_section(screen: &Screen, nodes: &[NodeStatus]) -> Section {
 
 fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
     let facts = current_facts(node);
-    let (paths, notes) = if facts.is_some() { render_links(node) } else { (dim("unknown"), Vec::new()) };
+    let (peer_links, notes) = if facts.is_some() { render_links(node) } else { (dim("unknown"), Vec::new()) };
     let cells = vec![
         Text::plain(&node.name),
         status::condition_text(screen, node),
@@ -31,14 +31,14 @@ fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
         facts.map_or_else(Text::new, cpu_text),
         facts.map_or_else(Text::new, memory_text),
         facts.map_or_else(Text::new, |facts| Text::plain(facts.disk_available.to_string())),
-        paths,
+        peer_links,
     ];
     Row { cells, notes, links: [(0, node_link(&node.name))].into(), ..Row::default() }
 }
 
-/// The last report of an unreachable node no longer describes it.
+/// The resources and versions that a node has reported. `None` unless it is alive, because its report is then outdated.
 fn current_facts(node: &NodeStatus) -> Option<&HostFacts> {
-    node.facts.as_ref().filter(|_| node.condition == NodeCondition::Alive)
+    if node.condition == NodeCondition::Alive { node.facts.as_ref() } else { None }
 }
 
 fn cpu_text(facts: &HostFacts) -> Text {

@@ -88,8 +88,10 @@ fn service_row(service: &ServiceStatus) -> Row {
             Text::plain(recent.p99_us.map(latency).unwrap_or_default()),
         ]);
     }
+    // Without requests, the traffic cells are empty.
     cells.resize(SERVICE_COLUMNS.len(), Text::new());
 
+    // A service that is starting normally has a diagnosis too, but no problem.
     let notes = service
         .diagnosis
         .iter()

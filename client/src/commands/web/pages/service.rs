@@ -1,8 +1,8 @@
 //! The page of a service: its diagnosis, the rollout in progress, its replicas, its runs and the receipt of its last
 //! rollout.
 //!
-//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
-//! counts the connections that closed before their response ended.
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. Its
+//! "Interrupted" column counts the connections that closed before their response ended.
 
 use std::time::Duration;
 
@@ -44,9 +44,14 @@ pub fn page(
         sections.push(Section { title: "Replicas", blocks: vec![replicas] });
     }
     sections.extend(jobs::runs_section(screen, rights, attempts));
-    sections.extend(service.last_receipt.as_ref().filter(|_| !service.job).map(|last| receipt_section(screen, last)));
+    if !service.job
+        && let Some(receipt) = &service.last_receipt
+    {
+        sections.push(receipt_section(screen, receipt));
+    }
     sections.push(details_section(screen, service));
 
+    // The page repeats the dry run of a rollback when the revision changes, and when a rollout starts or ends.
     let key = format!("{} {}", service.revision, service.rollout.is_some());
     Details {
         summary: summary(service),
@@ -62,8 +67,10 @@ pub fn page(
 fn summary(service: &ServiceStatus) -> Text {
     let ready = if service.job { String::new() } else { format!(" · {} ready", labels::ready_count(service)) };
     let source = format!(" · {} {}", short_source(&service.source), service.revision);
-    let requests = service.requests.as_ref().filter(|_| !service.routes.is_empty());
-    let requests = requests.map(|requests| format!(" · {requests}")).unwrap_or_default();
+    let requests = match &service.requests {
+        Some(requests) if !service.routes.is_empty() => format!(" · {requests}"),
+        Some(_) | None => String::new(),
+    };
     let protection = service.standby.as_ref().map(|standby| format!(" · {}", standby.label())).unwrap_or_default();
 
     state_label(service).append(TextStyle::Plain, ready + &protection).append(TextStyle::Dim, source + &requests)
@@ -90,6 +97,8 @@ fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
 
 fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
     let rollout = service.rollout.as_ref()?;
+
+    // Every revision that has replicas gets an entry, even if none of them is ready.
     let mut ready: SortedMap<Revision, usize> = SortedMap::new();
     for replica in service.replicas.iter().filter(|replica| !replica.is_one_off && !replica.is_standby()) {
         *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);

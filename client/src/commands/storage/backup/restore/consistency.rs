@@ -16,6 +16,7 @@ pub(super) async fn warn_if_inconsistent(
     id: Option<&str>,
     is_restored: impl Fn(&VolumeBackups) -> bool,
 ) {
+    // With `--yes` there is no prompt, and the leader's own warnings suffice.
     if output.assume_yes {
         return;
     }
@@ -29,12 +30,13 @@ pub(super) async fn warn_if_inconsistent(
     }
 }
 
-/// There are none if no backup can be selected, which the leader explains.
+/// Selects the backup by the same rules as the leader, and returns its warnings after a summary. There are none if no
+/// backup can be selected, because the leader then refuses the restore and explains why.
 fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<String> {
     let names = SortedSet::from_iter(volumes.iter().map(|volume| volume.backup.volume.clone()));
     let snapshots = Vec::from_iter(volumes.iter().flat_map(|volume| &volume.snapshots).cloned());
 
-    // The last backup that the cluster has recorded has its host name.
+    // The selection needs the name under which this cluster stores backups. Its last recorded backup has that name.
     let recorded = volumes.iter().filter_map(|volume| volume.backup.record.last.as_ref());
     let origin = recorded.max_by_key(|snapshot| snapshot.at).and_then(|snapshot| snapshot.origin.as_ref());
     let cluster = origin.map_or("", |origin| &origin.cluster);
