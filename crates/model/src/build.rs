@@ -114,8 +114,8 @@ pub fn project_of_built_image(image: &str) -> Option<&str> {
     image.strip_prefix(IMAGE_PREFIX)?.split_once('/').map(|(project, _)| project)
 }
 
-/// A label as a part of an image name. Labels allow sequences such as `_-` that image names do not. They have no dots,
-/// so the result is still unique.
+/// A label as a part of an image name. Labels allow sequences such as `_-` that image names do not. In such a label,
+/// every `_` becomes `0.0`. No label has a dot, so the result cannot equal another label.
 pub fn image_name_component(label: &Label) -> String {
     let text = label.as_str();
     if image::check(text).is_ok() { text.to_owned() } else { text.replace('_', "0.0") }

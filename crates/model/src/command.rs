@@ -3,6 +3,12 @@
 //!
 //! Every server applies every entry, and must reach the same state. An [`Entry`] therefore contains all inputs of its
 //! command, including the time. A log can contain entries of earlier releases, so their commands remain here.
+//!
+//! The *generation* of the state counts its changes. A command with a `parent` was planned for the state of that
+//! generation, and does not apply to any other.
+//!
+//! A secret is *sealed* (encrypted) with a *data key* of its *scope*, such as its project. A rotation adds a new data
+//! key, reseals the scope's secrets with it, and then deletes the older keys; see [`secret`](crate::secret).
 
 pub mod claim;
 pub mod image;
@@ -104,6 +110,7 @@ pub enum Command {
         service: ServiceName,
         pull: bool,
     },
+    /// Removes a service. With `volumes`, its volumes are deleted too.
     Remove {
         service: ServiceName,
         volumes: bool,
@@ -120,7 +127,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         input: Option<InputMode>,
     },
-    /// Stops an attempt before it finishes.
+    /// Stops an attempt, which is one run of a job or a command, before it finishes.
     StopAttempt {
         service: ServiceName,
         attempt: u64,
@@ -130,8 +137,8 @@ pub enum Command {
         service: ServiceName,
     },
     /// Cancels the running rollout, or returns to the given revision.
-    /// [`DeployedService::rollback_target`](crate::state::DeployedService::rollback_target) selects the default before the command is
-    /// proposed.
+    /// [`DeployedService::rollback_target`](crate::state::DeployedService::rollback_target) selects the default before
+    /// the command is proposed.
     Rollback {
         service: ServiceName,
         to: Option<Revision>,
@@ -196,7 +203,8 @@ pub enum Command {
     UpdatePublicDns(Box<crate::state::public_dns::PublicDnsUpdate>),
     /// Updates the webhook records.
     Webhook(Box<WebhookUpdate>),
-    /// Records the start or end of stored work, so that crashes during it are counted.
+    /// Records the start or end of work that every new leader retries, such as a push, so that crashes during it are
+    /// counted.
     Work(crate::state::work::WorkUpdate),
     /// Stores a new or changed long operation.
     Operation(Box<crate::operation::OperationUpdate>),
@@ -225,7 +233,7 @@ pub enum Command {
     /// Problems that the monitor has found, or that have cleared.
     UpdateProblems(Vec<ProblemChange>),
     Image(ImageCommand),
-    /// Every node of the state at `parent` supports this version.
+    /// Raises the cluster version to `to`, which every node of the state at `parent` supports.
     RaiseVersion {
         parent: Generation,
         to: ClusterVersion,
@@ -356,7 +364,8 @@ pub enum Refusal {
     #[error("{0} is the last server and cannot be removed")]
     LastServer(String),
     #[error(
-        "the cluster has changed since the plan was created: it is at index {current}, and the plan is for index {planned}"
+        "the cluster has changed since the plan was created: it is at index {current}, and the plan is for index \
+         {planned}"
     )]
     #[serde(rename = "moved")]
     StalePlan {
@@ -404,7 +413,8 @@ pub enum Refusal {
         owner_host: Box<Host>,
     },
     #[error(
-        "{host} is the host name of this cluster's API; only a cluster admin can route it: give {service} another domain"
+        "{host} is the host name of this cluster's API; only a cluster admin can route it: give {service} another \
+         domain"
     )]
     #[serde(rename = "host_of_cluster")]
     HostReservedForApi { service: ServiceName, host: Box<Host> },
@@ -564,8 +574,8 @@ pub(super) fn describe_host_conflict(
     let restriction = format!("a token limited to {} cannot claim", service.project);
     match host {
         Host::Any => format!(
-            "{service} has no domain, and {owner} already serves requests to any host; {restriction} them: give {service} \
-             a domain"
+            "{service} has no domain, and {owner} already serves requests to any host; {restriction} them: give \
+             {service} a domain"
         ),
         Host::Exact(_) | Host::Wildcard(_) => {
             format!(

@@ -2,8 +2,8 @@
 //! so each desired state is complete and numbered: applying it twice changes nothing, and an outdated one is rejected.
 //! The node stores it on disk, so its secrets are sealed to the node's key.
 //!
-//! This module defines the types; `orca_cluster::desired` computes them. A session first carries the complete desired
-//! state, and then only deltas.
+//! This module defines the types; `orca_cluster::desired` computes them. The leader first sends a connected
+//! agent the complete desired state, and then only the differences ([`DesiredStateDelta`]).
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
@@ -138,8 +138,8 @@ pub enum ProbeTimeoutPolicy {
     Ignore,
 }
 
-/// How far a node whose machine is shutting down may go with a replica. The leader chooses it, because only the leader
-/// knows the other replicas and the requests of every proxy.
+/// The step up to which a node may take a replica out of service while its machine shuts down. The leader chooses it,
+/// because only the leader knows the other replicas and the requests of every proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShutdownStep {
@@ -228,7 +228,7 @@ pub struct DesiredModule {
     pub path: String,
     /// The hex SHA-256 by which the node requests the module from a control node.
     pub digest: String,
-    /// The same for the archive of its read-only files. From cluster version 3.
+    /// The hex SHA-256 of the archive of its read-only files. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_digest: Option<String>,
     pub limits: ModuleLimits,
@@ -287,7 +287,7 @@ impl DesiredReplica {
 
     /// The port that accepts connections once the replica is up.
     pub fn tcp_port(&self) -> Option<u16> {
-        self.port.filter(|_| !self.is_udp_only)
+        if self.is_udp_only { None } else { self.port }
     }
 
     /// The project's network: containers of a project reach each other by service name, and no others.

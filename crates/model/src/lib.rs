@@ -1,8 +1,8 @@
 //! The types that Orca stores or transmits, and the queries on them. This crate does no I/O. Nearly every crate
 //! depends on it, so validation is in `orca_rules`, and parsers and collectors are in the crates that use them.
 //!
-//! Field and variant names of serialized types are keys on disk and on the wire. A renamed one needs `#[serde(rename)]`, and
-//! [`version`] explains how to add one.
+//! Field and variant names of serialized types are keys on disk and on the wire. A renamed one needs
+//! `#[serde(rename)]`, and [`version`] explains how to add one.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -17,6 +17,7 @@ pub const CONTROL_PORT: u16 = 6880;
 /// The mesh listens on the first free one of this many UDP ports after the control plane's.
 pub const MESH_PORTS: u16 = 4;
 
+/// The default of `service_cidr`.
 pub const SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 16);
 
 pub const CIDR_HINT: &str = "for example \"10.90.0.0/16\"";
@@ -28,7 +29,7 @@ const RESOLVER_OFFSET: u32 = 1;
 const DIRECT_RESOLVER_OFFSET: u32 = 2;
 /// The lowest offset of a service. Lower ones are reserved for node services other than DNS.
 pub const FIRST_SERVICE_OFFSET: u32 = 16;
-/// The smallest range has addresses for twice as many services as a cluster may have.
+/// The longest prefix of a service range. It leaves addresses for twice as many services as a cluster may have.
 const PREFIX_MAX: u8 = 20;
 const PREFIX_MIN: u8 = 8;
 
@@ -72,6 +73,7 @@ pub fn container_range_problem(range: Ipv4Net) -> Option<&'static str> {
 }
 
 fn range_problem(range: Ipv4Net, prefix_max: u8, wrong_size: &'static str) -> Option<&'static str> {
+    // The shared address space of RFC 6598 is not routed on the internet either.
     let shared = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
     let is_private = range.network().is_private() && range.broadcast().is_private();
     if range != range.trunc() {

@@ -4,6 +4,9 @@
 //! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
 //! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::overlay_address`]):
 //! an address that Docker chose identifies a different container on another node.
+//!
+//! The *target revision* of a service is the one that it should run. The tables have its settings, but during a rollout
+//! they also list replicas of other revisions. [`RevisionOverrides`] has the settings in which those differ.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -221,14 +224,15 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "measured")]
     pub is_canary_measured: bool,
-    /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
+    /// Whether a gRPC call's own deadline replaces `response_timeout`. It does if the service uses the default timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "follows_deadlines")]
     pub honors_grpc_deadlines: bool,
     /// The service's data is on one node, so no other node can replace its replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
-    /// The service has a PostgreSQL standby. Its only backend is the primary, whose connections are reset when it is replaced.
+    /// The service has a PostgreSQL standby. Its only backend is the primary, whose connections are reset when it is
+    /// replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
 }
@@ -322,8 +326,8 @@ pub struct Endpoint {
     /// The same on every node for the lifetime of the service. `None` in an upgraded cluster until its next deploy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<Ipv4Addr>,
-    /// The declared port, TCP and UDP, which is the only one that other projects may use. Without one, the backends have
-    /// port 0.
+    /// The declared port, TCP and UDP, which is the only one that other projects may use. Without one, the backends
+    /// have port 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Whether other projects may use the service too.
@@ -345,13 +349,14 @@ pub struct Backend {
     pub revision: Revision,
     #[serde(rename = "reach")]
     pub location: BackendLocation,
-    /// Only with [`BackendLocation::Remote`]: the container's own address, if it is in its node's subnet of its project.
+    /// Only with [`BackendLocation::Remote`]: the container's own address, if it is in its node's subnet of its
+    /// project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "routed")]
     pub overlay_address: Option<SocketAddr>,
     /// The share of the requests relative to the other backends, 1 to 1000. It differs only while a canary runs.
     pub weight: u16,
-    /// Follows the replica's revision, as the keys of [`RevisionOverrides`] do: during a rollout there may be replicas of both kinds.
+    /// The protocol of the replica's own revision. During a rollout, the replicas of a service may use different ones.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
 }

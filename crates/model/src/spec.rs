@@ -87,7 +87,8 @@ pub struct Service {
     pub command: Vec<String>,
     /// The TCP port the process listens on. Always present for a service with routes.
     pub port: Option<u16>,
-    /// With `autoscale`, its minimum. [`DeployedService::desired_replicas`](crate::state::DeployedService::desired_replicas) is the count in effect.
+    /// The number of replicas, or their minimum with `autoscale`. The count in effect is
+    /// [`DeployedService::desired_replicas`](crate::state::DeployedService::desired_replicas).
     pub replicas: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<Autoscale>>,
@@ -111,8 +112,8 @@ pub struct Service {
     /// The configured value, if any; see [`Service::response_timeout`]. A module has its own limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_timeout: Option<Duration>,
-    /// Whether a minimal init runs as PID 1 of the container and starts the image's command. See [`init`] for the
-    /// default.
+    /// Whether a minimal init runs as PID 1 of the container and starts the image's command. If unset, it does
+    /// unless the image has its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
     /// The first domain in the file, if it is not also the first in the sorted `routes`. See [`Service::probe_host`].
@@ -130,7 +131,7 @@ pub struct Service {
     /// Additional names within its project.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub aliases: SortedSet<Label>,
-    /// The entries of `aliases` that contain a dot.
+    /// The aliases that contain a dot. A file lists both kinds under the key `aliases`.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub dotted_aliases: SortedSet<DottedAlias>,
     /// The node ports that forward to this service.
@@ -418,7 +419,7 @@ impl Deploy {
     pub const CANARY_WEIGHT: u8 = 10;
     pub const AUTO_PROMOTE: AutoPromote = AutoPromote { after: Duration::from_secs(300), success_per_10_000: 9_950 };
 
-    // Unset values are not stored, because services of earlier versions had no such keys.
+    // Serde uses these functions to omit the default values, because services of earlier versions had no such keys.
     fn websocket_drain_default() -> Duration {
         Deploy::WEBSOCKET_DRAIN
     }
@@ -524,7 +525,8 @@ impl Service {
 
     /// Whether replicas may not run at the same time, because they would share a volume, or a port of the host.
     pub fn is_exclusive(&self) -> bool {
-        self.writes_named_volume() || self.host.network && self.port.is_some()
+        let listens_on_host = self.host.network && self.port.is_some();
+        self.writes_named_volume() || listens_on_host
     }
 
     /// Whether the service writes to a named volume, whose data exists on only one node.
@@ -534,31 +536,22 @@ impl Service {
 
     /// A named volume that only one replica may write to, which limits the service to one replica.
     pub fn single_writer_volume(&self) -> Option<&Label> {
-        self.volumes.iter().filter(|volume| !volume.read_only && !volume.shared).find_map(|volume| {
-            match &volume.source {
-                VolumeSource::Named(name) => Some(name),
-                VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
-            }
-        })
+        self.volumes.iter().filter(|volume| !volume.read_only && !volume.shared).find_map(Volume::name)
     }
 
-    /// The named volumes that it may write to.
+    /// The named volumes that it may write to, without duplicates.
     pub fn written_volumes(&self) -> impl Iterator<Item = &Label> {
+        let names = self.volumes.iter().filter(|volume| !volume.read_only).filter_map(Volume::name);
+
         // Several subpaths of one volume may be mounted.
         let mut seen = SortedSet::new();
-        self.volumes.iter().filter(|volume| !volume.read_only).filter_map(move |volume| match &volume.source {
-            VolumeSource::Named(name) => seen.insert(name).then_some(name),
-            VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
-        })
+        names.filter(move |name| seen.insert(*name))
     }
 
     /// The named volumes that it mounts, without duplicates.
     pub fn named_volumes(&self) -> impl Iterator<Item = &Label> {
         let mut seen = SortedSet::new();
-        self.volumes.iter().filter_map(move |volume| match &volume.source {
-            VolumeSource::Named(name) => seen.insert(name).then_some(name),
-            VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
-        })
+        self.volumes.iter().filter_map(Volume::name).filter(move |name| seen.insert(*name))
     }
 
     pub fn is_module(&self) -> bool {
@@ -585,7 +578,8 @@ impl Service {
         }
     }
 
-    /// Whether it serves gRPC, and the deadline of a call overrides its response timeout, which is the default.
+    /// Whether the deadline of a gRPC call replaces the response timeout. It does if the service can serve gRPC, which
+    /// needs HTTP/2, and does not configure a timeout.
     pub fn honors_grpc_deadlines(&self) -> bool {
         let mut protocols = self.edge.port_routes.iter().map(|route| route.protocol).chain([self.edge.protocol]);
         self.response_timeout.is_none() && protocols.any(|protocol| protocol == Protocol::H2c)
@@ -621,6 +615,7 @@ impl Service {
         templates
             .extend(self.registry.iter().flat_map(|registry| [registry.username.clone(), registry.password.clone()]));
 
+        // Arguments and file contents are stored as plain text, so they are collected here and parsed at the end.
         let mut texts: Vec<&String> = self.command.iter().chain(self.container.entrypoint.iter().flatten()).collect();
         texts.extend(self.release.iter().flat_map(|release| &release.command));
         texts.extend(self.container.files.iter().map(|file| &file.content));
@@ -640,8 +635,8 @@ impl Service {
         [&self.liveness, &self.readiness].into_iter().flatten().flat_map(Probe::secrets)
     }
 
-    /// The secrets in `env` and `registry`, the only keys that the first release checked. A log entry must have the
-    /// same effect in every version, so only these can cause one to be rejected.
+    /// The secrets in `env` and `registry`. The first release checked only these when it applied a deploy. A log entry
+    /// must have the same effect in every release, so no other missing secret may cause an entry to be rejected.
     pub fn env_and_registry_secrets(&self) -> SortedSet<&str> {
         let registry = self.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
         self.env.values().chain(registry).flat_map(Template::secrets).collect()

@@ -1,9 +1,15 @@
 //! The replicated cluster state. It is a plain value that only [`Command`](crate::command::Command)s change. The same
 //! commands in the same order must give the same state on every server, in every release.
 //!
-//! The *settled* revision of a service is the newest one whose rollout succeeded. A *template* is the revision from
-//! which replicas are created; later revisions that need no new replicas share it. A *receipt* is the record of a
-//! finished rollout.
+//! Each change of a service creates a *revision*. The *target* is the revision that the service should run, and the
+//! *settled* revision is the newest one whose rollout succeeded. A *template* is the revision from which replicas are
+//! created; later revisions that need no new replicas share it. A *receipt* is the record of a finished rollout.
+//!
+//! A service *claims* the routes of its target. While it may still return to its settled revision, it claims the routes
+//! of that revision too, so that no other service takes them in the meantime.
+//!
+//! "From cluster version N" marks a field that is only written once every node supports that
+//! [version](crate::version).
 
 mod address;
 pub mod attempt;
@@ -167,7 +173,7 @@ pub struct State {
     /// The problems that the monitor has reported, by the key of their finding. From cluster version 2.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub problems: SortedMap<String, Problem>,
-    /// The stored work that a leader has started and not finished. From cluster version 3.
+    /// The retried work, such as a push, that a leader has started and not finished. From cluster version 3.
     #[serde(default, skip_serializing_if = "work::StartedWork::is_empty")]
     pub started_work: work::StartedWork,
     /// Backups, restores, moves and other long operations. From cluster version 3.
@@ -409,18 +415,12 @@ pub enum PlacementState {
     Prepare,
     /// The replica receives no new requests. `since` is the generation that started the drain, which every proxy must
     /// acknowledge before the replica is stopped.
-    Drain {
-        since: Generation,
-        at: Timestamp,
-    },
-    Stop {
-        erase: bool,
-    },
+    Drain { since: Generation, at: Timestamp },
+    /// The replica is being stopped. With `erase`, the service's volumes are erased too.
+    Stop { erase: bool },
     /// The replica runs an attempt whose result is not known yet. With `stop`, it is stopped before it finishes.
     #[serde(rename = "once")]
-    RunOnce {
-        stop: bool,
-    },
+    RunOnce { stop: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -520,8 +520,8 @@ impl State {
         })
     }
 
-    /// The node of another service that only reads this volume, and that was placed before any service that writes to
-    /// it.
+    /// The node of the first other service that mounts this volume and has a replica. It is meant for a volume that has
+    /// no node yet: such a service only reads the volume, and was placed before any service that writes to it.
     pub fn reader_of_volume(&self, service: &ServiceName, volume: &Label) -> Option<NodeId> {
         for (name, _) in self.users_of_volume(&service.project, volume) {
             if name == service {
@@ -624,8 +624,9 @@ impl DeployedService {
 
     /// All routes that the service claims. A route may appear twice.
     fn claimed(&self) -> impl Iterator<Item = &Route> {
+        // The service can return to its settled revision until the replicas of the target are known to become ready.
         let may_return = self.rollout.is_some() || !self.target_uses_settled_template();
-        let fallback = self.settled_record().filter(|_| may_return);
+        let fallback = if may_return { self.settled_record() } else { None };
         let fallback_routes = fallback.into_iter().flat_map(|record| &record.spec.routes);
 
         self.spec().routes.iter().chain(fallback_routes)
@@ -633,7 +634,7 @@ impl DeployedService {
 
     /// The target, and the revision to which the current rollout returns if it fails.
     pub fn target_and_fallback_records(&self) -> impl Iterator<Item = &RevisionRecord> {
-        let fallback = self.settled_record().filter(|_| self.rollout.is_some());
+        let fallback = if self.rollout.is_some() { self.settled_record() } else { None };
         std::iter::once(self.target_record()).chain(fallback)
     }
 

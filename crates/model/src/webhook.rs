@@ -1,16 +1,18 @@
 //! Webhooks: deploys triggered by a push to a Git repository. The webhook of an infrastructure repository deploys the
 //! projects in it. The webhook of a service replaces its replicas, using the image that its tag currently refers to.
 //!
-//! The ID and time of a delivery are not signed, so a recorded delivery can be replayed under another ID. Each webhook
-//! therefore remembers the commits that it has processed, and ignores those and older ones. An accepted push stays
-//! [`pending`](Progress::pending) until a leader has applied it, so it survives a change of leader and an unreachable
-//! repository. Every push with a new commit is accepted, because a Git host sends it only once. Pushes in quick
-//! succession are coalesced ([`PushThrottle`]).
+//! A *delivery* is one signed HTTP request to a webhook, from a Git host or a registry. Its ID and time are not signed,
+//! so a recorded delivery can be replayed under another ID. Each webhook therefore remembers the commits that it has
+//! processed, and ignores those and older ones. An accepted push stays [`pending`](Progress::pending) until a leader
+//! has applied it, so it survives a change of leader and an unreachable repository. Every push with a new commit is
+//! accepted, because a Git host sends it only once. Pushes in quick succession are coalesced ([`PushThrottle`]).
 //!
 //! A Git host announces a commit before CI has published its image. The webhook of a service therefore accepts further
 //! deliveries for a commit while it [awaits its image](Progress::awaited).
 //!
 //! A third kind of webhook creates a preview for each [pull request](pull_request).
+//!
+//! The leader can also *poll* the repository that `[gitops]` names. It has the same [`Progress`] as a webhook.
 
 pub mod delivery;
 pub mod filter;
@@ -89,8 +91,8 @@ impl PolledRepo {
         })
     }
 
-    /// The record that follows `stored` under these settings. Other files start without progress, and the token for
-    /// commit statuses is kept only for the same repository.
+    /// The polled repository under these settings, given the one that is `stored`. Its progress is kept only for the
+    /// same repository, branch and directory. Its token for commit statuses is kept only for the same repository.
     pub fn continuing(stored: Option<&PolledRepo>, gitops: &GitOps) -> Option<PolledRepo> {
         let configured = PolledRepo::from_settings(gitops)?;
         Some(match stored {
@@ -375,8 +377,11 @@ impl Webhook {
         if delivery.is_some_and(|id| self.progress.has_received(id)) {
             return Err(IgnoreReason::DuplicateDelivery);
         }
-        if self.progress.awaits(&push.commit.id, now) || (version >= ClusterVersion::V2 && self.progress.is_reset(push))
-        {
+
+        // In these two cases, the commit is already known but the delivery is not a replay.
+        let awaits_image = self.progress.awaits(&push.commit.id, now);
+        let is_reset = version >= ClusterVersion::V2 && self.progress.is_reset(push);
+        if awaits_image || is_reset {
             return Ok(());
         }
         if self.progress.commits.contains(&push.commit.id) {
@@ -407,31 +412,41 @@ impl Progress {
     /// Whether the push moves the branch from its newest commit to an earlier one, or back to the deployed one. Its
     /// commit is known, but the push is not a replay.
     fn is_reset(&self, push: &Push) -> bool {
-        let leaves_newest = self
-            .newest
-            .as_ref()
-            .is_some_and(|newest| push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id);
-        leaves_newest && (push.commit_ids.is_empty() || self.head.as_ref() == Some(&push.commit.id))
+        let Some(newest) = &self.newest else { return false };
+
+        let leaves_newest = push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id;
+        let adds_no_commits = push.commit_ids.is_empty();
+        let returns_to_deployed = self.head.as_ref() == Some(&push.commit.id);
+        leaves_newest && (adds_no_commits || returns_to_deployed)
     }
 
+    /// Whether the pushed commit precedes the newest accepted one, judging by their commit times.
     fn is_older(&self, push: &Push) -> bool {
-        self.newest.as_ref().is_some_and(|newest| {
-            push.before.as_ref() != Some(&newest.id)
-                && push.commit.at < newest.at
-                // Not every sender reports the commit time.
-                && push.commit.at != Timestamp::default()
-        })
+        let Some(newest) = &self.newest else { return false };
+
+        // A push that starts from the newest commit is later than it, whatever the times are.
+        let follows_newest = push.before.as_ref() == Some(&newest.id);
+        // Not every sender reports the commit time.
+        let has_time = push.commit.at != Timestamp::default();
+        !follows_newest && has_time && push.commit.at < newest.at
     }
 
     /// Accepts a push: records its delivery and commits, and makes it pending.
     pub fn accept(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
         self.remember_delivery(delivery.unwrap_or_else(|| push.commit.id.clone()), now);
-        // CI may report on a commit after the next one was pushed.
+
+        // CI may report on a commit after the next one was pushed, so a known commit becomes the newest only by a
+        // reset.
         if self.is_reset(&push) || !self.commits.contains(&push.commit.id) {
             self.newest = Some(push.commit.clone());
         }
+
         let Push { before, commit, commit_ids, .. } = push;
-        before.into_iter().chain(commit_ids).chain([commit.id.clone()]).for_each(|id| self.remember_commit(id));
+        for id in before.into_iter().chain(commit_ids) {
+            self.remember_commit(id);
+        }
+        self.remember_commit(commit.id.clone());
+
         self.pending = Some(PendingPush { since: now, commit: Some(commit) });
     }
 
@@ -473,13 +488,15 @@ impl Progress {
         }
     }
 
-    /// Completes the work that was pending since this time, unless newer work has arrived. Returns false if there is
-    /// nothing new to report.
+    /// Records the result of a deploy. `since` identifies the pending push that the deploy processed, if there was one.
+    /// A push that has arrived in the meantime has another time, and stays pending. Returns false if the result repeats
+    /// the previous one, so that there is nothing new to report.
     pub fn finish(&mut self, since: Option<Timestamp>, handled: PushResult, version: ClusterVersion) -> bool {
-        let finished = self.pending.take_if(|pending| Some(pending.since) == since);
+        let finished_push = self.pending.take_if(|pending| Some(pending.since) == since);
+
         self.expire_awaited(handled.at);
-        // An image does not identify its commit, and a push may pull the image of the previous one. Each new image
-        // therefore completes only the oldest commit, so the newest stays open until its own image can have arrived.
+        // An image does not identify its commit, and the deploy for a push may pull the image of the previous commit.
+        // Each deploy therefore ends only the oldest wait, and the newest commit still awaits its own image.
         if handled.status == PushOutcome::Done {
             self.awaited.pop_front();
         }
@@ -491,15 +508,22 @@ impl Progress {
                 self.head_failed = handled.status == PushOutcome::Failed && !handled.failed_after_apply;
             }
 
-            // Git chose the commit, and no delivery has arrived since. Commit times can tie or run backwards.
-            let is_from_git = self.pending.is_none()
-                && finished
-                    .map_or(since.is_none(), |pending| pending.commit.is_none_or(|pushed| pushed.id != commit.id));
-            let replaces_newest = self.newest.as_ref().is_none_or(|newest| match version >= ClusterVersion::V2 {
-                // The delivery may have more details about the commit than Git, or fewer.
-                true => is_from_git || newest.id == commit.id,
-                false => newest.at <= commit.at,
-            });
+            let was_read_from_git = match finished_push {
+                // The deploy used the head of the branch, because no commit or another one was delivered.
+                Some(push) => push.commit.is_none_or(|delivered| delivered.id != commit.id),
+                // The deploy was not for a push, as after a poll.
+                None => since.is_none(),
+            };
+            // A push that is still pending may have moved the branch again.
+            let is_branch_head = was_read_from_git && self.pending.is_none();
+
+            let replaces_newest = match &self.newest {
+                None => true,
+                // Version 1 compares commit times, although they can tie or run backwards.
+                Some(newest) if version < ClusterVersion::V2 => newest.at <= commit.at,
+                // The same commit is stored again, because its delivery and Git may give different details.
+                Some(newest) => is_branch_head || newest.id == commit.id,
+            };
             if replaces_newest {
                 self.newest = Some(commit.clone());
             }
@@ -523,7 +547,7 @@ impl Progress {
     }
 }
 
-/// The leader's record of when it last started to apply the pushes of one webhook.
+/// The times at which the leader started to apply the last [`RATE_MAX`] pushes of one webhook, oldest first.
 #[derive(Debug, Default)]
 pub struct PushThrottle(VecDeque<Timestamp>);
 

@@ -1,8 +1,9 @@
-//! A set is the snapshots that one run took of a service's volumes. They have the same cluster and time. This module decides
-//! which set a restore uses, and which snapshots retention must keep.
+//! A *set* is the snapshots that one backup run took of a service's volumes. They have the same cluster and time. This
+//! module decides which set a restore uses, and which snapshots retention must keep.
 //!
-//! One volume name can refer to different data over time. A snapshot's *lineage* distinguishes them: the volume's *identity*,
-//! which changes when the volume is created again, and its *generation*, which counts the times that its data was replaced.
+//! One volume name can refer to different data over time. A snapshot's *lineage* distinguishes them: the volume's
+//! *identity*, which changes when the volume is created again, and its *generation*, which counts the times that its
+//! data was replaced.
 
 use orca_model::backup::{Snapshot, VolumeName, incarnation};
 use orca_model::collections::{SortedMap, SortedSet};
@@ -77,64 +78,61 @@ impl<'a> Sets<'a> {
 }
 
 /// Chooses the snapshots to restore from all that the repository has.
+///
+/// It first chooses one snapshot, the *anchor*, and then takes each volume from the anchor's set if possible, so that
+/// the restored volumes are consistent with each other.
 pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
     let sets = Sets::from_snapshots(all);
     let candidates: Vec<&Snapshot> = all.iter().filter(|snapshot| query.volumes.contains(&snapshot.volume)).collect();
-    // The anchor is the snapshot whose set is restored.
+
     let anchor = match query.id {
-        Some(id) => find_by_id(all, id, query.volumes)?,
-        None => {
-            let newest = candidates.iter().copied().max_by_key(|snapshot| rank(snapshot, &sets, query));
-            match (newest, query.required.first().or(query.volumes.first())) {
-                (Some(newest), _) => newest,
-                (None, Some(volume)) => return Err(Unavailable::NoBackup(volume.clone())),
-                (None, None) => return Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
-            }
-        }
+        Some(id) => Some(find_by_id(all, id, query.volumes)?),
+        None => candidates.iter().copied().max_by_key(|snapshot| rank(snapshot, &sets, query)),
     };
+    let Some(anchor) = anchor else {
+        // No volume has a backup. That is an error unless the service has no volumes.
+        return match query.required.first().or(query.volumes.first()) {
+            Some(volume) => Err(Unavailable::NoBackup(volume.clone())),
+            None => Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
+        };
+    };
+
+    // An earlier release copied each volume at its own time, so its newest backup is the newest snapshot of each
+    // volume.
+    let uses_newest_of_each_volume = query.id.is_none() && set_size(anchor).is_none();
 
     let mut snapshots = Vec::new();
     let mut warnings = Vec::new();
     for volume in query.volumes {
-        let volume_snapshots = candidates.iter().copied().filter(|snapshot| snapshot.volume == *volume);
-        let mut in_set = volume_snapshots.clone().filter(|snapshot| set_key(snapshot) == set_key(anchor));
-        let in_set = if anchor.volume == *volume { Some(anchor) } else { in_set.next() };
+        let of_volume: Vec<&Snapshot> = all.iter().filter(|snapshot| snapshot.volume == *volume).collect();
+        let in_set = if anchor.volume == *volume {
+            Some(anchor)
+        } else {
+            of_volume.iter().copied().find(|snapshot| set_key(snapshot) == set_key(anchor))
+        };
 
+        // If the set lacks the volume, a snapshot of another set may have to replace it.
         let is_required = query.required.contains(volume);
-        let takes_newest = is_required || (query.id.is_none() && set_size(anchor).is_none());
-        let newest = volume_snapshots
-            .clone()
-            .max_by_key(|snapshot| (host_preference(snapshot, query.cluster), snapshot.at))
-            .filter(|_| takes_newest);
+        let may_use_other_set = is_required || uses_newest_of_each_volume;
+        let newest =
+            of_volume.iter().copied().max_by_key(|snapshot| (host_preference(snapshot, query.cluster), snapshot.at));
 
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
-            (None, Some(newest)) => {
+            (None, Some(newest)) if may_use_other_set => {
                 warnings.push(format!("the backups of {volume} and {} were taken at different times", anchor.volume));
                 newest
             }
-            (None, None) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
-            (None, None) => {
+            (None, _) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
+            (None, _) => {
                 warnings.push(format!("{volume} is not in this backup and is not restored"));
                 continue;
             }
         };
 
         if let Some(warning) = chosen.warning() {
-            let point_in_time =
-                volume_snapshots.filter(|other| other.warning().is_none() && set_key(other).0 == set_key(chosen).0);
-            let advice = point_in_time.max_by_key(|other| other.at).map(|other| {
-                format!(
-                    "; the newest point-in-time copy is `--snapshot {}`, taken {}",
-                    other.short_id(),
-                    other.at.format_utc_minute()
-                )
-            });
-            warnings.push(format!(
-                "backup {} of {volume} is {warning}{}",
-                chosen.short_id(),
-                advice.unwrap_or_default()
-            ));
+            let advice = suggest_alternative(chosen, &of_volume);
+            warnings.push(format!("backup {} of {volume} is {warning}{advice}", chosen.short_id()));
         }
         snapshots.push(chosen.clone());
     }
@@ -142,9 +140,28 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
     Ok(Selection { snapshots, warnings })
 }
 
-/// Orders snapshots by how suitable their set is for a restore. The greatest is the best.
+/// The end of the warning about `chosen`. It names the newest snapshot of the same volume and cluster that has no
+/// warning, and is empty if there is none.
+fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
+    let (cluster, _) = set_key(chosen);
+    let alternatives = of_volume.iter().filter(|other| {
+        let (other_cluster, _) = set_key(other);
+        other_cluster == cluster && other.warning().is_none()
+    });
+    let Some(newest) = alternatives.max_by_key(|other| other.at) else { return String::new() };
+
+    format!(
+        "; the newest point-in-time copy is `--snapshot {}`, taken {}",
+        newest.short_id(),
+        newest.at.format_utc_minute()
+    )
+}
+
+/// Orders snapshots by how suitable their set is for a restore. The greatest is the best. In order of importance, the
+/// best set is from this cluster, has all required volumes, is complete, and is the newest.
 fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, Timestamp) {
-    let has_required = set_size(snapshot).is_none() || sets.has_all(snapshot, query.required);
+    let is_from_earlier_release = set_size(snapshot).is_none();
+    let has_required = is_from_earlier_release || sets.has_all(snapshot, query.required);
     (host_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
 }
 
@@ -164,22 +181,22 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &SortedSet<VolumeName>
     }
 }
 
-/// The IDs that retention keeps regardless of the `keep` setting: the newest snapshot, the newest good one and the
-/// newest base for archived WAL of each volume, identity and generation, with the rest of their sets. The snapshots of a
-/// volume that have no identity count as one generation.
+/// The IDs that retention keeps regardless of the `keep` setting. For each lineage of each volume, these are the newest
+/// snapshot, the newest good one, and the newest one onto which archived PostgreSQL WAL can be replayed. The rest of
+/// their sets is kept too. The snapshots of a volume that have no lineage are treated as one lineage.
 ///
 /// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
 /// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
 pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
     let sets = Sets::from_snapshots(all);
-    let mut generations = SortedMap::<_, Vec<&Snapshot>>::new();
+    let mut by_lineage = SortedMap::<_, Vec<&Snapshot>>::new();
     for snapshot in all {
         let lineage = snapshot.origin.as_ref().and_then(|origin| origin.lineage);
-        generations.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
+        by_lineage.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
     }
 
     let mut protected_sets = SortedSet::new();
-    for snapshots in generations.values() {
+    for snapshots in by_lineage.values() {
         let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
         let good = snapshots.iter().max_by_key(|snapshot| {
             let is_point_in_time = snapshot.consistency.is_point_in_time();
@@ -191,8 +208,9 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
                 snapshot.at,
             )
         });
-        let base = snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
-        protected_sets.extend(newest.into_iter().chain(good).chain(base).map(|snapshot| set_key(snapshot)));
+        let wal_base =
+            snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
+        protected_sets.extend(newest.into_iter().chain(good).chain(wal_base).map(|snapshot| set_key(snapshot)));
     }
 
     all.iter()
@@ -230,10 +248,12 @@ mod tests {
         set
     }
 
+    /// A snapshot of an earlier release, which recorded neither a lineage nor the size of the set.
     fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
         with_origin(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
     }
 
+    /// Marks the snapshots as copied while their volume was in use, so that they are not point-in-time copies.
     fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
         set.into_iter().map(|snapshot| Snapshot { consistency: CopyConsistency::InUse, ..snapshot }).collect()
     }
@@ -250,7 +270,8 @@ mod tests {
         with_origin(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
     }
 
-    /// The IDs and warnings for a service with the volumes `a` and `b`.
+    /// The selected IDs and the warnings for a service with the volumes `a` and `b`. `required` has one letter for each
+    /// required volume.
     fn selected(sets: &[Vec<Snapshot>], required: &str, id: Option<&str>) -> String {
         let query =
             SnapshotQuery { volumes: &volume_names("ab"), required: &volume_names(required), id, cluster: "prod" };

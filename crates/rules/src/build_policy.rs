@@ -1,6 +1,7 @@
 //! Refuses the parts of a build that would give it more access than its deployer has. The engine, not a container,
-//! downloads the URL of an `ADD`, so it can read the node's loopback services. A custom frontend can do the same, and
-//! can use the cache mounts of other projects.
+//! downloads the URL of an `ADD`, so it can read the node's loopback services. A custom *frontend*, which is the image
+//! that a `# syntax=` directive selects to interpret the Dockerfile, can do the same, and can use the cache mounts of
+//! other projects.
 
 use orca_model::collections::SortedMap;
 
@@ -32,6 +33,7 @@ pub fn check(dockerfile: &str, args: &SortedMap<String, String>, may_reach_host:
         return Err(PolicyError::ReservedArgument(name.clone()));
     }
 
+    // A byte order mark is not part of the first line, and instructions are case-insensitive.
     let text = dockerfile.trim_start_matches('\u{feff}').to_lowercase();
     if !may_reach_host && has_custom_frontend(&text) {
         return Err(PolicyError::CustomFrontend);
@@ -41,11 +43,8 @@ pub fn check(dockerfile: &str, args: &SortedMap<String, String>, may_reach_host:
     for instruction in ['\\', '`'].into_iter().flat_map(|escape| instructions(&text, escape)) {
         let words: Vec<&str> = instruction.split_whitespace().skip_while(|word| *word == "onbuild").collect();
         match words.as_slice() {
-            ["run", rest @ ..]
-                if rest.iter().take_while(|word| word.starts_with("--")).any(|flag| *flag == "--network=host") =>
-            {
-                return Err(PolicyError::HostNetwork);
-            }
+            ["run", arguments @ ..] if has_host_network_flag(arguments) => return Err(PolicyError::HostNetwork),
+            // The last word of an `ADD` is its destination.
             ["add", sources @ .., _] if !may_reach_host && sources.iter().copied().any(is_remote_source) => {
                 return Err(PolicyError::RemoteSource);
             }
@@ -60,27 +59,46 @@ fn is_reserved_argument(name: &str) -> bool {
     name.starts_with("BUILDKIT_") && !ALLOWED_BUILDKIT_ARGUMENTS.contains(&name)
 }
 
+/// Whether the arguments of a `RUN` have `--network=host` among the flags that precede the command.
+fn has_host_network_flag(arguments: &[&str]) -> bool {
+    let mut flags = arguments.iter().take_while(|word| word.starts_with("--"));
+    flags.any(|flag| *flag == "--network=host")
+}
+
 /// Whether the source of an `ADD` is a URL, a Git address, or a variable that could expand to one.
 fn is_remote_source(source: &str) -> bool {
     let is_ssh = source.split_once('@').is_some_and(|(_, rest)| rest.contains(':'));
-    !source.starts_with("--") && (is_ssh || source.contains("://") || source.contains('$'))
+    let is_flag = source.starts_with("--");
+    !is_flag && (is_ssh || source.contains("://") || source.contains('$'))
 }
 
+/// Whether the lowercase Dockerfile may select another frontend than `docker/dockerfile`.
 fn has_custom_frontend(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("#!")).peekable();
-    // BuildKit also reads the directive from a JSON document and from `//` comments.
-    let is_json = lines.peek().is_some_and(|line| line.starts_with('{'));
-    let comments = lines.map_while(|line| line.strip_prefix('#').or_else(|| line.strip_prefix("//")));
-    let mut directives = comments.filter_map(|comment| comment.split_once('='));
-    is_json
-        || directives.any(|(key, value)| {
-            let image = value.trim().trim_start_matches("docker.io/");
-            key.trim() == "syntax" && image.split([':', '@']).next() != Some("docker/dockerfile")
-        })
+
+    // BuildKit also reads the directive from a JSON document. That is not parsed here, so any such file counts.
+    if lines.peek().is_some_and(|line| line.starts_with('{')) {
+        return true;
+    }
+
+    // Directives are in the comments at the start of the file. BuildKit also accepts `//` comments.
+    for line in lines {
+        let Some(comment) = line.strip_prefix('#').or_else(|| line.strip_prefix("//")) else { break };
+        let Some((key, value)) = comment.split_once('=') else { continue };
+
+        let image = value.trim().trim_start_matches("docker.io/");
+        let name_without_tag = image.split([':', '@']).next();
+        if key.trim() == "syntax" && name_without_tag != Some("docker/dockerfile") {
+            return true;
+        }
+    }
+
+    false
 }
 
 /// The instructions, each on one line. Quotes and escapes are removed, because they could hide a URL.
 fn instructions(text: &str, escape: char) -> Vec<String> {
+    // A line that ends with the escape character continues on the next line that is not empty or a comment.
     let mut joined = String::new();
     for line in text.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#')) {
         match line.trim_end().strip_suffix(escape) {
@@ -89,8 +107,12 @@ fn instructions(text: &str, escape: char) -> Vec<String> {
         }
     }
 
-    // The JSON form needs no spaces, and can encode any character. Such a character counts as a variable.
-    let plain = joined.replace("\",", " ").replace("\\u", "$").replace(['"', '\'', '\\', '`'], "");
+    // The JSON form, `ADD ["a","b"]`, needs no spaces between its words.
+    let separated = joined.replace("\",", " ");
+    // A JSON escape can encode any character, so it is treated like a variable.
+    let marked = separated.replace("\\u", "$");
+    let plain = marked.replace(['"', '\'', '\\', '`'], "");
+
     plain.lines().map(str::to_owned).collect()
 }
 

@@ -78,7 +78,7 @@ pub const VOLUMES_MAX: usize = 32;
 pub const SCHEDULES_MAX: usize = 32;
 /// Maximum outbound hosts per module.
 pub const OUTBOUND_MAX: usize = 64;
-/// Maximum labels in a placement, and maximum paths in a policy.
+/// Maximum labels in a placement. It also limits other short lists, such as the paths in a policy.
 pub const LABELS_MAX: usize = 32;
 /// Maximum headers per probe, and maximum lengths of their names and values.
 pub const HEADERS_MAX: usize = 32;
@@ -263,7 +263,8 @@ impl ValidationError {
     }
 }
 
-/// Collects the validation errors of one service or of the cluster settings.
+/// Collects the validation errors of one service or of the cluster settings. The submodules implement the rules as its
+/// methods. A rule adds its errors and continues, so that all errors are reported together.
 #[derive(Default)]
 struct SpecValidator {
     errors: Vec<ValidationError>,
@@ -349,7 +350,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     match source {
         Source::Image(image) => {
             validator.check_image(image);
-            validator.reject_module_settings(limits, if job.is_some() { 0 } else { schedules.len() });
+            // A container can have schedules only if it is a job.
+            let unsupported_schedules = if job.is_some() { 0 } else { schedules.len() };
+            validator.reject_module_settings(limits, unsupported_schedules);
         }
         Source::Module(module) => {
             validator.check_module(service, module);
@@ -358,6 +361,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
 
     validator.check_arguments("command", command, *secrets_as);
+    // The values of secrets are unknown here, so each counts as zero bytes.
     if let Some(too_long) = size::find_too_long(service, |_| 0) {
         validator.add_at(oversized_key(&too_long), too_long.to_string()).with_hint(TooLong::HINT);
     }

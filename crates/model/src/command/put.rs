@@ -1,6 +1,14 @@
 //! The command that deploys services, and its result.
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
+//!
+//! An image name such as `web:latest` can refer to different images over time, and on different nodes. The command
+//! therefore lists the nodes' *copies*, which are the images that they have under each name. A deploy of an unchanged
+//! file still changes a service if a copy differs from the image that the service runs. A *local* image is one that no
+//! registry has, because it was built or loaded on a node.
+//!
+//! Before the command is proposed, its copies are processed in this order: [`PutServices::record_built_images`],
+//! [`PutServices::resolve_images`] and [`PutServices::retain_changed_images`]. The last two remove copies.
 
 use std::time::Duration;
 
@@ -52,7 +60,8 @@ pub struct PutServices {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "addresses")]
     pub allocates_addresses: bool,
-    /// The new record of the project, if it differs from the stored one. It is stored even if no service changes.
+    /// The description of the files from which the project is deployed, if it differs from the stored one. It is stored
+    /// even if no service changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Box<ProjectRecord>>,
     /// New values of secrets that these services use. From cluster version 3.
@@ -60,7 +69,8 @@ pub struct PutServices {
     pub secrets: Option<Box<PutSecrets>>,
 }
 
-/// Secrets that are set in the same entry as their services, so that no replica starts with only one of the two changes.
+/// Secrets that are set in the same entry as their services, so that no replica starts with only one of the two
+/// changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutSecrets {
     /// The key that seals the values, unless the project has it already.
@@ -96,6 +106,7 @@ impl PutServices {
 
     /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.
     pub fn record_built_images(&mut self) {
+        // For each name: whether any copy has a registry digest, and the nodes that have a copy.
         let mut by_name: SortedMap<&String, (bool, SortedSet<NodeId>)> = SortedMap::new();
         for (node, images) in &self.images {
             for (name, image) in images {
@@ -109,8 +120,8 @@ impl PutServices {
         self.built_images = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
     }
 
-    /// Chooses one image for each name, and drops the others from `images`: an outdated copy on one node would otherwise
-    /// make every deploy a change.
+    /// Chooses one image for each name, and drops the others from `images`: an outdated copy on one node would
+    /// otherwise make every deploy a change.
     pub fn resolve_images(&mut self, state: &State) {
         self.resolved_images.clear();
         let names: SortedSet<String> = self.images.values().flat_map(SortedMap::keys).cloned().collect();
@@ -118,18 +129,23 @@ impl PutServices {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
             let Some(chosen) = newest(&copies).cloned() else { continue };
 
-            // A revision inherits the local image of the one before it, unless the name is resolved.
-            let was_local = state.services.values().map(DeployedService::target_record).any(|record| {
-                record.local_image.is_some() && matches!(&record.spec.source, Source::Image(image) if *image == name)
-            });
-            let pulled = chosen.digests.first().filter(|_| was_local).cloned().map(ResolvedImage::Registry);
-            let Some(mut resolved) = resolve(&copies).or(pulled) else { continue };
+            // If all copies are one image from a registry, the name is normally left for the first replica to resolve.
+            // But a service that runs a local image of this name would then pass that image on to its next revision.
+            let mut resolution = resolve(&copies);
+            if resolution.is_none() && runs_local_image(state, &name) {
+                resolution = chosen.digests.first().cloned().map(ResolvedImage::Registry);
+            }
+            let Some(mut resolved) = resolution else { continue };
 
             for images in self.images.values_mut() {
                 images.retain(|other, image| *other != name || image.is_same_as(&chosen));
             }
+
             if let ResolvedImage::Local(local) = &mut resolved {
-                local.is_replicated |= state.nodes.values().filter(|node| !node.witness).count() < 2;
+                // A witness runs no workloads. Without a second node that does, the image needs no second copy.
+                let workload_node_count = state.nodes.values().filter(|node| !node.witness).count();
+                local.is_replicated |= workload_node_count < 2;
+
                 // Every node can copy a local image, so list it for all nodes: it then counts as a change wherever the
                 // replicas run.
                 for node in state.nodes.keys() {
@@ -187,6 +203,13 @@ impl PutServices {
 
         Some((node, digest.to_owned(), local))
     }
+}
+
+/// Whether the target revision of any service runs a local image of this name.
+fn runs_local_image(state: &State, name: &str) -> bool {
+    state.services.values().map(DeployedService::target_record).any(|record| {
+        record.local_image.is_some() && matches!(&record.spec.source, Source::Image(image) if image.as_str() == name)
+    })
 }
 
 /// The image name and the digest that it resolved to, if the deploy keeps the name and the name is a mutable tag.
@@ -295,7 +318,7 @@ impl PutOutcome {
         PutOutcome { unlisted: SortedSet::new(), ..self }
     }
 
-    /// Whether the deploy must be applied, which it may even if no service and no setting changes.
+    /// Whether the deploy must be applied: it changes a service or a setting, or it withdraws a failed update.
     pub fn needs_applying(&self) -> bool {
         self.changes_anything() || !self.withdrawn_updates.is_empty()
     }
@@ -319,7 +342,8 @@ pub struct PutPreview {
     /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub secrets: SortedMap<SecretName, SealedValue>,
-    /// Copies of the original's volumes. They become the preview's in the same entry, so that no replica starts without them.
+    /// Copies of the original's volumes. They become the preview's in the same entry, so that no replica starts without
+    /// them.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub volumes: SortedMap<crate::backup::VolumeName, crate::volume::CopiedVolume>,
 }

@@ -1,11 +1,13 @@
 //! The cluster version that each command and each step of the leader needs. During an upgrade, an older server could
 //! not decode a new command and would drop a new field, so the command is refused until every node supports it.
 //!
-//! Each function returns the requirement of the type that it is named after, which is the strictest requirement of its
-//! fields. `field: _` means that the field needs no newer version than the type that contains it.
+//! A [`Requirement`] is a cluster version with the name of the feature that needs it, which the refusal shows. Each
+//! function returns the requirement of the type that it is named after, which is the strictest requirement of its
+//! fields ([`Requirement::all`]). `field: _` means that the field needs no newer version than the type that contains
+//! it.
 //!
-//! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
-//! stops the build.
+//! No pattern here has `..` or a `_` arm, so that a new field or variant stops the build until it is classified; see
+//! [`version`](crate::version). This is also the purpose of the functions that always return [`Requirement::NONE`].
 //!
 //! A *receipt* is the record of a finished rollout. A *trial* is the measurement of a canary. A *drill* is a test
 //! restore of the newest backup.
@@ -297,7 +299,7 @@ fn image_command(value: &ImageCommand) -> Requirement {
     }
 }
 
-/// An older agent cannot give such a value to a replica.
+/// An older agent cannot give a binary secret to a replica.
 pub const BINARY_SECRET: Requirement = Requirement::new(ClusterVersion::V2, "a secret that is not UTF-8 text");
 
 pub const fn preview_secrets(is_used: bool) -> Requirement {

@@ -1,5 +1,8 @@
-//! The rate at which replicas log errors. It is the only symptom of a worker that stays up and gets nothing done. Reports
-//! have only counts, never the text of a line.
+//! The rate at which replicas log errors. It is the only symptom of a worker that stays up and gets nothing done.
+//! Reports have only counts, never the text of a line.
+//!
+//! A *series* starts with a replica's first error line, and ends after ten minutes without one. A *template* is the
+//! revision from which replicas are created; later revisions that need no new replicas share it.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +38,7 @@ pub struct ErrorLines {
     /// The first and the last error in `counts`.
     pub first: Timestamp,
     pub last: Timestamp,
-    /// How long the replica was observed to run without a system error before its current ones.
+    /// How long the replica was observed to run without a system error before its current system errors started.
     pub clean_secs: u64,
     /// The output of the previous revision, if it ran on the same node.
     #[serde(skip_serializing_if = "Option::is_none")]

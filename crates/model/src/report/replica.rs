@@ -1,5 +1,9 @@
 //! A node's report on its replicas, including the reason why a replica is not in its desired phase. Reasons are typed
 //! values: `orca why`, the rollout and the tests match on them, and they are converted to text in one place.
+//!
+//! A [`NodeReport`] has the [`HostFacts`] of the node and a [`ReplicaReport`] for each replica. Some of their fields
+//! are *continuous measurements*, such as the available memory, which differ in nearly every report. The
+//! `differs_for_planning` methods ignore those, so that the leader can tell whether a report may change its plan.
 
 mod changes;
 
@@ -118,140 +122,6 @@ fn shift_back(at: &mut Timestamp, millis: i64) {
     at.0 = at.0.saturating_add_signed(millis.saturating_neg());
 }
 
-impl HostFacts {
-    /// The memory in use, without the cache that the kernel can reclaim.
-    pub fn memory_used(&self) -> Memory {
-        Memory(self.memory.0.saturating_sub(self.memory_available.0))
-    }
-
-    pub fn memory_used_percent(&self) -> u64 {
-        self.memory_used().0.saturating_mul(100) / self.memory.0.max(1)
-    }
-
-    /// Whether the facts differ in more than continuous measurements, such as the available memory.
-    pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
-        // Of the network, only the key, the paths to peers and the floating address affect the plan.
-        let network = NetworkReport {
-            key: self.network.key,
-            peers: self.network.peers.clone(),
-            floating_address: self.network.floating_address.clone(),
-            ..before.network.clone()
-        };
-
-        // The measurements are copied from `before`, so that the comparison finds only the other differences.
-        let with_previous_measurements = HostFacts {
-            memory_available: before.memory_available,
-            disk_available: before.disk_available,
-            load: before.load,
-            module_memory: before.module_memory.clone(),
-            ports: before.ports.clone(),
-            log_exports: before.log_exports.clone(),
-            network,
-            ..self.clone()
-        };
-
-        with_previous_measurements != *before
-    }
-}
-
-impl ReplicaReport {
-    /// A report in which all other fields are empty. Tests of several crates start from it.
-    pub fn minimal(service: ServiceName, revision: Revision, phase: Phase, since: Timestamp) -> ReplicaReport {
-        ReplicaReport {
-            service,
-            revision,
-            phase,
-            since,
-            address: None,
-            digest: None,
-            restarts: 0,
-            failures: 0,
-            last_exit: None,
-            current_error: None,
-            usage: ReplicaUsage::default(),
-            pulled: None,
-            pulling: None,
-            registry_error: None,
-            ready_after_ms: None,
-            start_period_ms: None,
-            is_probe_unconfirmed: false,
-            runs: SortedMap::new(),
-            postgres: None,
-        }
-    }
-
-    /// The number of consecutive probes that have timed out while the replica stayed ready.
-    pub fn consecutive_probe_timeouts(&self) -> u32 {
-        if self.phase != Phase::Ready || self.is_probe_unconfirmed {
-            return 0;
-        }
-
-        let Some(error) = &self.current_error else { return 0 };
-        match &error.cause {
-            Cause::ProbeFailing { probe_failure: ProbeFailure::TimedOut, tries, .. } => *tries,
-            _ => 0,
-        }
-    }
-
-    /// The time by which the image extends the replica's ready timeout.
-    pub fn start_period(&self) -> Duration {
-        Duration::from_millis(self.start_period_ms.unwrap_or_default())
-    }
-
-    /// The address of a container that has a port.
-    pub fn service_address(&self) -> Option<SocketAddr> {
-        self.address.filter(|address| address.port() != 0)
-    }
-
-    fn differs_for_planning(&self, before: &ReplicaReport) -> bool {
-        let ReplicaReport {
-            service,
-            revision,
-            phase,
-            since,
-            address,
-            digest,
-            restarts,
-            failures,
-            last_exit,
-            current_error,
-            pulled,
-            ready_after_ms,
-            start_period_ms,
-            is_probe_unconfirmed,
-            runs,
-            postgres,
-            // Usage, pull progress and the registry's response are for display only.
-            usage: _,
-            pulling: _,
-            registry_error: _,
-        } = self;
-
-        let postgres_differs = match (postgres, &before.postgres) {
-            (Some(postgres), Some(previous)) => postgres.differs_for_planning(previous),
-            (Some(_), None) | (None, Some(_)) => true,
-            (None, None) => false,
-        };
-
-        *service != before.service
-            || *revision != before.revision
-            || *phase != before.phase
-            || *since != before.since
-            || *address != before.address
-            || *digest != before.digest
-            || *restarts != before.restarts
-            || *failures != before.failures
-            || *last_exit != before.last_exit
-            || *current_error != before.current_error
-            || *pulled != before.pulled
-            || *ready_after_ms != before.ready_after_ms
-            || *start_period_ms != before.start_period_ms
-            || *is_probe_unconfirmed != before.is_probe_unconfirmed
-            || *runs != before.runs
-            || postgres_differs
-    }
-}
-
 /// The properties and resources of the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Facts"))]
@@ -356,6 +226,43 @@ pub struct HostFacts {
     pub network: NetworkReport,
 }
 
+impl HostFacts {
+    /// The memory in use, without the cache that the kernel can reclaim.
+    pub fn memory_used(&self) -> Memory {
+        Memory(self.memory.0.saturating_sub(self.memory_available.0))
+    }
+
+    pub fn memory_used_percent(&self) -> u64 {
+        self.memory_used().0.saturating_mul(100) / self.memory.0.max(1)
+    }
+
+    /// Whether the facts differ in more than continuous measurements, such as the available memory.
+    pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
+        // Of the network, only the key, the paths to peers and the floating address affect the plan. Its other fields
+        // are copied from `before`, so that they compare as equal.
+        let network = NetworkReport {
+            key: self.network.key,
+            peers: self.network.peers.clone(),
+            floating_address: self.network.floating_address.clone(),
+            ..before.network.clone()
+        };
+
+        // The measurements are copied from `before` too, so that the comparison finds only the other differences.
+        let with_previous_measurements = HostFacts {
+            memory_available: before.memory_available,
+            disk_available: before.disk_available,
+            load: before.load,
+            module_memory: before.module_memory.clone(),
+            ports: before.ports.clone(),
+            log_exports: before.log_exports.clone(),
+            network,
+            ..self.clone()
+        };
+
+        with_previous_measurements != *before
+    }
+}
+
 /// The state of the node's Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -417,6 +324,104 @@ pub struct ReplicaReport {
     /// Present for a PostgreSQL server that has a role, once its node has observed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<Box<PostgresReport>>,
+}
+
+impl ReplicaReport {
+    /// A report in which all other fields are empty. Tests of several crates start from it.
+    pub fn minimal(service: ServiceName, revision: Revision, phase: Phase, since: Timestamp) -> ReplicaReport {
+        ReplicaReport {
+            service,
+            revision,
+            phase,
+            since,
+            address: None,
+            digest: None,
+            restarts: 0,
+            failures: 0,
+            last_exit: None,
+            current_error: None,
+            usage: ReplicaUsage::default(),
+            pulled: None,
+            pulling: None,
+            registry_error: None,
+            ready_after_ms: None,
+            start_period_ms: None,
+            is_probe_unconfirmed: false,
+            runs: SortedMap::new(),
+            postgres: None,
+        }
+    }
+
+    /// The number of consecutive probes that have timed out while the replica stayed ready.
+    pub fn consecutive_probe_timeouts(&self) -> u32 {
+        if self.phase != Phase::Ready || self.is_probe_unconfirmed {
+            return 0;
+        }
+
+        let Some(error) = &self.current_error else { return 0 };
+        match &error.cause {
+            Cause::ProbeFailing { probe_failure: ProbeFailure::TimedOut, tries, .. } => *tries,
+            _ => 0,
+        }
+    }
+
+    /// The time by which the image extends the replica's ready timeout.
+    pub fn start_period(&self) -> Duration {
+        Duration::from_millis(self.start_period_ms.unwrap_or_default())
+    }
+
+    /// The address of a container that has a port.
+    pub fn service_address(&self) -> Option<SocketAddr> {
+        self.address.filter(|address| address.port() != 0)
+    }
+
+    fn differs_for_planning(&self, before: &ReplicaReport) -> bool {
+        let ReplicaReport {
+            service,
+            revision,
+            phase,
+            since,
+            address,
+            digest,
+            restarts,
+            failures,
+            last_exit,
+            current_error,
+            pulled,
+            ready_after_ms,
+            start_period_ms,
+            is_probe_unconfirmed,
+            runs,
+            postgres,
+            // Usage, pull progress and the registry's response are for display only.
+            usage: _,
+            pulling: _,
+            registry_error: _,
+        } = self;
+
+        let postgres_differs = match (postgres, &before.postgres) {
+            (Some(postgres), Some(previous)) => postgres.differs_for_planning(previous),
+            (Some(_), None) | (None, Some(_)) => true,
+            (None, None) => false,
+        };
+
+        *service != before.service
+            || *revision != before.revision
+            || *phase != before.phase
+            || *since != before.since
+            || *address != before.address
+            || *digest != before.digest
+            || *restarts != before.restarts
+            || *failures != before.failures
+            || *last_exit != before.last_exit
+            || *current_error != before.current_error
+            || *pulled != before.pulled
+            || *ready_after_ms != before.ready_after_ms
+            || *start_period_ms != before.start_period_ms
+            || *is_probe_unconfirmed != before.is_probe_unconfirmed
+            || *runs != before.runs
+            || postgres_differs
+    }
 }
 
 /// The result of a scheduled run on its node.

@@ -4,6 +4,16 @@
 //!
 //! A worker records requests in a [`RequestSample`], and the node's `RequestHistory` collects the samples. Times are
 //! on the node's monotonic clock, like [`NodeReport::at`](crate::report::replica::NodeReport::at).
+//!
+//! A request has one of these results, or none of them, as for an ordinary redirect:
+//!
+//! - A *success* delivered content.
+//! - A *failure* got a 5xx status or an incomplete response.
+//! - A *rejection* got a response that the client cannot use, such as a 4xx status.
+//! - An *abandoned* request was cancelled by a client that had waited for the response.
+//!
+//! A *series* of failures, for example, starts with the first failure and lasts while the recent requests include one.
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 mod path;
 mod sample;
@@ -69,7 +79,8 @@ pub struct RequestCounts {
     pub requests: u64,
     /// By the first digit of the status: 1xx to 5xx.
     pub statuses: [u64; 5],
-    /// See [`RequestRecord::is_success`]. Reports leave out those of [health endpoints](RequestPath::is_health_endpoint).
+    /// See [`RequestRecord::is_success`]. Reports leave out those of [health
+    /// endpoints](RequestPath::is_health_endpoint).
     pub successes: u64,
     /// The successes for [scripts and style sheets](RequestPath::is_asset). Only the totals of a report have them.
     #[serde(skip_serializing_if = "is_zero")]
@@ -136,6 +147,7 @@ pub enum RequestKind {
     Upgrade,
 }
 
+/// A path with one kind of request, which is the unit in which problems are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
     pub path: RequestPath,
@@ -184,6 +196,7 @@ pub struct PathProblems {
     pub is_lost: bool,
 }
 
+/// The numbers of requests for one [`Endpoint`], by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PathCounts {
@@ -209,7 +222,7 @@ pub struct PathCounts {
     pub from_own_page: u64,
     /// The highest status.
     pub status: u16,
-    /// The latest one.
+    /// The target of the latest redirect that may lead nowhere.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub redirect: Option<RedirectTarget>,
 }
@@ -222,10 +235,11 @@ impl RequestRecord {
 
     /// Whether the client received content, an upgrade, or the confirmation that its copy is current.
     pub fn is_success(&self) -> bool {
-        match self.is_upgrade {
-            true => self.status == Some(101),
-            false => !self.is_truncated && !self.has_wrong_type && matches!(self.status, Some(100..300 | 304)),
+        if self.is_upgrade {
+            return self.status == Some(101);
         }
+
+        !self.is_truncated && !self.has_wrong_type && matches!(self.status, Some(100..300 | 304))
     }
 
     /// Whether the result is a client error, a redirect that may lead nowhere, an unusable asset or a refused upgrade.
@@ -288,6 +302,7 @@ impl RequestCounts {
         self.waits.add(&other.waits);
     }
 
+    /// The number of responses with a 4xx status.
     pub fn client_errors(&self) -> u64 {
         self.statuses[3]
     }
@@ -307,6 +322,7 @@ impl PathCounts {
         let is_success = request.is_success();
         self.successes += u64::from(is_success);
         if is_success && request.wait().is_some_and(|wait| wait < QUICK_WAIT_MAX) {
+            // The remaining counters describe problems, and a quick success has none.
             self.quick_successes += 1;
             return;
         }
@@ -326,6 +342,7 @@ impl PathCounts {
 
     /// The requests with a success or an ordinary redirect.
     pub fn served(&self) -> u64 {
+        // One request can be in several of these counts, so the difference may be too low. Every success was served.
         let unserved = self.failures.saturating_add(self.rejected).saturating_add(self.abandoned);
         self.requests.saturating_sub(unserved).max(self.successes)
     }

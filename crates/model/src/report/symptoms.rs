@@ -1,7 +1,8 @@
-//! The symptoms that a node has observed recently. They are measurements: thresholds and causes belong to the diagnosis.
+//! The symptoms that a node has observed recently. They are measurements: thresholds and causes belong to the
+//! diagnosis.
 //!
-//! Counts cover sliding windows, so they return to zero when a fault stops, and an idle node reports the same value every
-//! time. The windows start empty when the node's process starts; only the latest requests are restored.
+//! Counts cover sliding windows, so they return to zero when a fault stops, and an idle node reports the same value
+//! every time. The windows start empty when the node's process starts; only the latest requests are restored.
 
 use std::sync::Arc;
 
@@ -30,28 +31,29 @@ pub struct Symptoms {
     /// The running replicas that have logged errors recently.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub error_lines: SortedMap<ReplicaId, ErrorLines>,
-    /// All error lines of the running replicas that have logged any. Older nodes do not count them.
+    /// The total number of error lines of each running replica that has logged any. Older nodes do not count them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_line_totals: Option<SortedMap<ReplicaId, u64>>,
-    /// Those that have logged warnings recently. These series count warnings as errors.
+    /// Like `error_lines`, but warnings count as errors. Only replicas that have logged a warning recently are listed.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub warning_lines: SortedMap<ReplicaId, ErrorLines>,
-    /// Those that have logged nothing since an error or a warning, with its time.
+    /// The replicas that have logged nothing since an error or a warning, with the time of that line.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub idle_since: SortedMap<ReplicaId, Timestamp>,
     /// The recent part of [`Traffic::refused`](crate::report::traffic::Traffic::refused).
     pub refused: SortedMap<String, Count>,
-    /// By calling project. Projects without such calls are omitted.
+    /// The calls that reached no service, by calling project. Projects without such calls are omitted.
     pub callers: SortedMap<Label, CallerSymptoms>,
     /// The latest query from each project's network. A project that is absent was not checked.
     pub resolver: SortedMap<Label, ResolverCheck>,
     /// Queries that were forwarded to the host's resolvers. Empty if there were none, which proves nothing.
     pub upstream_dns: SortedMap<UpstreamResult, Count>,
-    /// Running containers. A replica that is absent was not measured.
+    /// The cgroup counters of the running containers. A replica that is absent was not measured.
     pub replicas: SortedMap<ReplicaId, ReplicaSymptoms>,
     pub certificate: Option<NodeCertificate>,
     pub host_network: HostNetwork,
-    /// The node's wall clock minus its monotonic clock, which [`NodeReport::at`](crate::report::replica::NodeReport::at) uses.
+    /// The node's wall clock minus its monotonic clock, which
+    /// [`NodeReport::at`](crate::report::replica::NodeReport::at) uses.
     pub wall_ahead_ms: i64,
     /// Observations that exceeded a size limit and are in no other count.
     pub omitted: Count,

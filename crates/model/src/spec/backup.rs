@@ -169,8 +169,8 @@ impl Service {
 
     /// The named volume with the data directory, if the service has `archive_wal`.
     pub fn wal_volume(&self) -> Option<&Label> {
-        self.backup.as_ref().filter(|backup| backup.archives_wal)?;
-        self.data_volume_name()
+        let archives_wal = self.backup.as_ref().is_some_and(|backup| backup.archives_wal);
+        if archives_wal { self.data_volume_name() } else { None }
     }
 
     /// The named volume with the data directory, if the service has `standby`. It mounts no other named volume.
@@ -185,13 +185,17 @@ impl Service {
         }
     }
 
-    /// The named volume that has PostgreSQL's data directory. The image's `PGDATA` is unknown here, so the paths of the
-    /// official images are tried, and then the only volume.
+    /// The named volume that has PostgreSQL's data directory. If the service sets `PGDATA`, it is the volume that
+    /// contains that path. Otherwise the image's own `PGDATA` applies, which is unknown here. The result is then the
+    /// only writable volume, or else the one at a path that the official images use.
     pub fn data_directory_volume(&self) -> Option<&Volume> {
         let writable = Vec::from_iter(self.volumes.iter().filter(|volume| !volume.read_only));
-        let volume = match (self.env.get("PGDATA").map(ToString::to_string), writable.as_slice()) {
-            (Some(data), _) => {
-                let parents = writable.iter().filter(|volume| Path::new(&data).starts_with(&volume.path));
+        let pgdata = self.env.get("PGDATA").map(ToString::to_string);
+
+        // Of nested mounts, the innermost one has the data, and it has the longest path.
+        let volume = match (pgdata, writable.as_slice()) {
+            (Some(pgdata), _) => {
+                let parents = writable.iter().filter(|volume| Path::new(&pgdata).starts_with(&volume.path));
                 *parents.max_by_key(|volume| volume.path.len())?
             }
             (None, [only]) => *only,
@@ -205,13 +209,15 @@ impl Service {
 }
 
 impl RetentionPolicy {
-    /// A backup of corrupt data would otherwise replace the good one of the same day before an operator notices.
+    /// The default age below which no backup is deleted. Without it, a backup of corrupt data would replace the good
+    /// one of the same day before an operator notices.
     const AGE_MIN: Duration = Duration::from_secs(48 * 60 * 60);
 
     /// Whether nothing is to be deleted.
     pub fn keeps_everything(&self) -> bool {
-        RetentionPolicy { within: self.within.filter(|period| !period.is_zero()), ..*self }
-            == RetentionPolicy::default()
+        // A period of zero is the same as none.
+        let within = self.within.filter(|period| !period.is_zero());
+        RetentionPolicy { within, ..*self } == RetentionPolicy::default()
     }
 
     /// Whether `last` is the only rule. Only such a policy has the same result on a node of an earlier release.
@@ -219,7 +225,8 @@ impl RetentionPolicy {
         self.last > 0 && *self == RetentionPolicy { last: self.last, ..RetentionPolicy::default() }
     }
 
-    /// The age below which no backup is deleted. `within` replaces the default.
+    /// The age below which no backup is deleted. A shorter `within` lowers the default, and a policy that has only
+    /// `last` has no minimum.
     pub fn age_min(&self) -> Duration {
         match self.within {
             None if self.has_only_last() => Duration::ZERO,
@@ -244,6 +251,7 @@ impl Repository {
     pub fn is_loopback(&self) -> bool {
         let Repository::S3 { endpoint, .. } = self else { return false };
         let authority = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, authority)| authority);
+        // An IPv6 address is in brackets, as in `[::1]:9000`.
         let host = match authority.strip_prefix('[') {
             Some(bracketed) => bracketed.split(']').next(),
             None => authority.split(':').next(),
@@ -276,7 +284,8 @@ impl FromStr for Repository {
             None => ("https", address),
         };
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (bucket, prefix) = path.trim_matches('/').split_once('/').unwrap_or((path.trim_matches('/'), ""));
+        let path = path.trim_matches('/');
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if host.is_empty() || bucket.is_empty() {
             return Err(RepositoryError::NoBucket(text.to_owned()));
         }
@@ -310,17 +319,22 @@ impl From<Repository> for String {
     }
 }
 
-/// Whether further arguments of this command line become options of a PostgreSQL server. The entry point of the official
-/// images starts one if it has no arguments or only options.
+/// Whether further arguments of this command line become options of a PostgreSQL server. The entry point of the
+/// official images starts one if it has no arguments or only options.
 pub fn is_postgres_command(words: &[String]) -> bool {
-    let programs = words.iter().take_while(|word| !word.starts_with('-') || *word == "--");
-    match programs.last().map(|word| word.rsplit('/').next().unwrap_or_default()) {
-        Some(program) => matches!(program, "postgres" | "docker-entrypoint.sh"),
-        None => !words.is_empty(),
-    }
+    // The options belong to the last word before them, as in `tini -- postgres -c fsync=off`.
+    let before_options = words.iter().take_while(|word| !word.starts_with('-') || *word == "--");
+    let Some(program) = before_options.last() else {
+        // The command has only options, or is empty.
+        return !words.is_empty();
+    };
+
+    let file_name = program.rsplit('/').next().unwrap_or_default();
+    matches!(file_name, "postgres" | "docker-entrypoint.sh")
 }
 
-/// Whether a volume at this path has the data directory of an official image: `data` up to release 17, then `18/docker`.
+/// Whether a volume at this path has the data directory of an official image: `data` up to release 17, then
+/// `18/docker`.
 fn is_official_data_path(path: &str) -> bool {
     let Ok(relative) = Path::new(path).strip_prefix(POSTGRES_HOME) else { return false };
     let relative = relative.to_string_lossy();

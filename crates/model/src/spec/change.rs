@@ -1,6 +1,6 @@
-//! Compares two specifications of a service and classifies the effect of each difference. Templates are compared
-//! unexpanded, so rotating a secret is not a change. Specifications are destructured without `..`, so a new field does
-//! not compile until its effect is defined here.
+//! Compares two specifications of a service and classifies the effect of each difference. A reference such as
+//! `${secrets.NAME}` is compared as written, so rotating a secret is not a change. Specifications are destructured
+//! without `..`, so a new field does not compile until its effect is defined here.
 //!
 //! Queries on the [state](crate::state) use the comparison to find revisions with the same configuration.
 
@@ -115,7 +115,8 @@ impl Change {
     }
 }
 
-/// The change from `old` to `new`, which are versions of one service. Their names are not compared.
+/// The change from `old` to `new`, which are versions of one service. Their names are not compared. The differences are
+/// listed in the order of the comparisons here.
 pub fn change(old: &Service, new: &Service) -> Change {
     let Service {
         name: _,
@@ -144,6 +145,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         init,
         // Compared by its effective value, which also depends on the routes.
         main_domain: _,
+        // Compared by its effective value, which includes the default.
         response_head_max: _,
         edge: new_edge,
         internal,
@@ -160,6 +162,8 @@ pub fn change(old: &Service, new: &Service) -> Change {
     } = new;
 
     let mut change = Change::default();
+
+    // The workload and the number of its replicas.
     compare_source(&mut change, &old.source, source);
     change.compare(Effect::Replace, "command", &old.command, command, |command| match command.as_slice() {
         [] => "image default".to_owned(),
@@ -173,20 +177,9 @@ pub fn change(old: &Service, new: &Service) -> Change {
         compare_autoscale(&mut change, old, new);
     }
 
+    // The requests and connections that reach it.
     change.compare_sets(Effect::Reroute, "route", &old.routes, routes);
-    if !(old.is_module() || new.is_module()) {
-        // Setting the timeout explicitly to its default affects only gRPC calls.
-        if old.response_timeout() == new.response_timeout()
-            && old.response_timeout != new.response_timeout
-            && old.honors_grpc_deadlines() != new.honors_grpc_deadlines()
-        {
-            let limit = if new.honors_grpc_deadlines() { "their deadline" } else { "response_timeout" };
-            change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
-        }
-        let [old, new] = [old, new].map(Service::response_timeout);
-        change.compare(Effect::Reroute, "response_timeout", &old, &new, duration_text);
-    }
-
+    compare_response_timeout(&mut change, old, new);
     let [old_head_max, new_head_max] = [old, new].map(Service::response_head_max);
     change.compare(Effect::Reroute, "response_head_max", &old_head_max, &new_head_max, Memory::to_string);
     edge::compare(&mut change, &old.edge, new_edge);
@@ -195,6 +188,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare_sets(Effect::Reroute, "alias", &old.dotted_aliases, dotted_aliases);
     change.compare_maps(Effect::Reroute, "exposed port", &old.expose, expose);
 
+    // Its environment and resources.
     change.compare_maps(Effect::Replace, "env", &old.env, env);
     change.compare(Effect::Replace, "secrets as", &old.secrets_as, secrets_as, |mode| match mode {
         SecretsAs::Env => "env".to_owned(),
@@ -203,11 +197,12 @@ pub fn change(old: &Service, new: &Service) -> Change {
 
     let Resources { memory, cpu, gpu } = resources;
     // A module's memory is one of its limits, and the reservation does not affect running instances.
-    let effect = if new.is_module() { Effect::Remember } else { Effect::Replace };
-    change.compare(effect, "memory", &old.resources.memory, memory, or_none);
+    let memory_effect = if new.is_module() { Effect::Remember } else { Effect::Replace };
+    change.compare(memory_effect, "memory", &old.resources.memory, memory, or_none);
     change.compare(Effect::Replace, "cpu", &old.resources.cpu, cpu, or_none);
     change.compare(Effect::Replace, "gpu", &old.resources.gpu, gpu, or_none);
 
+    // Its probes, rollouts and placement.
     compare_probe_host(&mut change, old, new);
     compare_probe(&mut change, "liveness", old.liveness.as_ref(), liveness.as_ref());
     compare_probe(&mut change, "readiness", old.readiness.as_ref(), readiness.as_ref());
@@ -223,6 +218,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         strategy.name().to_owned()
     });
 
+    // Its volumes, schedules, limits and container options.
     compare_volumes(&mut change, &old.volumes, volumes);
     change.compare_sets(
         Effect::Reschedule,
@@ -242,6 +238,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     });
     container::compare(&mut change, &old.container, new_container);
 
+    // Its one-off commands, backups and build.
     compare_release(&mut change, old.release.as_ref(), release.as_ref());
     compare_job(&mut change, old.job.as_ref(), job.as_ref());
     change.compare_maps(Effect::Remember, "dependency condition for", &old.conditions, conditions);
@@ -249,6 +246,26 @@ pub fn change(old: &Service, new: &Service) -> Change {
     compare_build(&mut change, old.build.as_deref(), build.as_deref());
     change.compare(Effect::Replace, "standby", &old.standby, standby, bool::to_string);
     change
+}
+
+/// Compares the proxy's response timeout. That of a module follows from its limits, which are compared separately.
+fn compare_response_timeout(change: &mut Change, old: &Service, new: &Service) {
+    if old.is_module() || new.is_module() {
+        return;
+    }
+
+    let old_timeout = old.response_timeout();
+    let new_timeout = new.response_timeout();
+
+    // If the key is added or removed with its default value, the timeout stays the same. Only gRPC calls are affected,
+    // because their own deadline applies only while the key is absent.
+    let changes_only_the_key = old_timeout == new_timeout && old.response_timeout != new.response_timeout;
+    if changes_only_the_key && old.honors_grpc_deadlines() != new.honors_grpc_deadlines() {
+        let limit = if new.honors_grpc_deadlines() { "their deadline" } else { "response_timeout" };
+        change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
+    }
+
+    change.compare(Effect::Reroute, "response_timeout", &old_timeout, &new_timeout, duration_text);
 }
 
 /// Compares the replica counts of a service that has `autoscale` in at least one specification.
@@ -265,7 +282,8 @@ fn compare_autoscale(change: &mut Change, old: &Service, new: &Service) {
     }
 }
 
-/// A change that affects the result of the build also changes the image name, which replaces the replicas.
+/// No build key replaces replicas by itself. A change that affects the result of the build also changes the image name,
+/// and that replaces them.
 fn compare_build(change: &mut Change, old: Option<&BuildSpec>, new: Option<&BuildSpec>) {
     match (old, new) {
         (None, None) => {}
@@ -288,7 +306,7 @@ fn compare_build(change: &mut Change, old: Option<&BuildSpec>, new: Option<&Buil
     }
 }
 
-/// A changed release command must run, and it runs only before new replicas start.
+/// A new or changed release command replaces the replicas, because it must run and runs only before new replicas start.
 fn compare_release(change: &mut Change, old: Option<&Release>, new: Option<&Release>) {
     let [old_command, new_command] = [old, new].map(|release| release.map(|release| release.command.join(" ")));
     let effect = if new.is_some() { Effect::Replace } else { Effect::Remember };
@@ -398,6 +416,7 @@ fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
 
 /// The volumes without their `backup` key, which is compared separately because it replaces no replica.
 fn volumes_by_description(volumes: &[Volume]) -> SortedMap<String, Volume> {
+    // If two volumes have the same path, only the last one is compared.
     let by_path: SortedMap<String, Volume> =
         volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect();
     by_path.into_values().map(|volume| (volume_text(&volume), volume)).collect()
@@ -513,13 +532,12 @@ fn duration_text(duration: &Duration) -> String {
     format!("{duration:?}")
 }
 
-/// Formats an optional value, as `none` if it is absent.
-/// Formats a timeout that may be unset.
+/// Formats an optional timeout, as `the default` if it is absent.
 pub fn or_default(duration: &Option<Duration>) -> String {
     duration.map_or_else(|| "the default".to_owned(), |duration| format!("{duration:?}"))
 }
 
-/// Formats a value that may be unset.
+/// Formats an optional value, as `none` if it is absent.
 pub fn or_none<T: Display>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
 }

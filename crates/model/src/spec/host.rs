@@ -1,4 +1,8 @@
 //! The host resources that a service can request, and the cluster policy that allows them.
+//!
+//! Each [`HostAccessRequest`] of a service needs an [`Allowance`], which is an entry of `[policy] allow_host` in
+//! `cluster.toml`. For example, the entry `/srv` allows a mount of `/srv/media`. No path entry allows a mount of a
+//! *protected* path, such as `/proc`, because it would give the container control of the host.
 
 use std::fmt;
 
@@ -147,8 +151,8 @@ pub enum UnmountableReason {
     Writable,
 }
 
-/// The mount rule shared by plans and nodes. Only nodes know about symlinks, their engine's socket path, and other
-/// locations of Orca's state.
+/// Checks that a mount of this host path exposes no protected path. Both plans and nodes apply this rule. Only nodes
+/// also know about symlinks, their engine's socket path, and other locations of Orca's state.
 pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableReason> {
     if path == "/" {
         return Err(UnmountableReason::RootDirectory);
@@ -170,12 +174,14 @@ pub fn is_monitoring_mount(path: &str, read_only: bool) -> bool {
 /// Checks that allowing a path would have an effect. It has none if neither the path nor anything below it can be
 /// mounted.
 pub fn check_allowable(path: &str) -> Result<(), UnmountableReason> {
-    match check_mountable(path, true) {
-        // Some paths below it may be mountable.
+    let read_only = true;
+    match check_mountable(path, read_only) {
+        // The path is protected. It is useful only if it contains a read-only exception, as `/etc` does.
         Err(UnmountableReason::Exposes(protected)) if is_within(path, protected) => {
             let has_readable = READ_ONLY_PATHS.iter().any(|readable| is_within(readable, path));
             if has_readable { Ok(()) } else { Err(UnmountableReason::Exposes(protected)) }
         }
+        // The path is mountable, or it only contains a protected path, as `/var` does, and other paths in it are.
         Err(UnmountableReason::Exposes(_)) | Ok(()) => Ok(()),
         Err(unmountable @ (UnmountableReason::RootDirectory | UnmountableReason::Writable)) => Err(unmountable),
     }
@@ -284,7 +290,7 @@ impl Allowance {
     }
 }
 
-/// The narrowest allowance that permits the demand.
+/// The narrowest allowance that permits the request.
 impl From<HostAccessRequest<'_>> for Allowance {
     fn from(request: HostAccessRequest<'_>) -> Allowance {
         match request {

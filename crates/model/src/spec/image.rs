@@ -1,5 +1,8 @@
 //! Validates image references, `[registry[:port]/]path[:tag][@sha256:…]`, against the grammar of the distribution
 //! specification. An invalid reference would otherwise fail later, on every node, with a less useful message.
+//!
+//! This module also describes the images that nodes have. An image has up to three kinds of digest: its *ID*, which
+//! depends on the node's engine, its *content ID*, which is the same in every engine, and its *registry digests*.
 
 use serde::{Deserialize, Serialize};
 
@@ -45,8 +48,8 @@ pub enum ImageAccess {
     /// A public image, a plain push, or an image that an operator put on the node.
     #[default]
     Shared,
-    /// The owners, spelled as in image names. Empty if Orca added the image without recording an owner: it is a copy from
-    /// another node, or it arrived before cluster version 3.
+    /// The owners, spelled as in image names. Empty if Orca added the image without recording an owner: it is a copy
+    /// from another node, or it arrived before cluster version 3.
     Restricted(SortedSet<String>),
 }
 
@@ -59,7 +62,7 @@ pub struct ImageDataPaths {
     pub pgdata: Option<String>,
 }
 
-/// The start of the reason for which a node did not get a [`LocalSource`].
+/// The prefix of the error message of a node that could not copy a [`LocalSource`] from another node.
 pub const PEER_COPY_FAILURE: &str = "cannot copy it from another node";
 
 /// An image that no registry has. Nodes copy it from each other.
@@ -174,6 +177,7 @@ pub fn check(text: &str) -> Result<(), ImageError> {
         return Err(ImageError::TooLong(name.len()));
     }
 
+    // The first component is a registry if it looks like a host name: `ghcr.io/app` has one, and `myorg/app` has none.
     let path = match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {
             if !is_registry(first) {

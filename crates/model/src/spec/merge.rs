@@ -2,6 +2,9 @@
 //!
 //! Each version of the files is uploaded to a read-only volume of its own, which the specification mounts like any
 //! other. It is therefore placed, moved and backed up with the service, and a rollback returns to the earlier files.
+//!
+//! Such a *version volume* has a name like `code-1f3a9c-5be0a1c27d44`: a base name, a checksum of the uploaded path,
+//! and the version. A [`Merge`] copies its files into the writable volume.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +12,7 @@ use super::{Service, Volume, VolumeSource};
 use crate::collections::SortedSet;
 use crate::id::Label;
 
-/// The name of the only file in a volume that stands for one file.
+/// A volume can stand for a single file. It then contains only that file, under this name.
 pub const CONTENT_FILE: &str = "content";
 /// The maximum number of paths in [`Merge::keep`], which are part of every revision.
 pub const KEPT_PATHS_MAX: usize = 64;
@@ -19,10 +22,11 @@ pub const ROOT_PATH: &str = ".";
 pub const REPLACED_FILES_MAX: usize = 1024;
 /// The number of hexadecimal digits that identify a version in the name of its volume.
 pub const VERSION_DIGITS: usize = 12;
-/// The number of hexadecimal digits before those, which identify the uploaded path.
+/// The number of hexadecimal digits that identify the uploaded path in the name of a version volume.
 const CHECKSUM_DIGITS: usize = 6;
 
-/// Before a new container starts, its node updates the files of a volume that no container has changed.
+/// An update of a writable volume, which the node performs before a new container starts. It replaces only the files
+/// that no container has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
     /// The path of a read-only named volume, or of a file, which becomes the volume's [`CONTENT_FILE`].
@@ -35,14 +39,17 @@ pub struct Merge {
     /// Paths relative to `from` that are not deleted if it lacks them.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub keep: SortedSet<String>,
-    /// Files that are replaced although no merge has written them. Each digest has the first [`VERSION_DIGITS`] of the
-    /// SHA-256 of the path relative to `from`, a zero byte, and the SHA-256 of `f` (`x` if executable) and the content.
+    /// The digests of files that are replaced although no merge has written them. A digest is computed in two steps:
+    ///
+    /// 1. The content hash is the SHA-256 of `f` (or `x` for an executable file) followed by the content.
+    /// 2. The digest is the first [`VERSION_DIGITS`] digits of the SHA-256 of the path relative to `from`, a zero byte
+    ///    and the content hash.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub replace: SortedSet<String>,
 }
 
 impl Volume {
-    /// The name of the volume, unless it is a host path.
+    /// The name of the volume, unless it is a host path or an NFS export.
     pub fn name(&self) -> Option<&Label> {
         if let VolumeSource::Named(name) = &self.source { Some(name) } else { None }
     }

@@ -142,6 +142,8 @@ pub fn path_prefix(text: &str) -> Result<String, PathError> {
 
     // Requests are matched by their normalized path, so routes are stored normalized too.
     let resolved = path::resolve(prefix.as_bytes()).map_err(PathError::Unreachable)?;
+
+    // `Ok(None)` means that the path has no escaped slash or backslash, which a server may treat as a separator.
     if path::with_separators(&resolved) != Ok(None) {
         return Err(PathError::Unreachable(PathProblem::HiddenSeparator));
     }

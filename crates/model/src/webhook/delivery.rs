@@ -24,8 +24,13 @@ pub struct Commit {
 impl Commit {
     /// Returns `None` if the ID is invalid. The author and subject are untrusted, so they are sanitized.
     pub fn new(id: &str, author: &str, subject: &str, at: Timestamp) -> Option<Commit> {
-        let author = Some(sanitize(author)).filter(|author| !author.is_empty()).unwrap_or_else(|| "unknown".to_owned());
-        is_commit_id(id).then(|| Commit { id: id.to_owned(), author, subject: sanitize(subject), at })
+        if !is_commit_id(id) {
+            return None;
+        }
+
+        let author = sanitize(author);
+        let author = if author.is_empty() { "unknown".to_owned() } else { author };
+        Some(Commit { id: id.to_owned(), author, subject: sanitize(subject), at })
     }
 
     /// The abbreviated ID, as `git log --oneline` shows it.

@@ -1,8 +1,9 @@
-//! The pull requests of a webhook that creates previews.
+//! The pull requests of a webhook that creates previews. A *preview* is a temporary copy of a project.
 //!
-//! Deliveries can be repeated and can arrive out of order, so each pull request has a record of its latest state, ordered by
-//! the Git host's own time. The record outlives the preview: a late or replayed event must not create it again. The leader
-//! brings one pending preview at a time in line with its record.
+//! Deliveries can be repeated and can arrive out of order, so each pull request has a record of its latest state,
+//! ordered by the Git host's own time. The record outlives the preview: a late or replayed event must not create it
+//! again. The leader processes one *pending* record at a time: it creates, updates or removes the preview to match the
+//! record.
 
 use serde::{Deserialize, Serialize};
 
@@ -169,24 +170,27 @@ impl PullRequests {
         }
     }
 
+    /// Stores the state of a pull request as the last record, unless a later state is known.
     fn update(&mut self, new: PullRequest) -> Result<(), IgnoreReason> {
-        let replaced = match self.0.iter().position(|record| record.number == new.number) {
-            Some(index) if !new.follows(&self.0[index]) => return Err(IgnoreReason::Outdated),
-            Some(index) => Some(index),
-            None if self.0.len() < RECORDS_MAX => None,
-            None => {
-                let idle = self.0.iter().enumerate().filter(|(_, record)| record.pending.is_none());
-                let oldest = idle.min_by_key(|(_, record)| record.head.is_some());
-                Some(oldest.ok_or(IgnoreReason::TooManyPending)?.0)
+        if let Some(index) = self.0.iter().position(|record| record.number == new.number) {
+            if !new.follows(&self.0[index]) {
+                return Err(IgnoreReason::Outdated);
             }
-        };
-
-        if let Some(index) = replaced {
+            self.0.remove(index);
+        } else if self.0.len() >= RECORDS_MAX {
+            let index = self.index_to_evict().ok_or(IgnoreReason::TooManyPending)?;
             self.0.remove(index);
         }
 
         self.0.push(new);
         Ok(())
+    }
+
+    /// The record that makes room for a new one: the oldest closed one, or else the oldest open one. A pending record
+    /// is never evicted.
+    fn index_to_evict(&self) -> Option<usize> {
+        let oldest_closed = self.0.iter().position(|record| record.pending.is_none() && record.head.is_none());
+        oldest_closed.or_else(|| self.0.iter().position(|record| record.pending.is_none()))
     }
 
     /// The pull request that has waited longest, and the time since which it has.
@@ -219,8 +223,12 @@ impl PullRequest {
     /// Whether this state is newer than `earlier`. Hosts report whole seconds, and within one second an open pull
     /// request can get another commit or be closed.
     fn follows(&self, earlier: &PullRequest) -> bool {
-        self.updated > earlier.updated
-            || (self.updated == earlier.updated && earlier.head.is_some() && self.commit() != earlier.commit())
+        if self.updated != earlier.updated {
+            return self.updated > earlier.updated;
+        }
+
+        let was_open = earlier.head.is_some();
+        was_open && self.commit() != earlier.commit()
     }
 }
 
@@ -259,6 +267,7 @@ mod tests {
 
     #[test]
     fn a_closed_pull_request_stays_closed_in_any_order_of_deliveries() {
+        // The time and the head of each event. The pull request is closed in the same second as its last push.
         let events = [(1, Some('a')), (2, Some('b')), (2, None)];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
             let mut pull_requests = PullRequests::default();
@@ -298,6 +307,8 @@ mod tests {
         let mut pull_requests = PullRequests::default();
         let other = PullRequestChange::Updated { number: 1, base: "next".parse().unwrap(), head: None };
         assert_eq!(deliver(&mut pull_requests, 1, other), Err(IgnoreReason::OtherBase));
+
+        // Fill the table with pending records. All pull requests are open, except number 2.
         for number in 1..=RECORDS_MAX as u64 {
             deliver(&mut pull_requests, 1, update(number, (number != 2).then_some('a'))).unwrap();
         }

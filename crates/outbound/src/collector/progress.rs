@@ -6,6 +6,8 @@
 //! credentials. The next request is then a *probe*, which contains one record that is known to be valid. After such a
 //! failure, a part is dropped only if probes before and after it were accepted. An empty request cannot serve as a
 //! probe, because collectors accept it without consulting their storage.
+//!
+//! A batch consists of [`Group`]s, each of which has the records with the same labels. A part may span several groups.
 
 use std::ops::Range;
 
@@ -333,6 +335,7 @@ mod tests {
 
         assert_eq!(outcome.stored, Vec::from_iter(2_000..2_010));
         assert!(matches!(outcome.delivery, Delivery::Accepted { rejected: 2_000, .. }));
+        // One request for the whole batch, one for each of the two groups, and two more for each split inside a group.
         assert_eq!(outcome.request_count, 2 * SPLITS_MAX as usize + 3);
     }
 }

@@ -29,23 +29,20 @@ impl SpecValidator {
             skips_images: _,
         } = backup;
         self.check_backup_pause(*pause);
-        match repository {
-            Repository::Directory(_) => {
-                let keys = [("access_key", access_key.is_some()), ("secret_key", secret_key.is_some())];
-                for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
-                    self.add_at(
-                        KeyPath::of("backup").key(key),
-                        "a directory repository does not use access keys".to_owned(),
-                    )
-                    .with_hint("remove it, or set `repository` to a URL that starts with `s3:`");
+
+        // An S3 repository needs both credentials, and a directory uses neither.
+        for (key, is_set) in [("access_key", access_key.is_some()), ("secret_key", secret_key.is_some())] {
+            let at = KeyPath::of("backup").key(key);
+            match repository {
+                Repository::Directory(_) if is_set => {
+                    self.add_at(at, "a directory repository does not use access keys".to_owned())
+                        .with_hint("remove it, or set `repository` to a URL that starts with `s3:`");
                 }
-            }
-            Repository::S3 { .. } => {
-                let keys = [("access_key", access_key.is_none()), ("secret_key", secret_key.is_none())];
-                for (key, _) in keys.into_iter().filter(|(_, is_absent)| *is_absent) {
-                    self.add_at(KeyPath::of("backup").key(key), format!("an S3 repository needs `{key}`"))
+                Repository::S3 { .. } if !is_set => {
+                    self.add_at(at, format!("an S3 repository needs `{key}`"))
                         .with_hint("use a secret reference: \"${secrets.NAME}\"");
                 }
+                Repository::Directory(_) | Repository::S3 { .. } => {}
             }
         }
 
@@ -85,8 +82,11 @@ impl SpecValidator {
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
+
+        // A table that configures nothing is reported as a missing `before` command.
         let mentions_wal = *archives_wal || wal_spool_max.is_some();
-        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() && !is_disabled && !mentions_wal {
+        let has_other_setting = !check.is_empty() || pause.is_some() || *is_disabled || mentions_wal;
+        if pre_backup_command.is_empty() && !has_other_setting {
             self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
                 .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
         }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use orca_model::collections::SortedMap;
 use orca_model::secret::is_secret_name;
 use orca_model::spec::build::{BuildRepo, BuildSpec};
 use orca_model::spec::paths::FILE_PATH_LENGTH_MAX;
@@ -12,12 +13,12 @@ use orca_model::spec::{Service, gitops};
 use super::process::is_env_name;
 use super::{KeyPath, SpecValidator};
 
-/// The arguments are stored with every revision and passed on one command line.
+/// The limits of `args`, which are stored with every revision and passed on one command line.
 const ARGS_MAX: usize = 256;
 const ARGS_BYTES_MAX: usize = 64 << 10;
-/// The text is stored with every revision.
+/// The limit of `dockerfile_inline`, which is stored with every revision.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// Each secret is an in-memory file on the build node.
+/// The limit of `secrets`, each of which is an in-memory file on the build node.
 const SECRETS_MAX: usize = 32;
 /// Maximum length of a target or a secret ID.
 const NAME_LENGTH_MAX: usize = 128;
@@ -72,6 +73,17 @@ impl SpecValidator {
             self.add("build.target", format!("`{target}` is not a valid stage name")).with_hint(NAME_HINT);
         }
 
+        self.check_build_arguments(args);
+        self.check_build_secrets(secrets);
+        self.check_duration(
+            KeyPath::of("build.timeout_secs"),
+            *timeout,
+            Duration::from_secs(1),
+            BuildSpec::TIMEOUT_MAX,
+        );
+    }
+
+    fn check_build_arguments(&mut self, args: &SortedMap<String, String>) {
         self.check_count("build.args", args.len(), ARGS_MAX, "build arguments");
         let bytes = args.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.check_count("build.args", bytes, ARGS_BYTES_MAX, "bytes of build arguments");
@@ -88,7 +100,10 @@ impl SpecValidator {
                     );
             }
         }
+    }
 
+    /// Checks the map from the IDs that the Dockerfile uses to the names of secrets.
+    fn check_build_secrets(&mut self, secrets: &SortedMap<String, String>) {
         self.check_count("build.secrets", secrets.len(), SECRETS_MAX, "build secrets");
         for (id, name) in secrets.iter().take(SECRETS_MAX) {
             let at = KeyPath::of("build.secrets").key(id.clone());
@@ -98,13 +113,6 @@ impl SpecValidator {
                 self.add_at(at, "this is not a valid secret name");
             }
         }
-
-        self.check_duration(
-            KeyPath::of("build.timeout_secs"),
-            *timeout,
-            Duration::from_secs(1),
-            BuildSpec::TIMEOUT_MAX,
-        );
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::resource::Memory;
 use orca_model::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
 use orca_model::spec::device::{Device, is_namespaced};
@@ -62,16 +62,18 @@ impl SpecValidator {
         if service.is_module() {
             return self.reject_container_options(&service.container);
         }
+
         self.check_internet(service);
         if !restart.is_always() && service.autoscale.is_some() {
             self.add("restart", "an autoscaled service must restart its replicas")
                 .with_hint("set `restart = \"always\"`, or remove `autoscale`")
                 .related_to(&["autoscale"]);
         }
+
         if let Some(entrypoint) = entrypoint {
             self.check_arguments("entrypoint", entrypoint, service.secrets_as);
         }
-        if user.as_ref().is_some_and(|user| !has_user_syntax(user) || user.starts_with(':') || user.ends_with(':')) {
+        if user.as_ref().is_some_and(|user| !is_container_user(user)) {
             self.add("user", "this is not a valid container user")
                 .with_hint("for example \"1000:1000\" or \"www-data\"");
         }
@@ -95,6 +97,36 @@ impl SpecValidator {
             self.add("shm_size", format!("{size} is below the minimum of {SHM_MIN}"));
         }
 
+        self.check_ulimits(ulimits);
+        self.check_capability_names("cap_add", cap_add);
+        self.check_capability_names("cap_drop", cap_drop);
+        self.check_extra_hosts(extra_hosts);
+        self.check_container_labels(labels);
+        self.check_log_limits(log);
+
+        self.check_files(service, files);
+        self.check_merges(service, merges);
+        self.check_volume_files(service);
+        if let Some(path) = docker_socket {
+            self.check_mount(KeyPath::of("docker_socket"), path, service, None);
+        }
+
+        self.check_devices(devices);
+        self.check_sysctls(service, sysctls);
+
+        self.check_create_paths(service, create_paths);
+        self.check_declared_paths("shared_paths", shared_paths, service);
+        self.check_declared_paths("ephemeral_paths", ephemeral_paths, service);
+        for path in shared_paths.intersection(ephemeral_paths) {
+            self.add_at(
+                KeyPath::of("ephemeral_paths").key(path.clone()),
+                format!("`{path}` is also in `shared_paths`"),
+            )
+            .with_hint("remove it from one of the two lists");
+        }
+    }
+
+    fn check_ulimits(&mut self, ulimits: &SortedMap<String, Ulimit>) {
         for (name, Ulimit { soft, hard }) in ulimits {
             let key_path = KeyPath::of("ulimits").key(name.clone());
             if !ULIMITS.contains(&name.as_str()) {
@@ -104,14 +136,20 @@ impl SpecValidator {
                 self.add_at(key_path, format!("the soft limit {soft} is above the hard limit {hard}"));
             }
         }
+    }
 
-        for (key, names) in [("cap_add", cap_add), ("cap_drop", cap_drop)] {
-            for name in names.iter().filter(|name| !capabilities().any(|known| known == name.as_str())) {
-                let hint = suggestion(name, capabilities()).unwrap_or_else(|| "for example \"NET_ADMIN\"".to_owned());
-                self.add_at(KeyPath::of(key).key(name.clone()), format!("unknown capability `{name}`")).with_hint(hint);
+    fn check_capability_names(&mut self, key: &'static str, names: &SortedSet<String>) {
+        for name in names {
+            if capabilities().any(|known| known == name.as_str()) {
+                continue;
             }
-        }
 
+            let hint = suggestion(name, capabilities()).unwrap_or_else(|| "for example \"NET_ADMIN\"".to_owned());
+            self.add_at(KeyPath::of(key).key(name.clone()), format!("unknown capability `{name}`")).with_hint(hint);
+        }
+    }
+
+    fn check_extra_hosts(&mut self, extra_hosts: &SortedMap<String, String>) {
         self.check_count("extra_hosts", extra_hosts.len(), LABELS_MAX, "names");
         for (name, address) in extra_hosts.iter().take(LABELS_MAX) {
             let key_path = KeyPath::of("extra_hosts").key(name.clone());
@@ -122,7 +160,9 @@ impl SpecValidator {
                     .with_hint("for example \"10.0.0.5\"; \"host-gateway\" is the node itself");
             }
         }
+    }
 
+    fn check_container_labels(&mut self, labels: &SortedMap<String, String>) {
         self.check_count("labels", labels.len(), LABELS_MAX, "labels");
         for (name, value) in labels.iter().take(LABELS_MAX) {
             let key_path = KeyPath::of("labels").key(name.clone());
@@ -143,7 +183,9 @@ impl SpecValidator {
                 .point_at_key();
             }
         }
+    }
 
+    fn check_log_limits(&mut self, log: &LogLimits) {
         let LogLimits { max_size, max_files } = log;
         if *max_size < LOG_SIZE_MIN {
             self.add("log.max_size", format!("{max_size} is below the minimum of {LOG_SIZE_MIN}"));
@@ -151,24 +193,23 @@ impl SpecValidator {
         if !(1..=LOG_FILES_MAX).contains(max_files) {
             self.add("log.max_files", format!("{max_files} is out of range: 1 to {LOG_FILES_MAX}"));
         }
+    }
 
-        self.check_files(service, files);
-        self.check_merges(service, merges);
-        self.check_volume_files(service);
-        if let Some(path) = docker_socket {
-            self.check_mount(KeyPath::of("docker_socket"), path, service, None);
-        }
-
+    fn check_devices(&mut self, devices: &SortedSet<String>) {
         self.check_count("devices", devices.len(), VOLUMES_MAX, "devices");
         for device in devices.iter().take(VOLUMES_MAX).filter(|device| !Device::of(device).is_valid()) {
             self.add_at(KeyPath::of("devices").key(device.clone()), format!("`{device}` is not a valid device"))
                 .with_hint("for example \"/dev/dri\" or \"/dev/ttyUSB0:/dev/serial:rw\"");
         }
+    }
 
+    fn check_sysctls(&mut self, service: &Service, sysctls: &SortedMap<String, String>) {
         self.check_count("sysctls", sysctls.len(), LABELS_MAX, "parameters");
         for (name, value) in sysctls.iter().take(LABELS_MAX) {
             let key_path = KeyPath::of("sysctls").key(name.clone());
-            if !is_namespaced(name) || (service.host.network && name.starts_with("net.")) {
+            // With the host's network, the container has no network namespace of its own.
+            let changes_host_network = service.host.network && name.starts_with("net.");
+            if !is_namespaced(name) || changes_host_network {
                 self.add_at(key_path, format!("`{name}` would apply to the whole host"))
                     .point_at_key()
                     .with_hint("set it on the node, in /etc/sysctl.d");
@@ -176,30 +217,25 @@ impl SpecValidator {
                 self.add_at(key_path, "this is not a valid value for a kernel parameter");
             }
         }
+    }
 
+    /// Checks that each entry of `create_paths` is the mount point of a host directory.
+    fn check_create_paths(&mut self, service: &Service, create_paths: &SortedSet<String>) {
         self.check_count("create_paths", create_paths.len(), VOLUMES_MAX, "paths");
         for path in create_paths.iter().take(VOLUMES_MAX) {
-            if !service
+            let is_host_mount = service
                 .volumes
                 .iter()
-                .any(|volume| volume.path == *path && matches!(volume.source, VolumeSource::Host(_)))
-            {
+                .any(|volume| volume.path == *path && matches!(volume.source, VolumeSource::Host(_)));
+            if !is_host_mount {
                 self.add_at(KeyPath::of("create_paths").key(path.clone()), format!("`{path}` is not a host mount"))
                     .with_hint("list the `path` of a volume that has `host`");
             }
         }
-
-        self.check_declared_paths("shared_paths", shared_paths, service);
-        self.check_declared_paths("ephemeral_paths", ephemeral_paths, service);
-        for path in shared_paths.intersection(ephemeral_paths) {
-            self.add_at(
-                KeyPath::of("ephemeral_paths").key(path.clone()),
-                format!("`{path}` is also in `shared_paths`"),
-            )
-            .with_hint("remove it from one of the two lists");
-        }
     }
 
+    /// Checks `shared_paths` or `ephemeral_paths`. Both list paths in the container, at which it has a host mount or a
+    /// `VOLUME` of its image.
     fn check_declared_paths(&mut self, key: &'static str, paths: &SortedSet<String>, service: &Service) {
         self.check_count(key, paths.len(), VOLUMES_MAX, "paths");
         for path in paths.iter().take(VOLUMES_MAX) {
@@ -252,8 +288,9 @@ impl SpecValidator {
         }
     }
 
-    /// Checks that a mount point is valid and unique. `file` is the index if the mount is a file.
-    pub(super) fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file: Option<usize>) {
+    /// Checks that a mount point is valid and unique. If the mount is one of the service's files, `file_index` is its
+    /// position among them.
+    pub(super) fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file_index: Option<usize>) {
         if let Err(problem) = check_file_path(path) {
             self.add_at(key_path, problem.to_string())
                 .with_hint("use an absolute path inside the container: \"/etc/app.conf\"");
@@ -264,16 +301,22 @@ impl SpecValidator {
                 .related_to(&["secrets_as"]);
         } else if service.volumes.iter().any(|volume| volume.path == path) {
             self.add_at(key_path, format!("there is already a volume at `{path}`")).related_to(&["volume"]);
-        } else if file.is_some() && service.container.tmpfs.contains_key(path)
-            || service.container.files[..file.unwrap_or(0)].iter().any(|earlier| earlier.path == path)
-        {
+        } else if file_index.is_some_and(|index| is_path_taken_before_file(&service.container, path, index)) {
             self.add_at(key_path, format!("there is already a mount at `{path}`"));
         }
     }
 }
 
-fn has_user_syntax(text: &str) -> bool {
+/// Whether a tmpfs mount, or a file before the one with this index, already has this path.
+fn is_path_taken_before_file(options: &ContainerOptions, path: &str, file_index: usize) -> bool {
+    options.tmpfs.contains_key(path) || options.files[..file_index].iter().any(|earlier| earlier.path == path)
+}
+
+/// Whether this is a user with an optional group, such as `www-data` or `1000:1000`.
+fn is_container_user(text: &str) -> bool {
     (1..=USER_LENGTH_MAX).contains(&text.len())
+        && !text.starts_with(':')
+        && !text.ends_with(':')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | ':' | '+'))
 }
 

@@ -28,65 +28,29 @@ impl SpecValidator {
             }
         }
 
-        self.check_duration(
-            KeyPath::of("deploy.ready_timeout_secs"),
-            *ready_timeout,
-            Duration::from_secs(1),
-            DURATION_MAX,
-        );
-        self.check_duration(
-            KeyPath::of("deploy.min_healthy_secs"),
-            min_healthy.unwrap_or_default(),
-            Duration::ZERO,
-            DURATION_MAX,
-        );
-        self.check_duration(
-            KeyPath::of("deploy.port_wait_secs"),
-            port_wait.unwrap_or_default(),
-            Duration::ZERO,
-            DURATION_MAX,
-        );
-        self.check_duration(KeyPath::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, DURATION_MAX);
-        self.check_duration(KeyPath::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, DURATION_MAX);
-        self.check_duration(KeyPath::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);
-        self.check_duration(KeyPath::of("deploy.stop_grace_secs"), *stop_grace, Duration::ZERO, DURATION_MAX);
-        if let Some(AutoPromote { after, success_per_10_000 }) = auto_promote {
-            self.check_duration(
-                KeyPath::of("deploy.auto_promote.after_secs"),
-                *after,
-                Duration::from_secs(1),
-                DURATION_MAX,
-            );
-            if !(1..=10_000).contains(success_per_10_000) {
-                let at = "deploy.auto_promote.success_rate";
-                self.push(at, "the success rate must be greater than 0 and at most 100 percent".to_owned());
-            }
-            if !matches!(strategy, Strategy::Canary { .. }) {
-                self.add("deploy.auto_promote", "`auto_promote` needs strategy \"canary\"")
-                    .with_hint("add `strategy = \"canary\"`, or remove this key")
-                    .related_to(&["deploy.strategy"]);
-            }
+        for (key, duration, min, max) in [
+            ("deploy.ready_timeout_secs", *ready_timeout, Duration::from_secs(1), DURATION_MAX),
+            ("deploy.min_healthy_secs", min_healthy.unwrap_or_default(), Duration::ZERO, DURATION_MAX),
+            ("deploy.port_wait_secs", port_wait.unwrap_or_default(), Duration::ZERO, DURATION_MAX),
+            ("deploy.drain_timeout_secs", *drain_timeout, Duration::ZERO, DURATION_MAX),
+            ("deploy.websocket_drain_secs", *websocket_drain, Duration::ZERO, DURATION_MAX),
+            ("deploy.hold_secs", *hold, Duration::ZERO, Deploy::HOLD_MAX),
+            ("deploy.stop_grace_secs", *stop_grace, Duration::ZERO, DURATION_MAX),
+        ] {
+            self.check_duration(KeyPath::of(key), duration, min, max);
+        }
+
+        if let Some(auto_promote) = auto_promote {
+            self.check_auto_promote(auto_promote, *strategy);
+        }
+        if let Strategy::Canary { weight } = strategy {
+            self.check_canary(service, *weight);
         }
 
         let replaces_one_by_one = match strategy {
-            Strategy::Rolling => true,
-            Strategy::Canary { weight } => {
-                if !(1..=99).contains(weight) {
-                    self.push("deploy.canary_weight", "the canary weight must be between 1 and 99 percent".to_owned());
-                }
-                if service.routes.is_empty() {
-                    self.add(
-                        "deploy.strategy",
-                        "a canary needs a share of the requests, but no requests are routed to this service",
-                    )
-                    .with_hint("give it a `domain` or `routes`, or use strategy \"rolling\"")
-                    .related_to(&ROUTE_KEYS);
-                }
-                true
-            }
+            Strategy::Rolling | Strategy::Canary { .. } => true,
             Strategy::Recreate | Strategy::BlueGreen => false,
         };
-
         if replaces_one_by_one && *max_unavailable == 0 && *max_surge == 0 {
             self.add(
                 "deploy.max_surge",
@@ -96,8 +60,47 @@ impl SpecValidator {
             .related_to(&["deploy.max_unavailable", "deploy.strategy"]);
         }
 
+        self.check_exclusive_resources(service, *strategy);
+    }
+
+    fn check_auto_promote(&mut self, auto_promote: &AutoPromote, strategy: Strategy) {
+        let AutoPromote { after, success_per_10_000 } = auto_promote;
+        self.check_duration(
+            KeyPath::of("deploy.auto_promote.after_secs"),
+            *after,
+            Duration::from_secs(1),
+            DURATION_MAX,
+        );
+
+        if !(1..=10_000).contains(success_per_10_000) {
+            let at = "deploy.auto_promote.success_rate";
+            self.push(at, "the success rate must be greater than 0 and at most 100 percent".to_owned());
+        }
+        if !matches!(strategy, Strategy::Canary { .. }) {
+            self.add("deploy.auto_promote", "`auto_promote` needs strategy \"canary\"")
+                .with_hint("add `strategy = \"canary\"`, or remove this key")
+                .related_to(&["deploy.strategy"]);
+        }
+    }
+
+    fn check_canary(&mut self, service: &Service, weight: u8) {
+        if !(1..=99).contains(&weight) {
+            self.push("deploy.canary_weight", "the canary weight must be between 1 and 99 percent".to_owned());
+        }
+        if service.routes.is_empty() {
+            self.add(
+                "deploy.strategy",
+                "a canary needs a share of the requests, but no requests are routed to this service",
+            )
+            .with_hint("give it a `domain` or `routes`, or use strategy \"rolling\"")
+            .related_to(&ROUTE_KEYS);
+        }
+    }
+
+    /// Checks that two replicas never run at the same time if they cannot share a volume or a port of the host.
+    fn check_exclusive_resources(&mut self, service: &Service, strategy: Strategy) {
         if let Some(volume) = service.written_volumes().next() {
-            if *strategy != Strategy::Recreate {
+            if strategy != Strategy::Recreate {
                 self.add(
                     "deploy.strategy",
                     format!("the old and the new replica cannot both use the volume `{volume}`"),
@@ -115,7 +118,8 @@ impl SpecValidator {
                     )
                     .related_to(&["volume"]);
             }
-        } else if service.is_exclusive() && *strategy != Strategy::Recreate {
+        } else if service.is_exclusive() && strategy != Strategy::Recreate {
+            // The service writes to no named volume, so it is exclusive because of its port.
             self.add("deploy.strategy", "the old and the new replica cannot both use the port on the host network")
                 .with_hint("use strategy \"recreate\" (the default with `network = \"host\"` and a port)")
                 .related_to(&["network", "port"]);

@@ -1,4 +1,5 @@
-//! Validation of a service's proxy settings.
+//! Validation of a service's [`Edge`]: the settings that the proxy applies to its requests, such as TLS, headers and
+//! access rules.
 
 use std::time::Duration;
 
@@ -142,7 +143,8 @@ impl SpecValidator {
         }
     }
 
-    /// Settings for external requests require a route.
+    /// Rejects the settings for external requests if no such request reaches the service. `keys` has the name of each
+    /// setting, and whether the service uses it.
     fn require_route(&mut self, service: &Service, keys: &[(&'static str, bool)]) {
         let name = &service.name;
         if service.served_routes().next().is_some() {
@@ -198,6 +200,7 @@ impl SpecValidator {
         const KEY: &str = "strip_prefix";
 
         let Some(prefix) = prefix else { return };
+        // The prefix must already be normalized, so normalizing it must change nothing.
         if path_prefix(prefix).as_deref() != Ok(prefix) {
             self.push(KEY, format!("`{prefix}` is not a path prefix"));
             return;
@@ -207,10 +210,10 @@ impl SpecValidator {
             return;
         }
 
-        let mut routes = service.served_routes().peekable();
-        if routes.peek().is_some()
-            && !routes.any(|route| prefix_covers(&route.path, prefix) || prefix_covers(prefix, &route.path))
-        {
+        // `require_route` has already reported a service without routes.
+        let has_routes = service.served_routes().next().is_some();
+        let is_routed = service.served_routes().any(|route| prefixes_overlap(&route.path, prefix));
+        if has_routes && !is_routed {
             self.add(KEY, format!("no path that is routed to `{}` starts with `{prefix}`", service.name))
                 .with_hint(format!("add \"{prefix}/*\" to `routes`, or correct the prefix"))
                 .related_to(&ROUTE_KEYS);
@@ -303,10 +306,11 @@ impl SpecValidator {
                 self.add_at(key_path.key("port"), "0 is out of range: 1 to 65535");
             }
 
+            // An entry without a domain applies to every host. The first matching entry wins.
             let host = domain.clone().map(Host::Exact);
             let is_routed = service.served_routes().any(|served| {
-                host.as_ref().is_none_or(|host| served.host.covers(host))
-                    && (prefix_covers(&served.path, prefix) || prefix_covers(prefix, &served.path))
+                let serves_host = host.as_ref().is_none_or(|host| served.host.covers(host));
+                serves_host && prefixes_overlap(&served.path, prefix)
             });
             let is_shadowed = routes[..index].iter().any(|earlier| {
                 (earlier.domain.is_none() || earlier.domain == *domain) && prefix_covers(&earlier.path, prefix)
@@ -325,6 +329,7 @@ impl SpecValidator {
         }
     }
 
+    /// Checks the `name:hash` entries of `basic_auth`. No error quotes a whole entry, which may contain a password.
     fn check_users(&mut self, users: &[Template]) {
         const KEY: &str = "basic_auth";
 
@@ -333,31 +338,33 @@ impl SpecValidator {
         for (index, user) in users.iter().enumerate().take(USERS_MAX) {
             let key_path = KeyPath::of(KEY).index(index);
             let text = user.to_string();
-            // Never quote the text, which may be a password.
-            match text.split_once(':').filter(|(name, _)| !name.contains("${")) {
-                None => {
-                    self.add_at(key_path, "expected a user name, a colon and a password hash")
-                        .with_hint("for example \"ann:${secrets.ANN_HASH}\"");
-                }
-                Some((name, _))
-                    if name.is_empty() || name.len() > USER_LENGTH_MAX || name.chars().any(char::is_control) =>
-                {
-                    let problem =
-                        format!("a user name must have 1 to {USER_LENGTH_MAX} characters and no control characters");
-                    self.add_at(key_path, problem);
-                }
-                Some((name, _)) if !names.insert(name.to_owned()) => {
-                    self.add_at(key_path, format!("`{name}` is given twice")).with_hint("remove one of the two");
-                }
-                Some((name, hash)) => {
-                    let is_secret = hash.parse::<Template>().is_ok_and(|hash| hash.as_secret().is_some());
-                    if !is_secret && let Err(problem) = password_hash(hash) {
-                        self.add_at(key_path, format!("the password of `{name}` {problem}")).with_hint(format!(
-                            "use the output of `htpasswd -nB {name}` (package apache2-utils), or \
-                                 store the hash in a secret: \"{name}:${{secrets.HASH}}\""
-                        ));
-                    }
-                }
+
+            // Only the hash may refer to a secret.
+            let Some((name, hash)) = text.split_once(':').filter(|(name, _)| !name.contains("${")) else {
+                self.add_at(key_path, "expected a user name, a colon and a password hash")
+                    .with_hint("for example \"ann:${secrets.ANN_HASH}\"");
+                continue;
+            };
+
+            if name.is_empty() || name.len() > USER_LENGTH_MAX || name.chars().any(char::is_control) {
+                let problem =
+                    format!("a user name must have 1 to {USER_LENGTH_MAX} characters and no control characters");
+                self.add_at(key_path, problem);
+                continue;
+            }
+
+            let is_new_name = names.insert(name.to_owned());
+            if !is_new_name {
+                self.add_at(key_path, format!("`{name}` is given twice")).with_hint("remove one of the two");
+                continue;
+            }
+
+            let is_secret = hash.parse::<Template>().is_ok_and(|hash| hash.as_secret().is_some());
+            if !is_secret && let Err(problem) = password_hash(hash) {
+                self.add_at(key_path, format!("the password of `{name}` {problem}")).with_hint(format!(
+                    "use the output of `htpasswd -nB {name}` (package apache2-utils), or \
+                     store the hash in a secret: \"{name}:${{secrets.HASH}}\""
+                ));
             }
         }
     }
@@ -380,6 +387,7 @@ impl SpecValidator {
 
 /// Checks that a rule may modify this header. The error has the problem and a hint.
 fn check_header_modifiable(name: &str, reserved_headers: &[&str]) -> Result<(), (String, &'static str)> {
+    // Header names are stored in lowercase.
     let lower = name.to_ascii_lowercase();
     if name != lower || check_header_name(name).is_err() {
         return Err((format!("`{name}` is not a valid header name"), "for example \"X-Team\""));
@@ -407,6 +415,11 @@ fn check_header_modifiable(name: &str, reserved_headers: &[&str]) -> Result<(), 
 /// Whether the path prefix matches `path`, by whole segments.
 fn prefix_covers(prefix: &str, path: &str) -> bool {
     path::covers(prefix.as_bytes(), path.as_bytes())
+}
+
+/// Whether some path matches both prefixes.
+fn prefixes_overlap(left: &str, right: &str) -> bool {
+    prefix_covers(left, right) || prefix_covers(right, left)
 }
 
 fn is_request_target_character(c: char) -> bool {

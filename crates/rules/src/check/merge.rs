@@ -1,4 +1,5 @@
-//! Validation of `merge` and `volume_files`.
+//! Validation of `merge` and `volume_files`. A [`Merge`] copies deployed files into a volume that containers also write
+//! to. Both keys refer to the service's files and volumes by their paths in the container.
 
 use orca_model::spec::merge::{KEPT_PATHS_MAX, Merge, REPLACED_FILES_MAX, ROOT_PATH, VERSION_DIGITS, is_hexadecimal};
 use orca_model::spec::paths::check_file_path;
@@ -13,8 +14,8 @@ impl SpecValidator {
             let key_path = KeyPath::of("merge").index(index);
 
             let is_file = service.container.files.iter().any(|file| file.path == *from);
-            let is_version = named_volume(service, from).is_some_and(|volume| volume.read_only);
-            if !is_file && !is_version {
+            let is_read_only_volume = named_volume(service, from).is_some_and(|volume| volume.read_only);
+            if !is_file && !is_read_only_volume {
                 self.add_at(key_path.key("from"), format!("`{from}` is neither a file nor a read-only named volume"))
                     .with_hint("write the `path` of one of them");
             }

@@ -1,4 +1,5 @@
-//! Validation of Wasm modules: their limits and schedules, and the keys that apply only to modules or only to containers.
+//! Validation of Wasm modules: their limits and schedules, and the keys that apply only to modules or only to
+//! containers.
 
 use orca_model::collections::SortedMap;
 use orca_model::spec::module::TEMPORARY_DIRECTORY;
@@ -10,7 +11,7 @@ use orca_model::spec::{
 
 use super::{CONCURRENCY_MAX, DURATION_MAX, KeyPath, Kind, OUTBOUND_MAX, SCHEDULES_MAX, SpecValidator, TIMEOUT_MIN};
 
-/// The entries of `[[service.file]]`. A directory counts once.
+/// The maximum number of entries in `[[service.file]]`. A directory counts once.
 const MODULE_FILES_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -24,12 +25,12 @@ enum OutboundHostError {
 }
 
 impl SpecValidator {
-    /// Rejects settings that apply only to modules.
-    pub(super) fn reject_module_settings(&mut self, limits: &ModuleLimits, schedules: usize) {
+    /// Rejects the settings of a container that apply only to modules.
+    pub(super) fn reject_module_settings(&mut self, limits: &ModuleLimits, unsupported_schedules: usize) {
         if !limits.outbound.is_empty() {
             self.push("module.outbound", "only a module can have a list of allowed outbound hosts".to_owned());
         }
-        if schedules > 0 {
+        if unsupported_schedules > 0 {
             self.add("triggers", "not supported yet: schedules for a container")
                 .with_kind(Kind::Unsupported)
                 .with_hint("write it as a `[[job]]` with `schedule = \"…\"`")
@@ -81,7 +82,7 @@ impl SpecValidator {
         }
     }
 
-    /// Rejects settings that apply only to containers.
+    /// Rejects the settings of a module that apply only to containers.
     pub(super) fn reject_container_settings(&mut self, service: &Service) {
         let Service { command, port, secrets_as, volumes, host, init, .. } = service;
         let HostAccess { privileged, network } = *host;
@@ -171,6 +172,7 @@ fn check_module_file<'a>(path: &str, mut all_paths: impl Iterator<Item = &'a Str
 
 /// Checks an entry of `outbound`: a host with an optional port.
 fn check_outbound_host(text: &str) -> Result<(), OutboundHostError> {
+    // A URL or an IPv6 address is not split, so that it is rejected as a host and not for its port.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.contains('/') && !host.contains(':') => (host, Some(port)),
         _ => (text, None),
@@ -179,6 +181,7 @@ fn check_outbound_host(text: &str) -> Result<(), OutboundHostError> {
         return Err(OutboundHostError::Port(text.to_owned()));
     }
 
+    // Parsing converts the host to lower case, so the result differs only if the text has upper-case letters.
     match host.parse::<Host>() {
         Ok(parsed) if parsed.to_string() == host => Ok(()),
         Ok(_) => Err(OutboundHostError::UpperCase(host.to_owned())),

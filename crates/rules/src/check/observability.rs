@@ -1,6 +1,7 @@
 //! Validation of the destinations for logs, events and notifications.
 
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::spec::notify::Email;
 use orca_model::spec::template::Template;
 use orca_model::spec::{Notify, Observability, Receiver};
 
@@ -56,32 +57,36 @@ pub fn check_receivers(validator: &mut SpecValidator, receivers: &[Notify]) {
                     validator.add_at(key_path.key("webhook"), problem).with_hint(example);
                 }
             }
-            Receiver::Email(email) => {
-                let example = "for example \"ops@example.com\"";
-                for to in email.to.iter().filter(|to| !is_mailbox(to)).take(1) {
-                    let problem = format!("`{to}` is not an e-mail address");
-                    validator.add_at(key_path.key("email"), problem).with_hint(example);
-                }
-                if email.to.is_empty() || email.to.len() > ADDRESSES_MAX {
-                    let problem = format!("an e-mail must have between 1 and {ADDRESSES_MAX} recipients");
-                    validator.add_at(key_path.key("email"), problem).with_hint(example);
-                }
-                if !is_mailbox(&email.from) {
-                    validator.add_at(key_path.key("from"), "this is not an e-mail address").with_hint(example);
-                }
-                let server = email.smtp.strip_prefix("smtp://").or_else(|| email.smtp.strip_prefix("smtps://"));
-                if server.is_none_or(|server| check_authority(server).is_err()) {
-                    validator
-                        .add_at(key_path.key("smtp"), "this is not a valid mail server URL")
-                        .with_hint("for example \"smtp://mail.example.com:587\", or \"smtps://mail.example.com\"");
-                }
-                if email.username.is_some() != email.password.is_some() {
-                    let key = if email.username.is_some() { "username" } else { "password" };
-                    let problem = "`username` and `password` must be specified together";
-                    validator.add_at(key_path.key(key), problem);
-                }
-            }
+            Receiver::Email(email) => check_email(validator, &key_path, email),
         }
+    }
+}
+
+fn check_email(validator: &mut SpecValidator, key_path: &KeyPath, email: &Email) {
+    let example = "for example \"ops@example.com\"";
+    if let Some(to) = email.to.iter().find(|to| !is_mailbox(to)) {
+        let problem = format!("`{to}` is not an e-mail address");
+        validator.add_at(key_path.key("email"), problem).with_hint(example);
+    }
+    if email.to.is_empty() || email.to.len() > ADDRESSES_MAX {
+        let problem = format!("an e-mail must have between 1 and {ADDRESSES_MAX} recipients");
+        validator.add_at(key_path.key("email"), problem).with_hint(example);
+    }
+    if !is_mailbox(&email.from) {
+        validator.add_at(key_path.key("from"), "this is not an e-mail address").with_hint(example);
+    }
+
+    let server = email.smtp.strip_prefix("smtp://").or_else(|| email.smtp.strip_prefix("smtps://"));
+    if server.is_none_or(|server| check_authority(server).is_err()) {
+        validator
+            .add_at(key_path.key("smtp"), "this is not a valid mail server URL")
+            .with_hint("for example \"smtp://mail.example.com:587\", or \"smtps://mail.example.com\"");
+    }
+
+    if email.username.is_some() != email.password.is_some() {
+        let key = if email.username.is_some() { "username" } else { "password" };
+        let problem = "`username` and `password` must be specified together";
+        validator.add_at(key_path.key(key), problem);
     }
 }
 
@@ -100,15 +105,14 @@ fn is_http_url(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_graphic() && !"\"\\<>".contains(c))
 }
 
-/// A URL that starts with a secret, or has one as its host, can only be checked when it is used.
+/// Whether this may be an HTTP URL. It can refer to secrets, so only the text before the first one is checked.
 fn is_webhook_url(address: &Template) -> bool {
     let text = address.to_string();
-    let literal_prefix = text.split("${").next().unwrap_or_default();
-    if literal_prefix.len() == text.len() {
-        is_http_url(&text)
-    } else {
-        "https://".starts_with(literal_prefix) || is_http_url(literal_prefix)
-    }
+    let Some((literal_prefix, _)) = text.split_once("${") else { return is_http_url(&text) };
+
+    // A URL that starts with a secret, or has one as its host, can only be checked when it is used.
+    let has_secret_host = "https://".starts_with(literal_prefix);
+    has_secret_host || is_http_url(literal_prefix)
 }
 
 #[cfg(test)]

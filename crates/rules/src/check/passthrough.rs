@@ -1,5 +1,5 @@
-//! Validation of `tls_passthrough`. The proxy sees only the server name of such a connection, so a setting that needs the
-//! request is refused: it would apply to plain HTTP and be bypassed by HTTPS.
+//! Validation of `tls_passthrough`. The proxy sees only the server name of such a connection, so a setting that needs
+//! the request is refused: it would apply to plain HTTP and be bypassed by HTTPS.
 
 use orca_model::spec::edge::{Headers, Sticky, Tls};
 use orca_model::spec::{Edge, Host, Service};

@@ -65,10 +65,12 @@ impl SpecValidator {
                 Check::Http(_) | Check::Tcp | Check::Grpc => true,
                 Check::Exec(_) | Check::ImageHealthcheck => false,
             });
-        let reason = match (service.routes.is_empty(), is_probed_over_network) {
-            (false, _) => "requests are routed to it",
-            (true, true) => "it is probed over the network",
-            (true, false) => return,
+        let reason = if !service.routes.is_empty() {
+            "requests are routed to it"
+        } else if is_probed_over_network {
+            "it is probed over the network"
+        } else {
+            return;
         };
         self.add("port", format!("`{name}` needs `port`: {reason}"))
             .with_kind(Kind::Missing)
@@ -123,6 +125,7 @@ impl SpecValidator {
         }
     }
 
+    /// Checks that each route is valid and normalized, which means that parsing its text gives the same route.
     pub(super) fn check_routes(&mut self, service: &Service) {
         self.check_count("routes", service.routes.len(), ROUTES_MAX, "routes");
         for route in service.routes.iter().take(ROUTES_MAX) {

@@ -36,14 +36,14 @@ impl SpecValidator {
                     self.add_at(key_path.key("exec"), "`exec` needs a command")
                         .with_hint("for example `exec = [\"pg_isready\"]`");
                 }
+
+                // `check_arguments` takes a fixed key, so its errors are collected and then moved below the probe's
+                // key.
                 let mut exec_validator = SpecValidator::default();
                 exec_validator.check_arguments("exec", command, service.secrets_as);
-                self.errors.extend(
-                    exec_validator
-                        .errors
-                        .into_iter()
-                        .map(|error| ValidationError { at: key_path.join(&error.at), ..error }),
-                );
+                for error in exec_validator.errors {
+                    self.errors.push(ValidationError { at: key_path.join(&error.at), ..error });
+                }
             }
         }
 

@@ -75,7 +75,7 @@ impl SpecValidator {
             }
         }
 
-        // The environment of a container is subject to the kernel's limits instead, which `spec::size` checks.
+        // The environment of a container is subject to the kernel's limits instead, which `crate::size` checks.
         if is_module && bytes > MODULE_ENV_BYTES_MAX {
             let message = format!(
                 "the environment of a module can have at most {MODULE_ENV_BYTES_MAX} bytes, this one has {bytes}"
@@ -86,11 +86,11 @@ impl SpecValidator {
 
     pub(super) fn check_resources(&mut self, resources: &Resources, limits: &ModuleLimits, is_module: bool) {
         let Resources { memory, cpu, gpu: _ } = *resources;
-        for amount in memory.into_iter().chain([limits.memory]) {
-            if amount < MEMORY_MIN {
-                self.add("resources.memory", format!("{amount} of memory is below the minimum of {MEMORY_MIN}"));
-                break;
-            }
+
+        // `resources.memory` is also the key of a module's instance memory, so only one error is reported for both.
+        let mut amounts = memory.into_iter().chain([limits.memory]);
+        if let Some(amount) = amounts.find(|amount| *amount < MEMORY_MIN) {
+            self.add("resources.memory", format!("{amount} of memory is below the minimum of {MEMORY_MIN}"));
         }
 
         if is_module && limits.memory > MODULE_MEMORY_MAX {

@@ -2,7 +2,7 @@
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
-use orca_model::spec::{Exposure, Project, Service, VolumeSource};
+use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, VolumeSource};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
@@ -62,90 +62,47 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
     }
 
     let mut errors = Vec::new();
-    let mut names = SortedMap::new();
-    let mut routes = SortedMap::new();
-    let mut exposed = SortedMap::new();
+
+    // A name, a route or an exposed port belongs to the first service that has it.
+    let mut names = SortedSet::new();
+    let mut route_owners: SortedMap<&Route, &Label> = SortedMap::new();
+    let mut port_owners: SortedMap<&ExposedPort, &Label> = SortedMap::new();
 
     for (service_index, service) in services.iter().enumerate() {
-        if let Some(first) = names.insert(&service.name, service_index) {
-            names.insert(&service.name, first);
+        let mut service_errors = Vec::new();
+
+        let is_new_name = names.insert(&service.name);
+        if !is_new_name {
             let message = format!("there is already a service named `{}`", service.name);
             let hint = "give each service of a project a different name";
-            errors.push((service_index, ValidationError::conflict(KeyPath::of("name"), message, hint)));
+            service_errors.push(ValidationError::conflict(KeyPath::of("name"), message, hint));
         }
 
-        let mut mounted = SortedSet::new();
-        for (index, volume) in service.volumes.iter().enumerate() {
-            if let VolumeSource::Named(name) = &volume.source
-                && !mounted.insert((name, &volume.subpath))
-            {
-                let key_path = KeyPath::of("volume").index(index).key("name");
-                let message = format!("`{}` mounts the volume `{name}` twice", service.name);
-                let hint = "a service can mount a volume at only one path; give this volume another name";
-                errors.push((service_index, ValidationError::conflict(key_path, message, hint)));
-            }
-        }
+        check_repeated_mounts(service, &mut service_errors);
 
         for route in service.routes.iter().take(ROUTES_MAX) {
-            if let Some(owner) = routes.get(route) {
+            if let Some(owner) = route_owners.get(route) {
                 let message = format!("`{route}` is already routed to `{owner}`");
                 let key_path = KeyPath::of("routes").key(route.to_string());
-                errors.push((
-                    service_index,
-                    ValidationError::conflict(key_path, message, "give one of them another domain or path"),
-                ));
+                let hint = "give one of them another domain or path";
+                service_errors.push(ValidationError::conflict(key_path, message, hint));
             } else {
-                routes.insert(route, &service.name);
+                route_owners.insert(route, &service.name);
             }
         }
 
         for port in service.expose.keys().take(EXPOSED_MAX) {
-            if let Some(owner) = exposed.get(port) {
+            if let Some(owner) = port_owners.get(port) {
                 let message = format!("`{port}` is already exposed by `{owner}`");
                 let key_path = KeyPath::of("expose").key(port.to_string());
-                errors
-                    .push((service_index, ValidationError::conflict(key_path, message, Exposure::PORT_CONFLICT_HINT)));
+                service_errors.push(ValidationError::conflict(key_path, message, Exposure::PORT_CONFLICT_HINT));
             } else {
-                exposed.insert(port, &service.name);
+                port_owners.insert(port, &service.name);
             }
         }
 
-        for dependency in service.depends_on.iter().take(DEPENDENCIES_MAX) {
-            if services.iter().all(|other| other.name != *dependency) {
-                let key_path = KeyPath::of("depends_on").key(dependency.to_string());
-                let mut error =
-                    ValidationError::new(key_path, format!("there is no service `{dependency}` in this project"));
-                error.hint = suggestion(dependency.as_str(), services.iter().map(|service| service.name.as_str()));
-                errors.push((service_index, error));
-            }
-        }
-
-        if let Some(auth) = service.edge.forward_auth.as_ref().filter(|auth| auth.project.is_none()) {
-            let dependency = &auth.service;
-            let key_path = KeyPath::of("forward_auth.service");
-            match services.iter().find(|other| other.name == *dependency) {
-                Some(other) if other.is_module() || other.port.is_some() => {}
-                Some(_) => errors
-                    .push((service_index, ValidationError::new(key_path, format!("`{dependency}` has no `port`")))),
-                None => {
-                    let mut error =
-                        ValidationError::new(key_path, format!("there is no service `{dependency}` in this project"));
-                    error.hint = suggestion(dependency.as_str(), services.iter().map(|service| service.name.as_str()));
-                    errors.push((service_index, error));
-                }
-            }
-        }
-
-        for (dependency, condition) in service.conditions.iter().take(DEPENDENCIES_MAX) {
-            let other = services.iter().find(|other| other.name == *dependency);
-            if let Some(Err((message, hint))) = other.map(|other| job::check_condition(other, *condition)) {
-                let key_path = KeyPath::of("depends_on").key(dependency.to_string());
-                errors.push((
-                    service_index,
-                    ValidationError { hint: Some(hint.to_owned()), ..ValidationError::new(key_path, message) },
-                ));
-            }
-        }
+        check_references(service, services, &mut service_errors);
+        errors.extend(service_errors.into_iter().map(|error| (service_index, error)));
     }
 
     errors.extend(find_alias_conflicts(services));
@@ -153,6 +110,64 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
     errors.extend(standby::find_shared_volumes(services));
     errors.extend(find_cycles(services));
     errors
+}
+
+/// Checks that a service mounts each named volume, or each subpath of one, only once.
+fn check_repeated_mounts(service: &Service, errors: &mut Vec<ValidationError>) {
+    let mut mounted = SortedSet::new();
+    for (index, volume) in service.volumes.iter().enumerate() {
+        let VolumeSource::Named(name) = &volume.source else { continue };
+
+        let is_first_mount = mounted.insert((name, &volume.subpath));
+        if !is_first_mount {
+            let key_path = KeyPath::of("volume").index(index).key("name");
+            let message = format!("`{}` mounts the volume `{name}` twice", service.name);
+            let hint = "a service can mount a volume at only one path; give this volume another name";
+            errors.push(ValidationError::conflict(key_path, message, hint));
+        }
+    }
+}
+
+/// Checks the services that `service` refers to in `depends_on` and `forward_auth`.
+fn check_references(service: &Service, services: &[&Service], errors: &mut Vec<ValidationError>) {
+    for name in service.depends_on.iter().take(DEPENDENCIES_MAX) {
+        if find_service(services, name).is_none() {
+            let key_path = KeyPath::of("depends_on").key(name.to_string());
+            errors.push(unknown_service(key_path, name, services));
+        }
+    }
+
+    // An authorization service in another project cannot be checked here.
+    if let Some(auth) = &service.edge.forward_auth
+        && auth.project.is_none()
+    {
+        let name = &auth.service;
+        let key_path = KeyPath::of("forward_auth.service");
+        match find_service(services, name) {
+            Some(other) if other.is_module() || other.port.is_some() => {}
+            Some(_) => errors.push(ValidationError::new(key_path, format!("`{name}` has no `port`"))),
+            None => errors.push(unknown_service(key_path, name, services)),
+        }
+    }
+
+    for (name, condition) in service.conditions.iter().take(DEPENDENCIES_MAX) {
+        let Some(dependency) = find_service(services, name) else { continue };
+        if let Err((message, hint)) = job::check_condition(dependency, *condition) {
+            let key_path = KeyPath::of("depends_on").key(name.to_string());
+            errors.push(ValidationError { hint: Some(hint.to_owned()), ..ValidationError::new(key_path, message) });
+        }
+    }
+}
+
+fn find_service<'a>(services: &[&'a Service], name: &Label) -> Option<&'a Service> {
+    services.iter().copied().find(|service| service.name == *name)
+}
+
+/// The error for a reference to a service that does not exist. Its hint suggests a similar name.
+fn unknown_service(at: KeyPath, name: &Label, services: &[&Service]) -> ValidationError {
+    let mut error = ValidationError::new(at, format!("there is no service `{name}` in this project"));
+    error.hint = suggestion(name.as_str(), services.iter().map(|service| service.name.as_str()));
+    error
 }
 
 /// Finds the aliases that are also the name of a service or job, or an alias of an earlier service.
@@ -198,57 +213,78 @@ fn find_dotted_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationE
     errors
 }
 
-/// Finds the cycles in `depends_on` without recursion. Services without dependencies are removed repeatedly. Every
-/// remaining service depends on another one, so following the dependencies must reach a cycle.
+/// The services that may be part of a dependency cycle, by name.
+type DependencyGraph<'a> = SortedMap<&'a Label, GraphNode<'a>>;
+
+struct GraphNode<'a> {
+    service_index: usize,
+    dependencies: SortedSet<&'a Label>,
+}
+
+/// Finds the cycles in `depends_on` without recursion. Each round removes the services that can start, reports one
+/// cycle among the rest, and removes that cycle too.
 fn find_cycles(services: &[&Service]) -> Vec<(usize, ValidationError)> {
-    let mut remaining: SortedMap<&Label, (usize, SortedSet<&Label>)> = SortedMap::new();
+    let mut graph: DependencyGraph<'_> = SortedMap::new();
     for (service_index, service) in services.iter().enumerate() {
         // A dependency on the service itself was already reported.
         let dependencies = service.depends_on.iter().filter(|name| **name != service.name).collect();
-        remaining.entry(&service.name).or_insert((service_index, dependencies));
+        graph.entry(&service.name).or_insert(GraphNode { service_index, dependencies });
     }
 
     let mut errors = Vec::new();
     loop {
-        loop {
-            let unblocked: Vec<&Label> = remaining
-                .iter()
-                .filter(|(_, (_, dependencies))| dependencies.iter().all(|name| !remaining.contains_key(name)))
-                .map(|(name, _)| *name)
-                .collect();
-            if unblocked.is_empty() {
-                break;
-            }
-            for name in unblocked {
-                remaining.remove(name);
-            }
-        }
+        remove_startable_services(&mut graph);
+        let Some(&start) = graph.keys().next() else { return errors };
+        let cycle = follow_to_cycle(&graph, start);
 
-        let Some(start) = remaining.keys().next() else {
-            return errors;
-        };
-        let mut path = vec![*start];
-        let cycle = loop {
-            let last = path[path.len() - 1];
-            let next = remaining[last].1.iter().find(|name| remaining.contains_key(*name));
-            let next = next.expect("every remaining service depends on another remaining service");
-            if let Some(cycle_start) = path.iter().position(|name| name == next) {
-                break path.split_off(cycle_start);
-            }
-            path.push(next);
-        };
-
+        // The first name is repeated at the end: `a -> b -> a`.
         let cycle_names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|name| name.as_str()).collect();
         let message =
             format!("these services form a dependency cycle, so none can start: {}", cycle_names.join(" -> "));
-        let second = cycle.get(1).unwrap_or(&cycle[0]);
+
+        // The error points at the first service's dependency on the second.
+        let first = cycle[0];
+        let second = cycle.get(1).copied().unwrap_or(first);
         let key_path = KeyPath::of("depends_on").key(second.to_string());
-        errors.push((
-            remaining[cycle[0]].0,
-            ValidationError::conflict(key_path, message, "remove one of them from `depends_on`"),
-        ));
+        let error = ValidationError::conflict(key_path, message, "remove one of them from `depends_on`");
+        errors.push((graph[first].service_index, error));
+
         for name in cycle {
-            remaining.remove(name);
+            graph.remove(name);
         }
+    }
+}
+
+/// Removes the services that have no dependency in the graph, until every remaining service has one.
+fn remove_startable_services(graph: &mut DependencyGraph<'_>) {
+    loop {
+        let startable: Vec<&Label> = graph
+            .iter()
+            .filter(|(_, node)| node.dependencies.iter().all(|name| !graph.contains_key(*name)))
+            .map(|(name, _)| *name)
+            .collect();
+        if startable.is_empty() {
+            return;
+        }
+
+        for name in startable {
+            graph.remove(name);
+        }
+    }
+}
+
+/// Follows dependencies from `start` until a service repeats, and returns the services of that cycle. Every service in
+/// the graph must depend on another one in it.
+fn follow_to_cycle<'a>(graph: &DependencyGraph<'a>, start: &'a Label) -> Vec<&'a Label> {
+    let mut path = vec![start];
+    loop {
+        let last = path[path.len() - 1];
+        let next = graph[last].dependencies.iter().copied().find(|name| graph.contains_key(*name));
+        let next = next.expect("every remaining service depends on another remaining service");
+
+        if let Some(cycle_start) = path.iter().position(|name| *name == next) {
+            return path.split_off(cycle_start);
+        }
+        path.push(next);
     }
 }

@@ -1,11 +1,13 @@
 //! The cluster version that each key of `cluster.toml` and `service.toml` needs. During an upgrade, an older node would
 //! ignore a key that it does not know, so the key is refused until every node supports it.
 //!
-//! Each function returns the requirement of the type that it is named after, which is the strictest requirement of its
-//! fields. `field: _` means that the field needs no newer version than the type that contains it.
+//! A [`Requirement`] is a cluster version with the name of the feature that needs it, which the refusal shows. Each
+//! function returns the requirement of the type that it is named after, which is the strictest requirement of its
+//! fields ([`Requirement::all`]). `field: _` means that the field needs no newer version than the type that contains
+//! it.
 //!
-//! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
-//! stops the build.
+//! No pattern here has `..` or a `_` arm, so that a new field or variant stops the build until it is classified; see
+//! [`version`](crate::version). This is also the purpose of the functions that always return the same requirement.
 
 use super::{AUTOSCALE, ClusterVersion, GPUS, Requirement};
 use crate::autoscale::Autoscale;

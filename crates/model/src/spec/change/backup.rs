@@ -4,7 +4,8 @@ use super::{Change, Effect, or_default, or_none};
 use crate::spec::backup::ServiceBackup;
 use crate::spec::{Service, Volume};
 
-/// Compares `[service.backup]` and the `backup` key of each volume. Only `archive_wal` replaces replicas.
+/// Compares `[service.backup]` and the `backup` key of each volume. Only `archive_wal` replaces replicas. `volumes` and
+/// `new` belong to the new specification.
 pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
     let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
