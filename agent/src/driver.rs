@@ -7,6 +7,10 @@
 //!
 //! After a restart, the node lists its containers before the proxy receives the checkpoint's tables, and probes them
 //! before it reports. A leader therefore never mistakes running replicas for missing ones.
+//!
+//! A node is *fenced* when it was removed from the cluster or is a clone of another node. It then stops its replicas
+//! and ignores further desired states. A node is *isolated* while it is cut off from the cluster. Its proxy then fails
+//! the *health path*, the URL that external load balancers probe, so that they stop using the node.
 
 mod checkpoint_queue;
 mod inherited_traffic;
@@ -78,7 +82,7 @@ pub struct Driver {
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
     pub shutdown: MachineShutdown,
-    /// The counters of the predecessor proxy during a handover.
+    /// During a handover, such as an upgrade, the counters of the previous Orca process, whose proxy is still draining.
     pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
     pub inherited_traffic: InheritedTraffic,
     pub reports: watch::Sender<Option<Arc<NodeReport>>>,
@@ -94,6 +98,8 @@ pub struct Driver {
 
 impl Driver {
     /// Runs until the session drops the sender of `desired_states`.
+    ///
+    /// Each iteration starts the work that the reconciler requests, reports if that is due, and handles one event.
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let mut report_timer = ReportTimer::new(Instant::now());
@@ -110,6 +116,7 @@ impl Driver {
         let mut routing = self.tunnel.routing();
         let paths = PeerPaths { links: links.clone(), tunnel: self.tunnel.clone() };
         let mut floating_reports = self.floating_address.reports();
+        // The assignment of the floating address, from the newest desired state received.
         let mut assignment = floating_assignment(self.reconciler.desired());
 
         let mut is_isolated = false;
@@ -120,8 +127,8 @@ impl Driver {
         loop {
             self.reconciler.handle_clock(now(), monotonic_now());
 
-            // A node that is cut off from the cluster fails its health path, so that load balancers stop using it. The
-            // loss of the leader is not notified, but reports wake the loop every second.
+            // No event announces the loss of the leader, so isolation is checked in each iteration. The report timer
+            // wakes the loop every second.
             let reachability = paths.reachability();
             let tables = &self.reconciler.desired().tables;
             let was_isolated = is_isolated;
@@ -177,8 +184,8 @@ impl Driver {
                     is_fenced = true;
                     assignment = None;
 
-                    // The node was removed from the cluster or is a clone of another, so it must stop its replicas. It
-                    // does not wait for the checkpoint, or an unwritable disk would keep them running.
+                    // The empty desired state stops all replicas. The reconciler receives it before the checkpoint
+                    // does, or an unwritable disk would keep them running.
                     self.reconciler.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
                     checkpoint_queue.enqueue(empty_desired_state(newest_version));
@@ -341,7 +348,7 @@ impl Driver {
     }
 
     fn facts(&self, engine: &Engine, checkpoint_error: Option<&str>) -> HostFacts {
-        let PortsStatus { closed: closed_ports, forwarding_description: exposes, hooks, traffic: ports } =
+        let PortsStatus { closed: closed_ports, forwarding_description, hooks, traffic: port_traffic } =
             self.executor.exposed_ports().status();
         let peers = self.mesh.links().borrow().clone();
         let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
@@ -366,9 +373,9 @@ impl Driver {
             local_connection_path: self.executor.discovery().connection_description(),
             local_dns_replicas: self.executor.discovery().local_dns_replicas(),
             closed_ports,
-            port_forwarding_path: exposes,
+            port_forwarding_path: forwarding_description,
             hooks,
-            ports,
+            ports: port_traffic,
             network: NetworkReport {
                 ports: self.executor.exposed_ports().paths(),
                 host_ports: self.executor.exposed_ports().host_ports(),
@@ -524,10 +531,11 @@ mod tests {
         while desired_states.try_send(DesiredState::default()).is_ok() {}
         let mut run = Box::pin(driver.run());
 
+        // Each event that the driver handles frees one slot of the full channel.
         while desired_states.capacity() < desired_states.max_capacity() {
-            let received = desired_states.capacity();
+            let free_slots = desired_states.capacity();
             assert!(run.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-            assert!(desired_states.capacity() <= received + 1, "the driver handled several events without yielding");
+            assert!(desired_states.capacity() <= free_slots + 1, "the driver handled several events without yielding");
             yield_now().await;
         }
     }

@@ -1,7 +1,11 @@
 //! Executes the actions of the reconciler, which decides what the node does but performs no I/O.
 //!
 //! An action fetches, creates, starts, probes, stops or removes a replica, which is a container or a Wasm module, or it
-//! applies new routing tables. Secrets arrive encrypted with the node's key, and are decrypted here when they are used.
+//! applies new routing tables.
+//!
+//! Secrets arrive *sealed*, which means encrypted with the node's key, and are *unsealed* here when they are used. The
+//! values with which a container was created are kept on disk as its [stored set](secret_sets), so that its later
+//! starts and probes use the same values even if a secret has changed.
 //!
 //! Each action runs in its own task. The reconciler waits for its result, so every action produces exactly one, even if
 //! it panics.
@@ -142,6 +146,7 @@ impl Executor {
         self.config.discovery.announce(desired.tables.number);
         self.config.collector.apply(desired);
         self.configure_log_export(desired);
+        // The replication passwords of PostgreSQL servers are derived from the cluster's edge key.
         self.postgres.configure(desired, || self.unseal_proxy_key(&KeyName::Edge, desired.keys.get(&KeyName::Edge)?));
     }
 
@@ -165,7 +170,11 @@ impl Executor {
     ) -> Result<(HeaderName, HeaderValue), HeaderError> {
         let secrets = &desired.log_destinations.secrets;
         let value = template
-            .resolve(|name: &str| Some(self.unseal_text(&desired.secrets, secrets.get(name)?).ok()?.to_string()))
+            .resolve(|name: &str| {
+                let scoped_name = secrets.get(name)?;
+                let text = self.unseal_text(&desired.secrets, scoped_name).ok()?;
+                Some(text.to_string())
+            })
             .map_err(|error| match error {
                 ResolveError::Missing(name) => HeaderError::SecretMissing(name),
                 ResolveError::TooLarge(_) => HeaderError::TooLarge(error),
@@ -181,7 +190,7 @@ impl Executor {
         &self.config.discovery
     }
 
-    /// The progress of each active pull.
+    /// The progress of each active image pull and module compilation.
     pub fn pulls(&self) -> SortedMap<ActionId, PullProgress> {
         let mut pulls = self.pulls.lock().clone();
         pulls.extend(self.modules.compilations());
@@ -276,6 +285,7 @@ impl Executor {
                 sockets: self.config.docker.containers().listening_addresses(replica).await,
                 start_period: Box::pin(self.config.docker.containers().start_period(replica)).await,
             },
+            // `replicas` has only the running Wasm modules, so any other replica is treated as a container.
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
                 Some(module) => {
                     module.stop(grace).await;
@@ -341,6 +351,7 @@ impl Executor {
     ) -> ActionResult {
         let ExecutorConfig { docker, secret_sets, .. } = &self.config;
         let stored = secret_sets.read(replica, desired);
+        // If an earlier attempt has stored a set, this attempt uses that one.
         let stores_secrets = stored.is_empty();
         if stores_secrets {
             let written = write_error::retry(|| secret_sets.write(replica, desired, secrets)).await;
@@ -390,6 +401,7 @@ impl Executor {
         let stored = if has_secrets { self.config.secret_sets.read(replica, desired) } else { Secrets::new() };
         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
 
+        // Build the request or the command, with the values of its secrets inserted.
         let resolved = match &spec.check {
             Check::ImageHealthcheck => return self.config.docker.containers().health_check_result(replica).await,
             Check::Tcp => {
@@ -461,8 +473,9 @@ impl Executor {
         opened.map_err(|error| UnsealError::Undecryptable(format!("secret {name}: {error}")))
     }
 
-    /// Decrypts a secret from the replica's stored set, or else its current value. The scope is ignored, because a
-    /// project's secret may have replaced a global one since the replica was created.
+    /// Decrypts a secret from the replica's stored set, or else its current value. Names are compared without their
+    /// scope (project or global), because a project's secret may have replaced a global one since the replica was
+    /// created.
     fn unseal_stored_or_current(
         &self,
         stored: &Secrets,
@@ -516,6 +529,7 @@ impl Executor {
         }
     }
 
+    /// Removes a replica. With `erase`, the data in its container's anonymous volumes is deleted too.
     async fn remove(
         &self,
         replica: ReplicaId,
@@ -530,7 +544,8 @@ impl Executor {
         let Some(desired) = desired else {
             self.save_last_log_lines(replica, service).await;
             self.config.run_once.remove(replica);
-            return storage.remove_and_retain_data((replica, service), None, false, anonymous_volumes).await;
+            let erase = false;
+            return storage.remove_and_retain_data((replica, service), None, erase, anonymous_volumes).await;
         };
 
         self.modules.unload(replica);

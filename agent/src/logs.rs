@@ -1,6 +1,9 @@
-//! Exports replica logs to the external collectors in `[observability]`. Each replica has one reader, and each
-//! collector has one queue and one sender. [`Outbox`] decides which lines are dropped, counted or retried. Replicas and
-//! the proxy never wait for the export.
+//! Exports replica logs to the external collectors in `[observability]`. Each replica has one [`Follower`] that reads
+//! its log, and each collector has one queue and one sender task. [`Outbox`] decides which lines are dropped, counted
+//! or retried. Replicas and the proxy never wait for the export.
+//!
+//! A line is *settled* for a collector when the collector has acknowledged it or it was counted as lost. A collector's
+//! *position* in a replica's log is the point up to which all lines are settled.
 //!
 //! Each collector's position is stored on disk. After a restart, the export resumes from Docker's logs or Orca's own
 //! files, so the last second may be delivered twice.
@@ -40,6 +43,7 @@ use crate::docker::Docker;
 /// The export's memory budget: the lines queued for all collectors, one JSON batch for each, and allocator overhead (a
 /// third, as measured by `bench/forward.sh`).
 pub const BYTES_MAX: usize = 32 << 20;
+/// The part of the budget for queued lines. The collectors have equal shares of it.
 const QUEUED_BYTES_MAX: usize = BYTES_MAX / 8 * 5;
 
 /// The interval between saves of the collectors' positions.
@@ -184,15 +188,19 @@ impl LogExporter {
         let store = Store::new(file);
         let mut config_updates = self.0.config.subscribe();
         loop {
-            let is_enabled = config_updates.borrow_and_update().as_ref().map(|config| !config.collectors.is_empty());
-            if is_enabled == Some(true) {
-                Box::pin(self.export(&docker, &logs, &store)).await;
-                continue;
-            }
-            if is_enabled == Some(false) {
+            let collector_count = config_updates.borrow_and_update().as_ref().map(|config| config.collectors.len());
+            match collector_count {
+                // No desired state has arrived yet, so the stored positions may still be needed.
+                None => {}
                 // If the export is enabled again, it starts with the lines written from then on.
-                store.remove().await;
-                self.0.queues.lock().clear();
+                Some(0) => {
+                    store.remove().await;
+                    self.0.queues.lock().clear();
+                }
+                Some(_) => {
+                    Box::pin(self.export(&docker, &logs, &store)).await;
+                    continue;
+                }
             }
             if config_updates.changed().await.is_err() {
                 return std::future::pending().await;
@@ -208,8 +216,10 @@ impl LogExporter {
         let since = progress.since;
 
         let mut followers = JoinSet::new();
+        // The replicas whose positions are saved.
         let mut followed = SortedMap::new();
         let mut senders = JoinSet::new();
+        // The last line read of each removed replica. The replica stays in `followed` until that line is settled.
         let mut finished: SortedMap<ReplicaId, ExportPosition> = SortedMap::new();
 
         let mut save_interval = interval(SAVE_INTERVAL);
@@ -224,10 +234,11 @@ impl LogExporter {
                 }
                 self.open_queues(&config, &progress, &mut senders);
 
-                // Removed replicas may still have lines that no collector has received.
-                let removed = progress.services.clone().into_iter();
-                let removed = removed.map(|(id, service)| (id, Source { service, is_module: false }));
-                for (replica, source) in config.replicas.into_iter().chain(removed) {
+                // The saved progress also lists removed replicas, which may still have lines that no collector has
+                // received. A replica that is in both lists is started from the first, and skipped in the second.
+                let saved = progress.services.clone().into_iter();
+                let saved = saved.map(|(id, service)| (id, Source { service, is_module: false }));
+                for (replica, source) in config.replicas.into_iter().chain(saved) {
                     if followed.contains_key(&replica) || finished.contains_key(&replica) {
                         continue;
                     }
@@ -253,7 +264,7 @@ impl LogExporter {
                     false
                 }
                 _ = save_interval.tick() => {
-                    let latest = self.progress(since, &mut followed, &mut finished);
+                    let latest = self.collect_progress(since, &mut followed, &mut finished);
                     if latest != progress {
                         store.write(&latest).await;
                         progress = latest;
@@ -272,6 +283,7 @@ impl LogExporter {
             let is_configured = config.collectors.iter().any(|collector| queue.is_for(collector));
             if !is_configured {
                 info!(to = queue.address, "stopped exporting logs to a collector");
+                // The sender task wakes up, finds that it has the only reference to the queue, and exits.
                 queue.wakeup.notify_one();
             }
             is_configured
@@ -303,8 +315,8 @@ impl LogExporter {
         }
     }
 
-    /// The overall export progress. Removed replicas with no pending lines are omitted.
-    fn progress(
+    /// Removes the finished replicas whose lines are all settled from both maps, and returns the progress to save.
+    fn collect_progress(
         &self,
         since: Timestamp,
         followed: &mut SortedMap<ReplicaId, ServiceName>,
@@ -312,11 +324,11 @@ impl LogExporter {
     ) -> Progress {
         let queues = self.0.queues.lock();
         finished.retain(|replica, last_read| {
-            let is_finished = is_settled(&queues, *replica, *last_read);
-            if is_finished {
+            let is_fully_exported = is_settled(&queues, *replica, *last_read);
+            if is_fully_exported {
                 followed.remove(replica);
             }
-            !is_finished
+            !is_fully_exported
         });
 
         let mut collectors = SortedMap::new();
@@ -347,10 +359,12 @@ impl LogExporter {
     fn enqueue_line(&self, line: Line<'_>, position: ExportPosition) {
         for queue in self.0.queues.lock().iter() {
             let mut state = queue.state.lock();
+            // A follower resumes at the position of the slowest collector, so this one may have the line already.
             if state.resume_positions.get(&line.replica).is_some_and(|exported| position <= *exported) {
                 continue;
             }
             state.resume_positions.remove(&line.replica);
+
             let due = state.outbox.poll_timeout();
             state.outbox.put(line, monotonic_now());
             if state.outbox.poll_timeout() != due {
@@ -391,6 +405,7 @@ impl Queue {
                 continue;
             };
 
+            // A retry of the same batch continues after the requests that have already succeeded.
             let resumed = postponed.take().filter(|transfer| transfer.is_for(&export_batch));
             let mut transfer = resumed.unwrap_or_else(|| Transfer { export_batch, progress: Default::default() });
             let delivery = match headers {
@@ -424,6 +439,7 @@ impl Queue {
         }
     }
 
+    /// Sends a batch to the collector, with its lines grouped by replica and stream.
     async fn push(&self, transfer: &mut Transfer, node: &str, headers: HeaderMap, client: &Client) -> Delivery {
         let Transfer { export_batch, progress } = transfer;
         let protocol = match self.protocol {
@@ -451,11 +467,12 @@ impl Queue {
                 ];
                 Group { labels, records: Vec::new() }
             });
-            // Loki deduplicates lines with the same time and text. Timestamps have millisecond precision, so the
-            // remaining digits hold the line number, which also preserves order.
+            // Loki deduplicates lines with the same time and text. Collectors expect nanoseconds and `at` has
+            // milliseconds, so the six remaining digits hold the line number, which also preserves order.
             group.records.push((line.at.0 * 1_000_000 + number % 1_000_000, line.text));
         }
 
+        // Lost lines are reported in a log line of Orca's own, which precedes the batch.
         let loss = export_batch.loss.map(|loss| loss.to_string());
         let loss_group = loss.iter().map(|loss| Group {
             labels: vec![
@@ -479,8 +496,9 @@ impl Transfer {
 
 /// Whether every collector is finished with the replica's log up to `last_read`.
 fn is_settled(queues: &[Arc<Queue>], replica: ReplicaId, last_read: ExportPosition) -> bool {
+    let has_read_nothing = last_read.lines == 0;
     queues.iter().all(|queue| {
         let state = queue.state.lock();
-        state.outbox.settled().get(&replica).is_some_and(|settled| *settled >= last_read) || last_read.lines == 0
+        state.outbox.settled().get(&replica).is_some_and(|settled| *settled >= last_read) || has_read_nothing
     })
 }

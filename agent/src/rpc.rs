@@ -57,7 +57,7 @@ impl RpcHandler {
         // no stall timeout. The client closes it when it is done.
         stream.allow_long_pauses();
         let result = match rpc {
-            AgentRpc::Logs(rpc) if rpc.module => self.module_logs(rpc, stream).await,
+            AgentRpc::Logs(rpc) if rpc.module => self.stored_logs(rpc, stream).await,
             AgentRpc::Logs(rpc) => self.container_logs(rpc, stream).await,
             AgentRpc::PastLogs(service) => self.past_logs(service, stream).await,
             AgentRpc::SearchLogs(request) => Box::pin(self.search_logs(*request, stream)).await,
@@ -88,7 +88,8 @@ impl RpcHandler {
         log_search::serve(&self.logs, catch_up, self.node, &request, stream).await
     }
 
-    async fn module_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
+    /// Sends a replica's lines from the node's log store, which has those of Wasm modules and of removed containers.
+    async fn stored_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
         let name = LogName::Output(rpc.service);
         let query = orca_logs::Query {
             replicas: [rpc.replica].into(),
@@ -108,7 +109,7 @@ impl RpcHandler {
             tokio::select! {
                 () = &mut closed => return Ok(()),
                 read = lines.next() => match read {
-                    Some(Ok(line)) => stream.send(&self.module_log_line(rpc.replica, line)).await?,
+                    Some(Ok(line)) => stream.send(&self.stored_log_line(rpc.replica, line)).await?,
                     Some(Err(error)) => return stream.respond(&log_failure(&error)).await,
                     None => return stream.finish().await,
                 },
@@ -116,7 +117,7 @@ impl RpcHandler {
         }
     }
 
-    fn module_log_line(&self, replica: ReplicaId, line: orca_logs::Line) -> LogRead {
+    fn stored_log_line(&self, replica: ReplicaId, line: orca_logs::Line) -> LogRead {
         let stream = match line.source {
             orca_logs::Source::Stdout => LogStream::Stdout,
             orca_logs::Source::Stderr | orca_logs::Source::Orca | orca_logs::Source::Loss => LogStream::Stderr,
@@ -129,7 +130,7 @@ impl RpcHandler {
         let lines = match self.docker.containers().logs(rpc.replica, request).await {
             Ok(lines) => lines,
             // The container was removed, and its lines were saved.
-            Err(docker::Error::NoReplica(_)) => return self.module_logs(rpc, stream).await,
+            Err(docker::Error::NoReplica(_)) => return self.stored_logs(rpc, stream).await,
             Err(error) => return finish_log(stream, &error).await,
         };
 
@@ -161,6 +162,7 @@ impl RpcHandler {
         }
     }
 
+    /// Lists the newest replicas of a service that have lines in the node's log store.
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
         let response = match orca_task::spawn_blocking(move || logs.replicas(&service)).await {
@@ -187,7 +189,9 @@ impl RpcHandler {
         stream.respond(&response).await
     }
 
+    /// Runs a command in a replica's container, and relays its input and output until it exits.
     async fn exec(&self, rpc: ExecRpc, mut stream: Stream) -> Result<(), StreamError> {
+        // If the command cannot start, Docker writes its error to standard output. The filter separates the two.
         let mut filter = docker::StartErrorFilter::new(rpc.terminal.is_some());
         let request = docker::ExecRequest {
             argv: rpc.command,
@@ -233,6 +237,7 @@ impl RpcHandler {
                 }
             }
 
+            // The filter may still hold output, which is sent even if the exit code is unknown.
             let code = control.exit_code().await;
             let (last, exit_code) = filter.end(*code.as_ref().unwrap_or(&0));
             if let Some(last) = last {
@@ -257,7 +262,8 @@ impl RpcHandler {
         }
     }
 
-    /// Relays a connection to a replica's port until the replica closes it.
+    /// Relays a connection to a replica's port until the replica closes it. It uses the messages of `exec`, with the
+    /// replica's data as standard output.
     async fn connect(&self, replica: ReplicaId, port: u16, mut stream: Stream) -> Result<(), StreamError> {
         const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
         let connected = match self.docker.containers().ip(replica).await {
@@ -403,6 +409,7 @@ mod tests {
         (0..LINES).for_each(|_| batch.push(crate::clock::now(), orca_logs::Source::Stdout, &"x".repeat(1_000)));
         rpc_handler.logs.writer(&"shop/web".parse().unwrap(), REPLICA).write(&batch);
 
+        // The handler would exceed this timeout almost immediately if it did not allow long pauses.
         agent_stream.sender.set_stall_timeout(Duration::from_millis(1));
         let mut running = tokio::spawn(rpc_handler.run(logs_request(true, false), agent_stream));
         let early = timeout(Duration::from_millis(500), &mut running).await;

@@ -1,4 +1,4 @@
-//! Gives PostgreSQL servers their [roles](orca_model::standby::role), and reports their state.
+//! Gives PostgreSQL servers their [roles](orca_model::standby::role), primary or standby, and reports their state.
 //!
 //! Each replica with a role has a monitor, which observes the server and performs the actions that its controller
 //! chooses. The role is stored before the container starts, so the server keeps it while Orca is not running.
@@ -67,6 +67,7 @@ impl PostgresServers {
             monitors.insert(*replica, running);
         }
 
+        // The monitors that were not taken over above belong to replicas that no longer have an active role.
         for (replica, running) in previous {
             drop(running);
             self.reports.send_if_modified(|reports| reports.remove(&replica).is_some());
@@ -85,7 +86,8 @@ impl PostgresServers {
 
     /// Deletes the stored role of a replica whose container was removed.
     pub fn remove_role(&self, replica: ReplicaId) {
-        if let Some(Err(error)) = self.docker.containers().role_directory(replica).map(|directory| directory.remove()) {
+        let Some(directory) = self.docker.containers().role_directory(replica) else { return };
+        if let Err(error) = directory.remove() {
             warn!(%replica, %error, "cannot delete the stored role of a PostgreSQL server");
         }
     }
@@ -98,7 +100,8 @@ impl PostgresServers {
     }
 }
 
-/// A server that is about to stop keeps its last role, because it may be a replaced primary.
+/// Whether the replica needs a monitor. A server that is about to stop has none, and so keeps its last role, because it
+/// may be a primary that its standby has replaced.
 fn has_active_role(desired: &DesiredReplica) -> bool {
     let has_role = matches!(&desired.workload, Workload::Container(container) if container.postgres.is_some());
     has_role && matches!(desired.phase, DesiredPhase::Run | DesiredPhase::Prepare)

@@ -147,7 +147,8 @@ pub struct Agent {
     resume_guard: docker::ResumeGuard,
 }
 
-/// Serves DNS for service names from the latest routing tables.
+/// The node's network tasks. After the agent has stopped, they still serve DNS for service names, from the latest
+/// routing tables.
 #[derive(Debug)]
 pub struct Resolver {
     /// It is held so that the routing tables can still be updated after the agent has stopped.
@@ -207,6 +208,8 @@ impl Agent {
         Box::pin(Agent::start_tasks(config, modules, dataplane))
     }
 
+    /// Creates the parts in the order of their dependencies: the node's identity and Docker client, the network, the
+    /// handlers of requests and actions, and finally the driver and the other tasks.
     async fn start_tasks(config: Config, modules: Modules, dataplane: DataPlane) -> Result<Agent, StartError> {
         let Config {
             directory,
@@ -248,6 +251,7 @@ impl Agent {
             );
         }
 
+        // The log store passes each line to this counter, from which the sampler below reads the rate of errors.
         let lines = Arc::new(LineCounter::new(crate::clock::now()));
         logs.observe(Arc::<LineCounter>::clone(&lines));
 
@@ -314,6 +318,7 @@ impl Agent {
         let exposed_ports = ExposedPorts::start(dataplane.services(), kernel, ports, &mut network_tasks);
         let resolver = Resolver { discovery: discovery.clone(), network_tasks, handed_over, forwarded };
 
+        // The RPC handler serves the requests of users, and the executor runs the actions of the reconciler.
         let collector = Collector::new(docker.clone(), logs.clone());
         let log_collection = collector.run();
         let rpc_handler = RpcHandler {
@@ -351,6 +356,7 @@ impl Agent {
         let resume_guard = docker::ResumeGuard(docker.clone());
         let log_export = log_exporter.run(docker.clone(), logs, directory.join("forwarded.json"));
 
+        // Desired states go from the session to the driver. Reports go back, and include the symptoms and the GPUs.
         let (desired_states, desired_receiver) = mpsc::channel(DESIRED_STATES_MAX);
         let (reports, report_receiver) = watch::channel(None);
         let (symptom_sender, symptoms) = watch::channel(None);
@@ -366,6 +372,7 @@ impl Agent {
             symptoms: symptom_sender,
         };
 
+        // The reconciler continues from the previous process's desired state, replica histories and traffic counters.
         let now = crate::clock::monotonic_now();
         let mut reconciler = Reconciler::new(desired, now);
         let history_file = HistoryFile::in_directory(&directory);

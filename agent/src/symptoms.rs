@@ -60,7 +60,8 @@ impl Sampler {
         let mut error_lines = ErrorLineHistory::default();
         let mut previous = Traffic::default();
         loop {
-            // The diagnosis subtracts the sampled requests from the counts, so both must expire together.
+            // The proxy provides counts of all requests and a sample of individual ones. The diagnosis subtracts the
+            // sampled requests from the counts, so both receive the same time, and expire together.
             let sampled_at = monotonic_now();
             let mut observations = self.dataplane.take_observations();
             let current = self.dataplane.traffic(sampled_at);
@@ -69,6 +70,7 @@ impl Sampler {
             request_file.update(&requests);
             previous = current;
 
+            // The log lines and the cgroup counters are sampled for the replicas that the last report lists as running.
             let report = self.reports.borrow().clone();
             let lines = self.lines.take(now());
             let series = error_lines.advance(&replica_outputs(report.as_deref(), &lines), sampled_at);
@@ -76,6 +78,7 @@ impl Sampler {
                 meter.sample(&self.docker, report, &mut observations).await;
             }
 
+            // The window turns the observations of the recent samples into symptoms. The other fields are added here.
             let mut symptoms = window.advance(observations, sampled_at);
             meter.mark_measured(&mut symptoms.replicas);
             symptoms.requests = requests;
@@ -152,6 +155,7 @@ mod tests {
         };
         let mut observations = Observations::default();
         add_increases(&totals_of(100, 5), &totals_of(110, 65), &mut observations);
+        // Between the readings, 10 requests succeeded and 60 failed.
         assert_eq!(observations.count(&Observation::Request(web.clone())), 70);
         assert_eq!(observations.count(&Observation::FailedRequest(web)), 60);
     }

@@ -11,6 +11,8 @@ use orca_wire::cause::error_chain;
 use crate::docker::{Docker, TransferError, UnsealSecret};
 use crate::session::Session;
 
+/// Makes the container's image available on this node. The engine's fetch runs after a copy from another node too,
+/// because its result identifies the image.
 pub async fn fetch(
     docker: &Docker,
     session: &Session,
@@ -19,11 +21,12 @@ pub async fn fetch(
     mut progress: impl FnMut(PullProgress) + Send,
 ) -> ActionResult {
     let peer_transfer = copy_from_peer(docker, session, container, &mut progress).await;
-    // A registry may still have an image under that name.
+    // A failed copy is not final if the image may be pulled, because a registry may have an image under that name.
     let may_pull = container.pull && container.digest.is_none();
     let peer_transfer = match peer_transfer {
-        Err(cause) if !may_pull => return ActionResult::Failed(cause),
-        result => result.ok().flatten(),
+        Ok(summary) => summary,
+        Err(_) if may_pull => None,
+        Err(cause) => return ActionResult::Failed(cause),
     };
 
     match docker.images().fetch(desired, unseal, progress).await {

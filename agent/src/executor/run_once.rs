@@ -28,8 +28,8 @@ impl RunOnceMarkers {
         self.directory.join(replica.to_string())
     }
 
-    /// Durably records that this container is being created, and returns true if it was not recorded before. A
-    /// previously created container must still exist.
+    /// Durably records that this container is being created, and returns true if it was not recorded before. Fails with
+    /// [`Cause::Lost`] if it was recorded and no longer exists, because it may have run.
     pub async fn claim(&self, docker: &Docker, replica: ReplicaId) -> Result<bool, Cause> {
         let path = self.path(replica);
         let mut is_recorded = false;

@@ -1,4 +1,11 @@
-//! Copies the log of one container, from Docker's files if this process can open them, and otherwise through the API.
+//! Copies the log of one container into the node's log store, from Docker's files if this process can open them, and
+//! otherwise through the API.
+//!
+//! The container's task alternates between [`ContainerLog::catch_up`] and [`ContainerLog::follow`]. A *request* asks it
+//! to catch up again, for example because the container has started or is about to be removed.
+//!
+//! Two Orca processes run during an upgrade. A process writes to the store only while it has the *collector lock*, a
+//! file lock that the copies of all its containers share.
 
 use std::fs::File;
 use std::io;
@@ -22,11 +29,11 @@ use crate::docker::{self, Docker, LogAccess, LogEntry, LogRequest, LogTailer};
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The interval at which a successor checks whether its predecessor has stopped collecting.
+/// The interval between attempts to take the collector lock while another process has it.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The logs that are copied at the same time, so that a backlog leaves CPU time to the proxy.
+/// The maximum number of logs that are copied at the same time, so that a backlog leaves CPU time to the proxy.
 const COPIES_MAX: usize = 2;
-/// The reads of 64 KiB after which another container is copied.
+/// The number of reads, of 64 KiB each, after which a copy releases its permit to other containers.
 const READS_PER_STEP: usize = 16;
 /// The entries from the API that are written together. Each can have 1 MiB.
 const API_BATCH_ENTRIES: usize = 16;
@@ -38,7 +45,8 @@ const GAP_CAUSE: &str = "Docker's log is corrupt, as after a power failure, or w
 pub struct Inputs {
     docker: Docker,
     logs: Logs,
-    /// The store's collector lock, which is released when no copy has it. It holds `None` if the lock cannot be created.
+    /// The store's collector lock, which is released when no copy has it. It holds `None` if the lock cannot be
+    /// created.
     lock: Mutex<Weak<Option<File>>>,
     copies: Semaphore,
 }
@@ -49,8 +57,9 @@ pub struct ContainerLog {
     service: ServiceName,
     replica: ReplicaId,
     state: State,
-    /// It stays open between reads, so that they append to one block.
+    /// Keeps the writer open when a [`Sink`] is dropped, so that the next one appends to the same block of the store.
     writer: Option<Writer>,
+    /// Keeps the collector lock when a [`Sink`] is dropped.
     lock: Option<Arc<Option<File>>>,
 }
 
@@ -58,10 +67,21 @@ pub struct ContainerLog {
 enum State {
     /// There is no container.
     Absent,
+    /// The container exists, but has not started yet.
     NotStarted,
+    /// The last read has failed, and is retried after [`RETRY_DELAY`].
     Failed,
+    /// Docker's log files are open.
     Files(Box<LogTailer>, Sink),
+    /// The log is read through Docker's API, with a new stream for each read.
     Api,
+}
+
+/// Whether a read first looks for new log files and checks that the container still exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rescan {
+    Yes,
+    No,
 }
 
 /// Appends the entries that are not stored yet.
@@ -69,7 +89,8 @@ enum State {
 struct Sink {
     writer: Writer,
     resume: Resume,
-    /// A write on the blocking pool can outlast its task, and must finish before another process starts.
+    /// The collector lock. A write on the blocking pool can outlast its task, and must finish before another process
+    /// starts to write.
     _lock: Arc<Option<File>>,
 }
 
@@ -78,6 +99,7 @@ impl Inputs {
         Inputs { docker, logs, lock: Mutex::default(), copies: Semaphore::new(COPIES_MAX) }
     }
 
+    /// Returns the collector lock, and waits for it if another process has it.
     async fn lock(&self) -> Arc<Option<File>> {
         let mut shared = self.lock.lock().await;
         if let Some(lock) = shared.upgrade() {
@@ -87,14 +109,16 @@ impl Inputs {
         let lock = loop {
             match self.logs.try_lock_collector() {
                 Ok(None) => sleep(LOCK_POLL_INTERVAL).await,
-                // The writers report a directory that cannot be used.
-                locked => break Arc::new(locked.ok().flatten()),
+                Ok(Some(file)) => break Arc::new(Some(file)),
+                // The store's directory cannot be used. The copy continues without a lock, and its writer reports that.
+                Err(_) => break Arc::new(None),
             }
         };
         *shared = Arc::downgrade(&lock);
         lock
     }
 
+    /// Runs `work` on the blocking pool, when fewer than [`COPIES_MAX`] others are running.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -147,7 +171,7 @@ impl ContainerLog {
                         () = wait_for_request(requests) => return,
                         () = async { changed.await; sleep(BATCH_DELAY).await } => {}
                     }
-                    self.copy_files(false).await
+                    self.copy_files(Rescan::No).await
                 }
                 State::Api => match self.copy_from_api(Some(&mut *requests)).await {
                     Ok(()) => return,
@@ -166,7 +190,8 @@ impl ContainerLog {
     }
 
     async fn try_catch_up(&mut self) -> Result<(), docker::Error> {
-        self.copy_files(true).await?;
+        // If the files of a removed container are open, this closes them, and the log is opened again below.
+        self.copy_files(Rescan::Yes).await?;
         match self.state {
             State::Files(..) => return Ok(()),
             State::Api => return self.copy_from_api(None).await,
@@ -181,7 +206,7 @@ impl ContainerLog {
             }
             LogAccess::Files(tailer) => {
                 self.state = State::Files(tailer, sink);
-                self.copy_files(false).await
+                self.copy_files(Rescan::No).await
             }
             LogAccess::Api => {
                 self.state = State::Api;
@@ -207,10 +232,12 @@ impl ContainerLog {
         Ok(Sink { writer, resume, _lock: lock })
     }
 
-    /// Reads the open files to their end. With `should_rescan`, it closes them if the container was removed.
-    async fn copy_files(&mut self, mut should_rescan: bool) -> Result<(), docker::Error> {
+    /// Reads the open files, if any, to their end. It then closes them if the rescan found the container removed.
+    async fn copy_files(&mut self, rescan: Rescan) -> Result<(), docker::Error> {
+        let mut should_rescan = rescan == Rescan::Yes;
         let mut exists = true;
         loop {
+            // The tailer and the sink move to the blocking pool for one step, and are put back afterwards.
             let (mut tailer, mut sink) = match std::mem::replace(&mut self.state, State::Absent) {
                 State::Files(tailer, sink) => (tailer, sink),
                 other => {
@@ -219,6 +246,7 @@ impl ContainerLog {
                 }
             };
 
+            // Only the first step rescans.
             let rescans = std::mem::take(&mut should_rescan);
             let step = self.inputs.run_blocking(move || {
                 let exists = if rescans { tailer.rescan()? } else { exists };
@@ -231,7 +259,8 @@ impl ContainerLog {
             let (tailer, sink, still_exists, is_at_end) = step.await?;
 
             exists = still_exists;
-            if exists || !is_at_end {
+            let is_complete = is_at_end && !exists;
+            if !is_complete {
                 self.state = State::Files(tailer, sink);
             }
             if is_at_end {
@@ -266,7 +295,7 @@ impl ContainerLog {
         }
 
         if let Some(requests) = requests {
-            // The container has exited, and its next start is a request.
+            // The stream has ended because the container has exited. Its next start causes a request.
             wait_for_request(requests).await;
         }
         Ok(())
@@ -274,7 +303,7 @@ impl ContainerLog {
 }
 
 impl Sink {
-    /// Returns whether it has reached the end of the log.
+    /// Stores the entries of up to [`READS_PER_STEP`] reads. Returns whether it has reached the end of the log.
     fn copy_step(&mut self, tailer: &mut LogTailer) -> io::Result<bool> {
         for _ in 0..READS_PER_STEP {
             let Some(entries) = tailer.read()? else {
@@ -317,6 +346,7 @@ impl Sink {
     }
 }
 
+/// Never returns if the sender is gone.
 async fn wait_for_request(requests: &mut watch::Receiver<u64>) {
     if requests.changed().await.is_err() {
         std::future::pending::<()>().await;

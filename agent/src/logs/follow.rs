@@ -1,4 +1,7 @@
-//! Follows one replica's log from its last position until the replica is removed.
+//! Follows one replica's log from its last position until the replica is removed, and queues its lines for export.
+//!
+//! A container's log is read from Docker. The log of a Wasm module, and that of a removed container, are read from the
+//! node's log store.
 
 use std::io;
 use std::pin::pin;
@@ -45,6 +48,7 @@ impl Follower {
         let mut replica_starts = self.log_exporter.0.replica_starts.subscribe();
         let mut config_updates = self.log_exporter.0.config.subscribe();
         loop {
+            // Both channels are marked as seen before the read, so that a change during it ends the wait below.
             replica_starts.borrow_and_update();
             let is_desired = config_updates
                 .borrow_and_update()
@@ -183,7 +187,8 @@ impl ResumePosition {
 mod tests {
     use super::*;
 
-    /// Reads lines with these times after `last_read`, and returns the positions of those that count as new.
+    /// Reads lines with these times after `last_read`, and returns the positions of those that count as new. The
+    /// position `(5, 2)` is that of the second line in millisecond 5.
     fn new_positions(last_read: ExportPosition, times: &[u64]) -> Vec<(u64, u32)> {
         let mut resume = ResumePosition::after(last_read);
         let new = times.iter().filter_map(|at| resume.advance(Timestamp(*at)));
@@ -198,7 +203,7 @@ mod tests {
     fn a_reopened_log_resumes_after_the_last_line() {
         assert_eq!(new_positions(position(5, 0), &[5, 5, 6]), [(5, 1), (5, 2), (6, 1)]);
         assert_eq!(new_positions(position(5, 2), &[5, 5, 5, 6]), [(5, 3), (6, 1)]);
-        // The other stream was a little late.
+        // The line at 6 is from the other stream and arrives late. It counts as new, but does not advance the position.
         assert_eq!(new_positions(position(5, 1), &[5, 7, 6, 7]), [(7, 1), (7, 1), (7, 2)]);
     }
 }

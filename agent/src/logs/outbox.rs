@@ -180,7 +180,8 @@ impl Outbox {
 
         while self.bytes > self.bytes_max {
             // The batch in flight is not dropped, because it may have arrived.
-            let Some(oldest) = self.full_batches.remove(usize::from(self.is_sending)) else { break };
+            let oldest_index = usize::from(self.is_sending);
+            let Some(oldest) = self.full_batches.remove(oldest_index) else { break };
             self.settle(&oldest);
             self.record_loss(&oldest, oldest.count());
         }
@@ -219,10 +220,13 @@ impl Outbox {
             return None;
         }
         let has_loss = self.pending_loss.is_some() || self.loss_in_flight.is_some();
-        let ready = match self.open_batch.count() {
-            _ if !self.full_batches.is_empty() || has_loss => Timestamp::default(),
-            0 => return None,
-            _ => self.opened_at + LINGER,
+        let ready = if !self.full_batches.is_empty() || has_loss {
+            // The default timestamp is in the past, so these are due immediately.
+            Timestamp::default()
+        } else if self.open_batch.count() > 0 {
+            self.opened_at + LINGER
+        } else {
+            return None;
         };
         Some(self.retry_at.map_or(ready, |retry_at| retry_at.max(ready)))
     }
@@ -230,7 +234,7 @@ impl Outbox {
     /// Records the result of the request in flight, and schedules a retry if it failed.
     pub fn handle_result(&mut self, result: ExportResult, now: Timestamp) {
         self.is_sending = false;
-        let after = match result {
+        let requested_delay = match result {
             ExportResult::Accepted { rejected } => {
                 let Some(batch) = self.full_batches.pop_front() else { return };
                 let rejected = rejected.min(batch.count());
@@ -253,7 +257,7 @@ impl Outbox {
         };
 
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = Some(now + retry_delay(self.failures, after));
+        self.retry_at = Some(now + retry_delay(self.failures, requested_delay));
     }
 
     /// Moves the open batch to the queue.
@@ -410,6 +414,7 @@ mod tests {
             delays.push(next.since(now).as_secs());
             now = next;
         }
+        // The delay doubles up to 30 s. A delay that the collector requests replaces it, up to 300 s.
         assert_eq!(delays, [1, 2, 4, 8, 16, 30, 30, 7, 300]);
         let export = outbox.poll(now).unwrap();
         assert_eq!(export.batch.lines().collect::<Vec<_>>(), [(0, line)]);

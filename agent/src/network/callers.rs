@@ -77,7 +77,8 @@ impl Callers {
         Callers { docker: None, cache, refresh_lock: tokio::sync::Mutex::default(), forwarded_clients: None }
     }
 
-    /// Receives the clients whose connections reach the forwarder.
+    /// Receives the clients whose connections reach the [forwarder](super::forward) in this process. Service discovery
+    /// registers them with eBPF, so that their later connections go directly to a replica.
     pub fn subscribe_to_forwarded(&mut self) -> mpsc::Receiver<(IpAddr, Caller)> {
         let (sender, receiver) = mpsc::channel(FORWARDED_QUEUE_MAX);
         self.forwarded_clients = Some(sender);
@@ -91,7 +92,8 @@ impl Callers {
         }
     }
 
-    /// `range` is the service range: for a host process, the kernel uses the destination address as the source.
+    /// Identifies the client with this source address. `range` contains the virtual addresses of services. A source in
+    /// it is a host process, because the kernel uses the destination of such a connection as its source.
     pub async fn identify(&self, address: IpAddr, range: Ipv4Net) -> Caller {
         let IpAddr::V4(address) = address.to_canonical() else { return Caller::Unknown };
         let is_host = range.contains(&address) || address.is_loopback();
@@ -126,6 +128,7 @@ impl Callers {
 
     async fn refresh(&self, address: Ipv4Addr, docker: &Docker) {
         let _guard = self.refresh_lock.lock().await;
+        // Another task may have refreshed the cache while this one waited for the lock.
         if !self.is_out_of_date(address, docker) {
             return;
         }

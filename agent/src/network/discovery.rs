@@ -2,10 +2,11 @@
 //!
 //! Containers query Orca's resolver at the start of the cluster's `service_cidr`, which returns the service's
 //! [virtual address](records). Where it can, eBPF [connects](direct) the client directly to a ready replica. All other
-//! connections reach a [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
+//! connections reach a [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any
+//! node.
 //!
-//! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process serves them from its
-//! checkpoint, without waiting for its first tables.
+//! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process serves them from
+//! its checkpoint, without waiting for its first tables.
 //!
 //! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
 //! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
@@ -56,6 +57,7 @@ use crate::network::callers::Callers;
 use crate::network::expose::EbpfSwitch;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 
+/// The delay before the service range or a listener that could not be opened is tried again.
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane on` and `off` is read.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,9 +92,10 @@ pub struct PreviousProcess {
 struct Status {
     /// Why containers do not find services of other nodes.
     error: Option<String>,
-    /// Why the resolver's port is bound on the host.
+    /// Why eBPF does not steer the traffic for the virtual addresses to Orca's sockets. Port 53 is then bound on the
+    /// host.
     steering_failure: Option<String>,
-    /// Why names resolve to the addresses of replicas.
+    /// Why names resolve to the addresses of replicas instead of virtual addresses.
     virtual_address_error: Option<String>,
 }
 
@@ -113,7 +116,28 @@ struct DiscoveryState {
     switch: EbpfSwitch,
     /// The node's previous process is still serving and is about to hand over.
     is_successor: bool,
+    /// The virtual addresses and ports that lack a listener, which the resolver considers in its responses.
     coverage: RwLock<Arc<ListenerCoverage>>,
+}
+
+impl Status {
+    /// Records the result of an attempt to open `range`, and logs the changes.
+    fn update(&mut self, range: Ipv4Net, new: Status) {
+        if self.steering_failure != new.steering_failure
+            && let Some(reason) = &new.steering_failure
+        {
+            info!(why = reason, "virtual addresses are served without eBPF");
+        }
+
+        if self.error != new.error {
+            match &new.error {
+                Some(problem) => info!(error = problem, "containers can resolve only the services on this node"),
+                None => info!(%range, "containers can resolve services on all nodes"),
+            }
+        }
+
+        *self = new;
+    }
 }
 
 impl DiscoveryState {
@@ -138,8 +162,8 @@ pub enum DiscoveryError {
     )]
     NotPrivileged(Ipv4Net),
     #[error(
-        "the service addresses {range} overlap {existing_route}, which this node has a route to; set `service_cidr` under \
-         [network] in cluster.toml to another range, and deploy it"
+        "the service addresses {range} overlap {existing_route}, which this node has a route to; set `service_cidr` \
+         under [network] in cluster.toml to another range, and deploy it"
     )]
     Overlap { range: Ipv4Net, existing_route: String },
     #[error(
@@ -243,9 +267,10 @@ impl Discovery {
     /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
     pub fn connection_description(&self) -> Option<String> {
         let steering_failure = self.status.lock().steering_failure.clone();
-        let bound = steering_failure
+        let port_conflict = steering_failure
             .map(|reason| format!("port 53 conflicts with host processes that listen on all addresses: {reason}"));
-        self.direct.description().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
+        let parts = self.direct.description().into_iter().chain(port_conflict);
+        parts.reduce(|first, second| format!("{first}; {second}"))
     }
 
     /// The latest result of a query from each project's network.
@@ -274,7 +299,8 @@ async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<SortedSet<R
     }
 }
 
-/// Opens the service range and updates its listeners whenever the tables or the eBPF setting change.
+/// Opens the service range (`service_cidr`), which adds its route and starts the resolver, and updates its listeners
+/// whenever the tables or the eBPF setting change.
 async fn follow_tables(
     state: Arc<DiscoveryState>,
     docker: Docker,
@@ -283,6 +309,8 @@ async fn follow_tables(
 ) {
     let mut tables = state.tables.clone();
     let mut open: Option<ServiceRange> = None;
+
+    // Until the first tables arrive, queries are served from the checkpoint, on the sockets of the previous process.
     let mut early_resolver = virtual_port::serve_inherited_resolver(&state);
     if tables.changed().await.is_err() {
         return;
@@ -295,11 +323,11 @@ async fn follow_tables(
         let is_ebpf_disabled = state.switch.is_ebpf_disabled();
         let mut retry = None;
 
+        let is_up_to_date = open
+            .as_ref()
+            .is_some_and(|open| Some(open.range) == current.service_cidr && open.is_ebpf_disabled == is_ebpf_disabled);
         match current.service_cidr {
-            Some(range)
-                if open
-                    .as_ref()
-                    .is_some_and(|open| open.range == range && open.is_ebpf_disabled == is_ebpf_disabled) => {}
+            Some(_) if is_up_to_date => {}
             // A leader running an older version assigns no addresses.
             None => {
                 open = None;
@@ -309,6 +337,8 @@ async fn follow_tables(
             Some(range) => {
                 let (opened, steering_failure) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
+
+                // New containers use Orca's resolver if it is running, and otherwise only Docker's aliases.
                 docker.networks().set_nameserver(network::direct_resolver(range));
                 docker.networks().set_service_range(range);
                 docker.networks().set_dns_mode(match &opened {
@@ -325,28 +355,14 @@ async fn follow_tables(
                 open = opened.ok();
                 retry = problem.is_some().then_some(OPEN_RETRY_DELAY);
 
-                let mut status = status.lock();
                 let steering_failure = steering_failure.map(|reason| orca_wire::cause::error_chain(&reason));
-                if let Some(reason) = steering_failure.as_ref().filter(|_| status.steering_failure != steering_failure)
-                {
-                    info!(why = reason, "virtual addresses are served without eBPF");
-                }
-                status.steering_failure = steering_failure;
-                status.virtual_address_error = virtual_address_error;
-
-                if status.error != problem {
-                    match &problem {
-                        Some(problem) => {
-                            info!(error = problem, "containers can resolve only the services on this node")
-                        }
-                        None => info!(%range, "containers can resolve services on all nodes"),
-                    }
-                    status.error = problem;
-                }
+                status.lock().update(range, Status { error: problem, steering_failure, virtual_address_error });
             }
         }
 
         docker.networks().host_state().set_service_range(open.as_ref().map(|open| open.range));
+
+        // The inherited sockets now belong to the open range. Without one, they need not be kept for the next process.
         drop(early_resolver.take());
         if open.is_none() {
             state.sockets.replace(Vec::new());
@@ -360,11 +376,14 @@ async fn follow_tables(
             *state.coverage.write() = Arc::new(coverage);
         }
 
+        // This completes `Discovery::wait_until_listening`.
         has_opened.cancel();
+
+        let was_ebpf_disabled = open.as_ref().map_or(is_ebpf_disabled, |open| open.is_ebpf_disabled);
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
             () = sleep_or_pend(retry) => {}
-            () = wait_for_switch(&state.switch, open.as_ref().map_or(is_ebpf_disabled, |open| open.is_ebpf_disabled)) => {}
+            () = wait_for_switch(&state.switch, was_ebpf_disabled) => {}
         }
     }
 }

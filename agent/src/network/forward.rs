@@ -2,17 +2,23 @@
 //! replica from the same tables as for HTTP requests, and counts the connection as in flight. While another replica is
 //! serving, a draining replica is stopped when its connections have closed or its drain timeout expires.
 //!
-//! A project reaches every port of its own services by name. Other clients reach only the declared port.
+//! A client, or *caller*, connects either *by name*, to a service's virtual address, or to a port that the node
+//! exposes. A project reaches every port of its own services by name. Other clients reach only the *declared port*,
+//! which is the one in the service's configuration.
+//!
+//! A replica on another node is reached through the *tunnel*, in the kernel, or else through the *mesh*, which connects
+//! the Orca processes of the two nodes.
 //!
 //! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
 //! replaced, it is held until the successor is ready.
 //!
-//! A connection to a PostgreSQL primary is reset when the standby has replaced it. That happens here for the mesh, and by
-//! address for the other paths.
+//! A connection to a PostgreSQL primary is reset when the standby has replaced it. That happens here for the mesh, and
+//! by address for the other paths.
 //!
 //! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
 //!
-//! Connections by name [outlive this process](persistent), unless they go through the mesh, to a module or to the proxy.
+//! Connections by name [outlive this process](persistent), unless they go through the mesh, to a module or to the
+//! proxy.
 
 mod by_name;
 mod database;
@@ -64,9 +70,10 @@ use crate::network::socket::{Datagrams, PortSharing};
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer, because the other node must also connect to its replica.
 const REMOTE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection by name survives a restart only in the tunnel, so it waits for the SYN that TCP repeats after 1 s.
+/// How long a connection by name waits for the tunnel before it uses the mesh, where it would not survive a restart of
+/// this process. This covers one lost SYN, which TCP repeats after 1 s.
 const TUNNEL_GRACE: Duration = Duration::from_millis(1300);
-/// A connection that was held is not urgent, and also waits for the SYN after 3 s.
+/// The same for a connection that was held. It is not urgent, so it also waits for the SYN that TCP repeats after 3 s.
 const HELD_CONNECTION_TUNNEL_GRACE: Duration = Duration::from_millis(3300);
 /// The number of replicas tried before a connection fails.
 const REPLICAS_TRIED_MAX: usize = 3;
@@ -97,7 +104,7 @@ pub enum Ingress {
 #[derive(Debug, Clone, Default)]
 pub struct ForwardedConnections {
     connections: TaskTracker,
-    /// Listeners, and connections that have no replica yet.
+    /// Has one token for each listener, and one for each connection that has no replica yet.
     unassigned: TaskTracker,
     /// Whether the remaining connections are no longer awaited.
     has_drained: Arc<AtomicBool>,
@@ -250,6 +257,7 @@ impl Forwarder {
         self.forward_to(target, caller, (from, to), unassigned).await;
     }
 
+    /// Connects an admitted caller to a replica, and copies the data in both directions. Any failure resets the caller.
     async fn forward_to(
         self,
         target: ForwardTarget,
@@ -263,7 +271,10 @@ impl Forwarder {
         }
 
         let is_declared_port = matches!(self.ingress, Ingress::Name(_)) && target.port.is_none();
-        if is_declared_port && self.services.measure(&target.service, &caller).await {
+        // While a canary is measured, the proxy takes over HTTP connections, so that it can count their requests.
+        let is_served_by_proxy =
+            if is_declared_port { self.services.measure(&target.service, &caller).await } else { false };
+        if is_served_by_proxy {
             self.assigned_count.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -272,6 +283,8 @@ impl Forwarder {
             self.tables.borrow().services.get(&target.service).is_none_or(|upstream| upstream.backends.is_empty());
         let mut tunnel = TunnelWatch::start(self.tables.clone(), &target);
         let Some(next_hop) = self.connect_to_replica(&target, Channel::Stream).await else { return reset(&caller) };
+        // If this is a PostgreSQL standby's connection and the tunnel to its primary has returned meanwhile, it is
+        // reset. The standby then reconnects without this process, so that commits do not depend on it.
         if matches!(next_hop, NextHop::Tunnel(..)) && tunnel.has_returned().await {
             return reset(&caller);
         }
@@ -284,6 +297,8 @@ impl Forwarder {
             true => proxy_protocol::header(from, to),
             false => Vec::new(),
         };
+
+        // With a reservation, the connection is copied so that it outlives this process.
         let result = match next_hop {
             NextHop::Local(replica, selected) => match self.reserve(&caller, &replica) {
                 Some(reservation) => {
@@ -350,7 +365,8 @@ impl Forwarder {
             Ingress::Name(callers) => self.admit_by_name(callers, &tables, from, to).await,
             Ingress::Port(port, _) => {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
-                // Replicas of an earlier revision may use a different port.
+                // The target has no port if the exposed port leads to the declared one. Each replica is then reached at
+                // the port in its own address, because an earlier revision may have declared a different one.
                 let declared_port = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
 
                 let is_allowed = exposure.admits(from.ip());
@@ -394,10 +410,15 @@ impl Forwarder {
     }
 
     /// Selects a replica and returns the next hop to it; `None` if none is ready within the hold time.
+    ///
+    /// Each iteration selects one replica and connects to it. While there is none, the connection is held until the
+    /// tables change. After a failure, another replica is tried, up to [`REPLICAS_TRIED_MAX`] in total.
     async fn connect_to_replica(&self, target: &ForwardTarget, channel: Channel) -> Option<NextHop> {
         let ForwardTarget { service, port, .. } = target;
+        // Whether a client by name has chosen the port itself, instead of using the service's declared port.
         let is_undeclared = matches!(self.ingress, Ingress::Name(_)) && port.is_some();
         let started_at = Instant::now();
+        // The replicas to which a connection has failed.
         let mut refused = Vec::new();
         let mut was_held = false;
 
@@ -405,6 +426,7 @@ impl Forwarder {
             // Subscribe before reading the tables, so that no later change is missed.
             let changed = self.services.changed();
             let deadline = started_at + self.hold_timeout(service, channel);
+            // A connection that another node has sent here tries the local replicas first.
             let avoid = match target.is_relayed && refused.is_empty() {
                 true => self.remote_replicas(service),
                 false => refused.clone(),
@@ -419,6 +441,7 @@ impl Forwarder {
                 continue;
             };
 
+            // A Wasm module has no address. A replica on another node has one only for datagrams, through the tunnel.
             let address = match channel {
                 Channel::Stream => selected.address(),
                 Channel::Datagrams => selected.datagram_address(),
@@ -431,11 +454,7 @@ impl Forwarder {
                 (Some(address), Channel::Datagrams) => return Some(NextHop::Datagram(address, selected)),
                 (Some(address), Channel::Stream) => connect(address).await.map(ReplicaConnection::Local),
                 (None, _) => {
-                    let grace = match (&self.ingress, selected.datagram_address()) {
-                        (Ingress::Name(_), Some(_)) if was_held => HELD_CONNECTION_TUNNEL_GRACE,
-                        (Ingress::Name(_), Some(_)) => TUNNEL_GRACE,
-                        (Ingress::Name(_), None) | (Ingress::Port(..), _) => Duration::ZERO,
-                    };
+                    let grace = self.tunnel_grace(&selected, was_held);
                     let connecting = timeout(REMOTE_CONNECT_TIMEOUT + grace, selected.open(channel, port, grace)).await;
                     connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(ReplicaConnection::Remote)
                 }
@@ -453,7 +472,8 @@ impl Forwarder {
                 Ok(ReplicaConnection::Remote(ReplicaStream::Other(stream))) => {
                     return Some(NextHop::Mesh(stream, selected));
                 }
-                // The replica is not listening yet, so the connection is held as if there were none.
+                // The replica was selected only because none is ready. It is not listening yet, so the connection is
+                // held as if there were none.
                 Err(_) if selected.is_fallback() => {
                     drop(selected);
                     if Instant::now() >= deadline {
@@ -465,8 +485,11 @@ impl Forwarder {
                     tokio::time::sleep(STARTING_RETRY_DELAY).await;
                     continue;
                 }
-                // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
+                // Nodes apply tables at different moments: the replica's node has removed it already, or not added it
+                // yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < deadline => {
+                    // The other replicas are tried first. When the same one is selected again, none is left, and all
+                    // are tried again after a delay.
                     if refused.contains(&selected.replica()) {
                         drop(selected);
                         refused.clear();
@@ -491,13 +514,26 @@ impl Forwarder {
             };
 
             // A replica is selected again only if there is no other.
-            if refused.contains(&selected.replica()) || refused.len() + 1 >= REPLICAS_TRIED_MAX {
-                if !is_undeclared || failure != ConnectResult::Refused {
+            let has_tried_all = refused.contains(&selected.replica());
+            let tried_count = refused.len() + 1;
+            if has_tried_all || tried_count >= REPLICAS_TRIED_MAX {
+                let is_closed_undeclared_port = is_undeclared && failure == ConnectResult::Refused;
+                if !is_closed_undeclared_port {
                     self.observe(service, channel, failure);
                 }
                 return None;
             }
             refused.push(selected.replica());
+        }
+    }
+
+    /// How long a connection to a replica on another node waits for the tunnel before it uses the mesh.
+    fn tunnel_grace(&self, selected: &SelectedReplica, was_held: bool) -> Duration {
+        let has_tunnel = selected.datagram_address().is_some();
+        match self.ingress {
+            Ingress::Name(_) if has_tunnel && was_held => HELD_CONNECTION_TUNNEL_GRACE,
+            Ingress::Name(_) if has_tunnel => TUNNEL_GRACE,
+            Ingress::Name(_) | Ingress::Port(..) => Duration::ZERO,
         }
     }
 
@@ -517,7 +553,8 @@ impl Forwarder {
         }
 
         let Eligible::Running { port } = target.eligible else { return None };
-        let unready = self.services.choose_unready(&target.service, target.port.is_none(), channel)?;
+        let is_declared_port = target.port.is_none();
+        let unready = self.services.choose_unready(&target.service, is_declared_port, channel)?;
 
         Some((unready, Some(port)))
     }
@@ -574,8 +611,8 @@ async fn copy_local(
     result.map(|_| ())
 }
 
-/// Copies a connection to a replica on another node. The copy runs on `runtime`, if the replica's stream has one, because on
-/// another runtime each message would wake a second thread.
+/// Copies a connection to a replica on another node. The copy runs on `runtime`, if the replica's stream has one,
+/// because on another runtime each message would wake a second thread.
 async fn copy_remote(
     caller: TcpStream,
     mut replica: Box<dyn Duplex>,
@@ -609,7 +646,8 @@ fn move_to(runtime: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(stream)
 }
 
-/// Resets a caller whose task fails or is dropped with its runtime, so that a partial response does not appear complete.
+/// Resets a caller whose task fails or is dropped with its runtime, so that a partial response does not appear
+/// complete.
 struct ResetUnlessComplete {
     stream: TcpStream,
     is_complete: bool,

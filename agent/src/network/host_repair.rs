@@ -1,5 +1,6 @@
-//! The task that restores the node's [tables and route](crate::host::state) when the kernel announces a change. The
-//! [tunnel](super::tunnel) and the [exposed ports](super::expose) repair their own devices and programs.
+//! Restores Orca's [nftables tables and route](crate::host::state) when another program has changed them, and keeps the
+//! rules for Docker's bridges up to date. The [tunnel](super::tunnel) and the [exposed ports](super::expose) repair
+//! their own devices and programs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::host::state::{HostState, bridge_devices};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the names of the devices are read. Docker is queried only when they have changed.
 const DEVICES_INTERVAL: Duration = Duration::from_secs(2);
-/// A check is followed by a pause of this many times its duration, which limits the cost of a host that changes constantly.
+/// A check is followed by a pause of this many times its duration, which limits the cost of a host that changes
+/// constantly.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -36,19 +38,25 @@ pub(crate) fn maintain(docker: Docker, table: Table) -> impl Future<Output = ()>
     }
 }
 
+/// Updates the rules for Docker's networks whenever the set of bridge devices changes.
 async fn follow_bridges(docker: &Docker) {
     let removal = spawn_blocking(|| bridges::remove_abandoned_tables(|device| bridge_devices().contains(device)));
     if let Ok(Err(error)) = removal.await {
         debug!(%error, "cannot remove the nftables tables of former nodes");
     }
 
+    // The devices of the previous iteration, and those for which the rules are known to be complete.
     let mut previous = None;
-    let mut listed = None;
+    let mut covered = None;
     loop {
         let devices = Some(bridge_devices());
-        // A device exists before Docker lists its network, so a list is final only if the devices are not new.
-        if devices != listed && docker.networks().refresh_bridge_rules().await && devices == previous {
-            listed.clone_from(&devices);
+        if devices != covered {
+            let is_refreshed = docker.networks().refresh_bridge_rules().await;
+            // A device exists before Docker lists its network, so a refresh may miss a device that has just appeared.
+            // It is therefore repeated until the devices are the same in two iterations.
+            if is_refreshed && devices == previous {
+                covered.clone_from(&devices);
+            }
         }
 
         previous = devices;
@@ -56,6 +64,7 @@ async fn follow_bridges(docker: &Docker) {
     }
 }
 
+/// Runs `check` after each change that the kernel announces, or after [`CHECK_INTERVAL`] without one.
 async fn follow_changes(host_state: &Arc<HostState>, changes: Option<HostChanges>, check: fn(&HostState)) {
     loop {
         let host_state = Arc::clone(host_state);

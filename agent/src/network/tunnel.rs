@@ -1,5 +1,9 @@
 //! The tunnel that carries container traffic to other nodes in the kernel, and the choice between it and the mesh.
 //!
+//! The tunnel is a WireGuard or VXLAN device with eBPF programs. The *mesh* is the fallback, in which the Orca
+//! processes of both nodes copy the traffic. A container's address is *routed* if other nodes reach it through the
+//! tunnel, and such a container must be *attached*, which connects its network device to the tunnel's programs.
+//!
 //! Each node decides alone: it uses the tunnel to a peer while its own [probes](probe) of that peer pass. For all other
 //! peers, the driver clears `Backend::overlay_address` before the tables are applied, which selects the mesh.
 //! Applying tables never waits for the tunnel.
@@ -106,8 +110,9 @@ impl TunnelHandle {
         self.channels.routing.subscribe()
     }
 
-    /// Attaches the running containers that Orca has not started. `reconnected` may have a new veth device in the same
-    /// namespace, so it is attached again in any case.
+    /// Requests a scan, which lists the running containers and attaches those that are not attached yet, such as one
+    /// that Docker has restarted. `reconnected` may have a new veth device in the same namespace, so it is attached
+    /// again in any case.
     pub fn request_scan(&self, reconnected: Option<ReplicaId>) {
         self.channels.reconnected.lock().extend(reconnected);
         self.channels.scan_requested.notify_one();

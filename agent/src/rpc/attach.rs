@@ -1,8 +1,10 @@
 //! Streams the output of a job or a one-off command to its client, unchanged and at the client's pace.
 //!
-//! The connection to the container outlives the client's stream, which a leader change cuts. The client then resumes at its
-//! offset. Without a client the container is not blocked, because the client may have detached on purpose. Resuming therefore
-//! fails, and the client reports the loss, if the container has meanwhile written more than the history holds.
+//! Each container has one [`Relay`], whose connection to the container outlives the client's stream. A leader change
+//! cuts that stream, and the client then resumes at its offset in the output, from the relay's [`History`] of recent
+//! output. Without a client the container is not blocked, because the client may have detached on purpose. Resuming
+//! therefore fails, and the client reports the loss, if the container has meanwhile written more than the history
+//! holds.
 //!
 //! A command whose client is gone before the end of its input is killed. If its input were closed instead, it would
 //! treat partial input as complete, and a shell on a terminal would never exit.
@@ -56,9 +58,10 @@ struct Relay<'a> {
     read_ahead: &'a Semaphore,
     input: &'a InputQueue,
     events: mpsc::UnboundedReceiver<Event>,
+    /// Whether the [`Reader`] has connected to the container.
     is_attached: bool,
     history: History,
-    /// The last message, once it is known.
+    /// The message that ends the stream, `End` or `Failed`, once it is known.
     last_message: Option<AttachOutput>,
 }
 
@@ -130,6 +133,7 @@ impl Relay<'_> {
                 if let Err(error) = self.serve_client(client).await {
                     debug!(replica = %self.replica, error = error_chain(&error), "an attached client has disconnected");
                 }
+                // Until the client resumes, the output goes only to the history.
                 tokio::select! {
                     () = sleep(RESUME_TIMEOUT) => {}
                     never = self.record_events() => match never {},
@@ -141,15 +145,21 @@ impl Relay<'_> {
             };
         }
 
+        // No client has resumed in time. Only a running command that reads input needs more work.
         drop(clients);
         if self.last_message.is_some() || !self.input.is_in_use() {
             return;
         }
 
-        if !self.input.is_complete()
-            && let Err(error) = docker.containers().kill_attached(self.replica).await
-        {
-            warn!(replica = %self.replica, error = error_chain(&error), "cannot kill a command whose input is incomplete");
+        if !self.input.is_complete() {
+            let killed = docker.containers().kill_attached(self.replica).await;
+            if let Err(error) = killed {
+                warn!(
+                    replica = %self.replica,
+                    error = error_chain(&error),
+                    "cannot kill a command whose input is incomplete"
+                );
+            }
         }
 
         // Closing the connection to Docker would cut off input that the command has not read yet.
@@ -168,7 +178,8 @@ impl Relay<'_> {
         }
     }
 
-    /// May be cancelled at any point: each chunk is in the history before it is sent.
+    /// Sends the output from `offset` on, and confirms the input that has arrived. It may be cancelled at any point,
+    /// because each chunk is in the history before it is sent.
     async fn send_output(&mut self, stream: &mut Sender, offset: u64) -> Result<(), StreamError> {
         let Some(missed) = self.history.after(offset) else {
             let reason = "the container wrote too much output while the connection was lost".to_owned();

@@ -1,6 +1,6 @@
-//! The node's side of `orca cp`. It reaches the files through the root directory of the container's process, so the image
-//! needs no tools. Docker's archive API is not used: it does not see a tmpfs, and it locks the container for the whole
-//! transfer, which would block its probes.
+//! The node's side of `orca cp`. It reaches the files through the root directory of the container's process, so the
+//! image needs no tools. Docker's archive API is not used: it does not see a tmpfs, and it locks the container for the
+//! whole transfer, which would block its probes.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,6 +19,7 @@ use crate::docker::Docker;
 struct Container {
     pid: u32,
     root: File,
+    /// The process's user and group IDs, which uploaded files receive.
     owner: (u32, u32),
 }
 
@@ -34,6 +35,7 @@ pub async fn serve(
     };
     stream.send(&CopyMessage::Ready { replica }).await?;
 
+    // The node shows no progress, so `drop` serves as the progress callback in both directions.
     match operation {
         CopyOperation::Download { path } => match Source::open(&container.root_path(), path.as_bytes()) {
             Ok(source) => source.send(&mut stream, drop).await.map(drop),
@@ -83,6 +85,7 @@ impl Container {
         }
     }
 
+    /// A path to the container's root directory through the open descriptor, so a reuse of the PID cannot redirect it.
     fn root_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.root.as_raw_fd()).into()
     }
@@ -92,6 +95,7 @@ fn is_running(docker: &Docker, replica: ReplicaId, pid: u32) -> bool {
     docker.containers().observed_pid(replica) == Some(pid) && !docker.containers().has_exited(replica)
 }
 
+/// The real ID, which is the first number in the `Uid:` or `Gid:` line of `/proc/PID/status`.
 fn real_id(status: &str, key: &str) -> Option<u32> {
     status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
 }

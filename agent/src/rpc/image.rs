@@ -1,4 +1,5 @@
-//! This node's part in an image transfer or a cleanup.
+//! Serves a control node's requests about container images: sends or receives an image, checks whether one is public,
+//! or deletes unused ones.
 
 use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
@@ -9,17 +10,19 @@ use orca_wire::stream::StreamError;
 use crate::docker::{Docker, TransferError};
 
 pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result<(), StreamError> {
-    let mut ignore = |_: PullProgress| {};
+    let mut ignore_progress = |_: PullProgress| {};
+
+    // A transfer returns a number of bytes, which is not used here.
     let result = match rpc {
         ImageRpc::Send { content_id: content } => match docker.images().export_content(&content).await {
-            Ok(export) => docker.images().image_sender().send(&export, &mut stream, &mut ignore).await,
+            Ok(export) => docker.images().image_sender().send(&export, &mut stream, &mut ignore_progress).await,
             Err(error) => Err(error),
         },
         ImageRpc::Stream { content } => {
             Box::pin(docker.images().stream_content(&content, &mut stream)).await.map(|()| 0)
         }
         ImageRpc::Receive { name, owner } => {
-            docker.images().receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore).await
+            docker.images().receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore_progress).await
         }
         ImageRpc::IsPublic { name } => return stream.respond(&docker.images().is_public(&name).await).await,
         ImageRpc::Cleanup(cleanup) => return stream.respond(&docker.images().clean_up(&cleanup).await).await,

@@ -1,4 +1,10 @@
-//! Stores the role of one server, checks the server, and performs the actions of its [controller](super::controller).
+//! Stores the role of one PostgreSQL server, checks the server, and performs the actions of its
+//! [controller](super::controller).
+//!
+//! An [`Assignment`] is the server's role, primary or standby, with the settings that it needs. Three loops run
+//! concurrently. The first writes each new assignment to disk. The second *checks* the server: it passes a [`Finding`]
+//! to the controller and performs the resulting action, which is an SQL statement or a [`Job`] that runs in the
+//! background. The third passes the time to the controller, so that the report changes even while a check hangs.
 //!
 //! The checks share one `psql` session, so an idle server starts no process. Storing a role does not depend on that
 //! session, because commits may be waiting for the new role.
@@ -38,6 +44,7 @@ const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Monitor {
     docker: Docker,
     replica: ReplicaId,
+    /// The newest assignment from the desired state.
     assigned: watch::Sender<Assignment>,
     /// The assignment that is on disk.
     stored: watch::Sender<Option<Assignment>>,
@@ -53,8 +60,9 @@ pub struct Monitor {
 struct Checks {
     connection: Option<Connection>,
     job: Option<BoxFuture<'static, JobResult>>,
-    /// The last login and its verifier, which is slow to compute.
+    /// The last replication login and its password verifier, which is slow to compute.
     verifier: Option<(Login, String)>,
+    /// The value that [`Monitor::store_accepted_start`] last tried to write.
     stored_start: Option<String>,
 }
 
@@ -96,9 +104,11 @@ impl Monitor {
         let directory = self.docker.containers().role_directory(self.replica).ok_or(io::ErrorKind::NotFound)?;
 
         let settings = assignment.settings();
-        let (has_changed, lock) = in_span::spawn_blocking(move || (directory.write(&settings), lock)).await?;
+        // The write takes the lock along, because it continues even if this future is cancelled.
+        let (written, lock) = in_span::spawn_blocking(move || (directory.write(&settings), lock)).await?;
+        let has_changed = written?;
 
-        if has_changed? {
+        if has_changed {
             info!(epoch = assignment.desired.epoch, role = ?assignment.desired.role, "stored the role of a server");
             self.reload().await;
         }
@@ -109,7 +119,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// If this fails, the controller repeats it through the session.
+    /// Signals the server to load its settings again. If this fails, the controller repeats it through the session.
     async fn reload(&self) {
         let Some(pid) = self.docker.containers().observed_pid(self.replica) else { return };
         if let Ok(server) = self.inspect_process(pid).await
@@ -144,7 +154,10 @@ impl Monitor {
 
     fn publish(&self) {
         let Some(report) = self.controller.lock().report().cloned() else { return };
-        self.reports.send_if_modified(|reports| reports.insert(self.replica, report.clone()) != Some(report));
+        self.reports.send_if_modified(|reports| {
+            let previous = reports.insert(self.replica, report.clone());
+            previous != Some(report)
+        });
     }
 
     async fn check_server(&self) {
@@ -159,7 +172,7 @@ impl Monitor {
 
             tokio::select! {
                 () = sleep(delay) => {}
-                // This monitor holds the sender.
+                // This cannot fail, because this monitor holds the sender.
                 _ = assignments.changed() => {}
                 result = job_result(&mut checks.job) => self.controller.lock().handle_job(result),
                 () = connection_closed(&mut checks.connection) => {}
@@ -184,7 +197,9 @@ impl Monitor {
         decision.delay
     }
 
-    /// After a restore of the cluster state, only the copy's label shows that it has commits which the other copy lacks.
+    /// Promotes the standby to primary, but first updates the label that is stored with its copy of the volume. If the
+    /// cluster state is later restored from a backup, only that label shows that this copy has commits which the former
+    /// primary's copy lacks.
     async fn promote(&self, assignment: &Assignment, checks: &mut Checks) {
         match timeout(ENGINE_TIMEOUT, self.docker.storage().label_copy(&assignment.location)).await {
             Ok(Ok(())) => execute(&Statement::Promote, &mut checks.connection).await,
@@ -195,6 +210,7 @@ impl Monitor {
         }
     }
 
+    /// Queries the server's state. It opens a session if there is none, and keeps it only if the query succeeds.
     async fn observe(&self, assignment: &Assignment, connection: &mut Option<Connection>) -> Finding {
         let mut session = match connection.take() {
             Some(session) => session,
@@ -238,11 +254,14 @@ impl Monitor {
         }
     }
 
-    /// Uses Docker only if the files and the container's process do not suffice.
+    /// The server, or the reason that it accepts no connections. Docker is queried only if the data directory and the
+    /// container's process do not suffice.
     async fn find_server(&self, assignment: &Assignment) -> Result<ReadyServer, Finding> {
         let down = Finding::Down { shutdown_checkpoint: None };
         let location = self.location.lock().clone();
         let has_root = location.root.is_some();
+
+        // The data directory shows whether the server has exited, and its last checkpoint in that case.
         let exit = in_span::spawn_blocking(move || location.has_exited().then(|| location.shutdown_checkpoint())).await;
         if let Ok(Some(shutdown_checkpoint)) = exit {
             return Err(Finding::Down { shutdown_checkpoint });
@@ -251,12 +270,16 @@ impl Monitor {
         let pid = match self.docker.containers().observed_pid(self.replica) {
             Some(pid) => pid,
             None if self.docker.containers().has_exited(self.replica) => return Err(down),
-            None => match timeout(ENGINE_TIMEOUT, self.docker.containers().process(self.replica)).await {
-                Ok(Ok(process)) => process.ok_or(down)?.0,
-                Ok(Err(_)) | Err(_) => return Err(Finding::Unknown),
-            },
+            None => {
+                let response = timeout(ENGINE_TIMEOUT, self.docker.containers().process(self.replica)).await;
+                let inspected = response.map_err(|_elapsed| Finding::Unknown)?;
+                let process = inspected.map_err(|_cause| Finding::Unknown)?;
+                let (pid, _is_on_host_network) = process.ok_or(down)?;
+                pid
+            }
         };
 
+        // The volume's directory on this node is looked up once.
         if !has_root {
             let found = timeout(ENGINE_TIMEOUT, self.docker.storage().directory_of(&assignment.location)).await;
             let Ok(Ok(root)) = found else { return Err(Finding::Unknown) };
@@ -265,7 +288,7 @@ impl Monitor {
         self.inspect_process(pid).await
     }
 
-    /// `pid` is the main process of the container.
+    /// Finds the server in the container whose main process is `pid`, and remembers its location if that succeeds.
     async fn inspect_process(&self, pid: u32) -> Result<ReadyServer, Finding> {
         let replica = WritingReplica { replica: self.replica, pid: pid.into() };
         let mut location = self.location.lock().clone();
@@ -280,7 +303,7 @@ impl Monitor {
 
     async fn start_job(&self, job: Job) -> BoxFuture<'static, JobResult> {
         let docker = self.docker.clone();
-        // A task makes progress during the checks too.
+        // The returned future is polled only between checks, so the job runs in its own task.
         match job {
             Job::Checkpoint => {
                 let assignment = self.assigned.borrow().clone();
@@ -296,7 +319,9 @@ impl Monitor {
         }
     }
 
-    /// After a failure, a restart of Orca takes the server out of service until its next barrier.
+    /// Stores the start time of the server process that the controller has allowed to accept clients, so that the next
+    /// Orca process allows it too. If the write fails, a restart of Orca takes the server out of service until its
+    /// standby has confirmed all of its WAL again.
     async fn store_accepted_start(&self, stored_start: &mut Option<String>) {
         let accepted = self.controller.lock().accepted_start().map(str::to_owned);
         let Some(accepted) = accepted.filter(|accepted| stored_start.as_ref() != Some(accepted)) else { return };
@@ -318,6 +343,7 @@ impl Checks {
     }
 }
 
+/// Waits for the job and clears it. Never returns if there is none.
 async fn job_result(job: &mut Option<BoxFuture<'static, JobResult>>) -> JobResult {
     let Some(running) = job else { return std::future::pending().await };
     let result = running.await;
@@ -325,6 +351,7 @@ async fn job_result(job: &mut Option<BoxFuture<'static, JobResult>>) -> JobResul
     result
 }
 
+/// Waits for the session to close and clears it. Never returns if there is none.
 async fn connection_closed(connection: &mut Option<Connection>) {
     let Some(session) = connection else { return std::future::pending().await };
     session.closed().await;
@@ -348,22 +375,24 @@ async fn execute(statement: &Statement, connection: &mut Option<Connection>) {
 /// Whether a working server has caused the error, unlike one that is starting, stopping or recovering from a crash.
 fn is_rejection(error: &str) -> bool {
     let is_response = ["FATAL:", "ERROR:", "superuser", "password"].iter().any(|word| error.contains(word));
-    is_response && !["the database system", "terminating", "recovery"].iter().any(|words| error.contains(words))
+    let is_transient = ["the database system", "terminating", "recovery"].iter().any(|words| error.contains(words));
+    is_response && !is_transient
 }
 
-/// Has its own session, so that the checks continue.
+/// Runs a checkpoint in a session of its own, so that the checks continue.
 async fn checkpoint(docker: Docker, server: Option<ReadyServer>) -> Result<(), ConnectionError> {
     let server = server.ok_or_else(|| ConnectionError::Failed("the server is not running".to_owned()))?;
     let mut session = server.connect(&docker).await?;
     request(&mut session, statement::CHECKPOINT, CHECKPOINT_TIMEOUT).await.map(drop)
 }
 
-/// Connects from the standby's container, in the same way as its server.
+/// Asks the primary for its identity. It connects from the standby's container, in the same way as the standby does.
 async fn identify_primary(docker: Docker, replica: ReplicaId) -> Option<PrimaryIdentity> {
     let command = format!(
         "PGSYSCONFDIR={ROLE_DIRECTORY_IN_CONTAINER} exec psql -XAtw -c IDENTIFY_SYSTEM \
          'service=orca_standby replication=true'"
     );
     let argv = ["/bin/sh".to_owned(), "-c".to_owned(), command];
-    PrimaryIdentity::parse(&docker.containers().run(replica, &argv, IDENTIFICATION_TIMEOUT).await.ok()?.output)
+    let result = docker.containers().run(replica, &argv, IDENTIFICATION_TIMEOUT).await.ok()?;
+    PrimaryIdentity::parse(&result.output)
 }

@@ -1,5 +1,5 @@
-//! Samples CPU throttling and OOM kills from the cgroups of running containers. Docker is asked for a container's process
-//! once after each start; a sample then reads two files.
+//! Samples CPU throttling and OOM kills from the cgroups of running containers. Docker is asked for a container's
+//! process once after each start; a sample then reads two files.
 
 use std::time::Duration;
 
@@ -28,20 +28,24 @@ pub(super) struct ReplicaMeter {
 struct Container {
     restarts: u32,
     cgroups: Cgroups,
+    /// When to ask Docker for the container's process, which identifies its cgroups; `None` once Docker has responded.
     lookup_due: Option<Instant>,
-    /// Whether it started after the first sample, so that all of its counts are recent.
+    /// Whether it started after the first sample, so that all of its counts are recent. It is cleared by the first
+    /// successful reading.
     is_new: bool,
     counters: CgroupCounters,
 }
 
 impl ReplicaMeter {
     pub(super) async fn sample(&mut self, docker: &Docker, report: &NodeReport, observations: &mut Observations) {
+        // A container that has restarted has a new process, so it is dropped here and looked up again.
         self.containers.retain(|id, container| {
             report.replicas.get(id).is_some_and(|replica| is_running(replica) && replica.restarts == container.restarts)
         });
 
         let now = Instant::now();
-        let is_new = std::mem::replace(&mut self.has_sampled, true);
+        let is_new = self.has_sampled;
+        self.has_sampled = true;
         let deadline = now + LOOKUP_TIME_MAX;
         for (id, replica) in &report.replicas {
             if !is_running(replica) {
@@ -56,15 +60,18 @@ impl ReplicaMeter {
             });
 
             if container.lookup_due.is_some_and(|due| due <= now) && Instant::now() < deadline {
-                match timeout_at(deadline, docker.containers().process(*id)).await {
-                    Ok(Ok(Some((pid, _)))) => {
-                        container.cgroups = Cgroups::of_process(pid);
-                        container.lookup_due = None;
+                // After a timeout, the lookup stays due for the next sample.
+                let response = timeout_at(deadline, docker.containers().process(*id)).await;
+                if let Ok(inspected) = response {
+                    match inspected {
+                        Ok(Some((pid, _))) => {
+                            container.cgroups = Cgroups::of_process(pid);
+                            container.lookup_due = None;
+                        }
+                        // It is a Wasm module, or it has exited.
+                        Ok(None) => container.lookup_due = None,
+                        Err(_) => container.lookup_due = Some(now + LOOKUP_RETRY_DELAY),
                     }
-                    // It is a Wasm module, or it has exited.
-                    Ok(Ok(None)) => container.lookup_due = None,
-                    Ok(Err(_)) => container.lookup_due = Some(now + LOOKUP_RETRY_DELAY),
-                    Err(_) => {}
                 }
             }
 
@@ -87,6 +94,7 @@ impl ReplicaMeter {
 }
 
 impl Container {
+    /// Adds the increase of each counter since the previous reading to `observations`.
     fn record(&mut self, id: ReplicaId, counters: CgroupCounters, observations: &mut Observations) {
         let previous = std::mem::replace(&mut self.counters, counters);
         for (observation, previous, current) in [
@@ -94,11 +102,17 @@ impl Container {
             (Observation::ThrottledPeriod(id), previous.throttled_periods, counters.throttled_periods),
             (Observation::OomKill(id), previous.oom_kills, counters.oom_kills),
         ] {
-            if let (Some(previous), Some(current)) = (previous.or(self.is_new.then_some(0)), current) {
-                observations.add(observation, current.saturating_sub(previous));
+            // A new container counts from zero. For an older one, the first reading is only the baseline.
+            let baseline = previous.or(self.is_new.then_some(0));
+            if let (Some(baseline), Some(current)) = (baseline, current) {
+                observations.add(observation, current.saturating_sub(baseline));
             }
         }
-        self.is_new &= counters == CgroupCounters::default();
+
+        let has_reading = counters != CgroupCounters::default();
+        if has_reading {
+            self.is_new = false;
+        }
     }
 }
 
@@ -113,6 +127,8 @@ mod tests {
     #[test]
     fn kills_from_before_the_agent_started_are_not_recent() {
         let id = ReplicaId(1);
+        // The readings are 3 and then 4. All four kills are recent in a new container, and only the last in an older
+        // one.
         for (is_new, expected) in [(false, 1), (true, 4)] {
             let counters = CgroupCounters::default();
             let mut container =

@@ -50,6 +50,8 @@ impl RequestFile {
         let Ok(json) = file::read_with_limit(&self.path, FILE_BYTES_MAX) else { return RequestHistory::default() };
         let StoredRequests { wall_time, monotonic_time, services } = serde_json::from_slice(&json).unwrap_or_default();
 
+        // The stored times are on the writer's monotonic clock. The wall clock locates the write on this process's
+        // clock, and each request keeps its distance from the write.
         let written_at = monotonic_now() - now().since(wall_time);
         RequestHistory::restore(services, |at| written_at - monotonic_time.since(at))
     }
@@ -58,7 +60,8 @@ impl RequestFile {
     pub(super) fn update(&mut self, requests: &Reported) {
         let is_due = monotonic_now().since(self.written_at) >= WRITE_INTERVAL_MIN
             && self.write.as_ref().is_none_or(BlockingTask::is_finished);
-        if !is_due || requests.is_shared_with(&self.written) || (requests.is_empty() && self.written.is_empty()) {
+        let is_unchanged = requests.is_shared_with(&self.written) || (requests.is_empty() && self.written.is_empty());
+        if !is_due || is_unchanged {
             return;
         }
 

@@ -15,7 +15,8 @@ use orca_model::time::Timestamp;
 #[derive(Debug)]
 pub(super) struct RequestMeter {
     history: RequestHistory,
-    /// The services that had requests in the last sample. Their buffers are freed when they are visited without any.
+    /// The services that had requests in the last sample. They are visited once more, because the proxy frees a
+    /// service's buffers only when a visit finds them empty.
     active: SortedSet<ServiceName>,
 }
 
@@ -24,6 +25,8 @@ impl RequestMeter {
         RequestMeter { history, active: SortedSet::new() }
     }
 
+    /// Adds the proxy's new samples to the history, and returns the recent requests of each service. `previous` and
+    /// `current` are the proxy's counters at the last call and now.
     pub(super) fn sample(
         &mut self,
         dataplane: &DataPlane,
@@ -34,8 +37,11 @@ impl RequestMeter {
         let mut services = std::mem::take(&mut self.active);
         services.extend(changed_keys(&previous.services, &current.services).into_iter().cloned());
 
-        // A request that its client has abandoned is sampled before it ends, and changes no counter.
-        if current.in_flight.values().any(|open| open.requests > open.connections.saturating_add(open.flows)) {
+        // A request that its client has abandoned is sampled before it ends, and changes no counter. All services are
+        // therefore visited while an HTTP request is open. `requests` also counts TCP connections and UDP flows.
+        let has_open_request =
+            current.in_flight.values().any(|open| open.requests > open.connections.saturating_add(open.flows));
+        if has_open_request {
             services.extend(current.services.keys().cloned());
         }
 

@@ -1,8 +1,15 @@
 //! Runs backup and restore tasks for this node's volumes at the request of a control node. The [`orca_backup`] process
 //! reads and writes the repository; this module manages the volumes.
 //!
-//! A restore does not modify a volume until all data is available: it writes the backup next to the volume, on the same
-//! file system, and then exchanges the two directories atomically.
+//! A restore takes two requests, so that no volume is modified until all data is available. The first *stages* the
+//! backup: it writes it next to the volume, on the same file system. The second exchanges the two directories
+//! atomically. The requests are `Stage` and `Swap`, or `StageCopies` and `Commit` for a restore into
+//! [new copies](copies). A *drill* is a test restore, whose data is deleted afterwards.
+//!
+//! Several operations can run at once. A request therefore *claims* a volume in its [`Workspace`] before it writes
+//! temporary data there, and a cleanup deletes only the temporary data that nobody claims.
+//!
+//! A request responds with a stream of *steps* ([`BackupStep`]), which report its progress and its results.
 
 mod copies;
 mod error;
@@ -73,6 +80,8 @@ type StepSender = mpsc::Sender<BackupStep>;
 pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
     let (steps, mut step_receiver) = mpsc::channel(QUEUED_STEPS_MAX);
     let BackupRpc { access, task, operation } = rpc;
+
+    // These tasks use the stream themselves. All others only report steps, which are forwarded below.
     let task = match task {
         BackupTask::CreateState { host, at, images, bytes } => {
             return state::create(decode_access(access), Task::CreateState { host, at, images, bytes }, stream).await;
@@ -115,10 +124,10 @@ pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream:
         () = disconnected => None,
     };
 
+    // If the client has not received the result, no request for the staged data will follow.
     let is_delivered = matches!(result, Some(Ok(())));
-    if let Some(workspace) = &workspace
-        && !(keeps_staged_data && is_delivered)
-    {
+    let awaits_next_request = keeps_staged_data && is_delivered;
+    if !awaits_next_request && let Some(workspace) = &workspace {
         workspace.release_claims();
         let docker = docker.clone();
         // Deleting the data that a restore replaced may take long.
@@ -157,13 +166,12 @@ fn uses_staging_directories(task: &BackupTask) -> bool {
 }
 
 fn decode_access(access: message::Access) -> Access {
-    let message::Access { repository, region, password, access_key, secret_key, repository_must_exist: expected } =
-        access;
+    let message::Access { repository, region, password, access_key, secret_key, repository_must_exist } = access;
     let password = decode_secret(password);
     let access_key = decode_secret(access_key);
     let secret_key = decode_secret(secret_key);
 
-    Access { repository, region, password, access_key, secret_key, repository_must_exist: expected }
+    Access { repository, region, password, access_key, secret_key, repository_must_exist }
 }
 
 fn decode_secret(bytes: OpaqueBytes) -> Secret {
@@ -181,7 +189,8 @@ struct Backups<'a> {
 
 impl Backups<'_> {
     async fn execute(self, task: BackupTask) {
-        // Leftovers of an aborted request or a previous process may use the disk space that this task needs.
+        // Leftovers of an aborted request or a previous process may use the disk space that this task needs. The three
+        // excluded tasks act on the data that the previous request has staged, so it must stay claimed.
         if let Some(workspace) = self.workspace
             && !matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard)
         {
@@ -195,8 +204,8 @@ impl Backups<'_> {
             BackupTask::Create {
                 volumes,
                 host,
-                consistency: copied,
-                pre_backup_command: before,
+                consistency,
+                pre_backup_command,
                 exclude,
                 other_pre_backup_commands,
                 sources,
@@ -209,7 +218,7 @@ impl Backups<'_> {
                 let creation = CreateRequest {
                     volumes: Vec::new(),
                     host,
-                    consistency: copied,
+                    consistency,
                     exclude,
                     pause,
                     is_preview,
@@ -217,8 +226,8 @@ impl Backups<'_> {
                     lacks_database_files: false,
                     wal_sources,
                 };
-                self.create(creation, volumes, &sources, before.into_iter().chain(other_pre_backup_commands).collect())
-                    .await
+                let commands = pre_backup_command.into_iter().chain(other_pre_backup_commands).collect();
+                self.create(creation, volumes, &sources, commands).await
             }
             BackupTask::StageCopies { copies, replay } => Box::pin(self.stage_copies(copies, replay)).await,
             BackupTask::Commit { copies } => self.commit(&copies).await,
@@ -280,7 +289,7 @@ impl Backups<'_> {
     }
 
     /// Runs a task in the backup process, and reports its progress for `volume`. The process can request a pause of the
-    /// containers that write to `locations`.
+    /// containers that write to `locations`, and PostgreSQL's backup mode for the servers among them.
     async fn run_job_with_locations(
         &self,
         mut volume: Option<VolumeName>,
@@ -293,6 +302,7 @@ impl Backups<'_> {
         let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await?;
 
         let mut backup_mode = BackupMode::new(self.docker, members, locations);
+        // A separate process that resumes the containers if this one crashes. It is started before the first pause.
         let mut crash_guard = None;
         let mut paused: Option<PausedContainers> = None;
         loop {
@@ -304,8 +314,8 @@ impl Backups<'_> {
                 Some(writers) => match timeout_at(writers.deadline, worker.next()).await {
                     Ok(message) => message,
                     Err(_late) => {
-                        // Requests are waiting for the paused containers. The backup process finds out when it requests
-                        // the resume.
+                        // The pause has reached its limit, and clients are waiting for the containers. The backup
+                        // process is told that the pause ended early when it sends `Resume`.
                         let _ = paused.take().expect("they are paused").resume().await;
                         continue;
                     }
@@ -315,9 +325,7 @@ impl Backups<'_> {
             let step = match (message?, volume.clone()) {
                 (WorkerMessage::Ended(outcome), _) => return Ok(backup_mode.add_failures_to(outcome)),
                 (WorkerMessage::Failed(reason), _) => return Err(BackupError::JobFailed(reason)),
-                (WorkerMessage::Progress { done, total: of }, Some(volume)) => {
-                    BackupStep::Progress { volume, done, total: of }
-                }
+                (WorkerMessage::Progress { done, total }, Some(volume)) => BackupStep::Progress { volume, done, total },
                 (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
                     BackupStep::KeepAlive
                 }
@@ -343,11 +351,21 @@ impl Backups<'_> {
                 }
                 (WorkerMessage::Pause, _) => {
                     if crash_guard.is_none() {
-                        let started = self.docker.containers().start_guard(Path::new(OWN_BINARY));
-                        crash_guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
+                        match self.docker.containers().start_guard(Path::new(OWN_BINARY)) {
+                            Ok(guard) => crash_guard = Some(guard),
+                            Err(error) => {
+                                warn!(%error, "cannot start the process that unpauses containers if the server crashes")
+                            }
+                        }
                     }
-                    let result = self.docker.containers().pause_writers(locations, pause_limit).await;
-                    let result = result.map(|writers| paused = Some(writers));
+
+                    let result = match self.docker.containers().pause_writers(locations, pause_limit).await {
+                        Ok(writers) => {
+                            paused = Some(writers);
+                            Ok(())
+                        }
+                        Err(error) => Err(error),
+                    };
                     worker.respond(&worker_reply(result)).await;
                     continue;
                 }
@@ -366,6 +384,8 @@ impl Backups<'_> {
         }
     }
 
+    /// Runs the pre-backup commands, and then backs up `volumes` together. `sources` has the copies that the cluster
+    /// state records; any other volume is found by its name.
     async fn create(
         &self,
         mut creation: CreateRequest,
@@ -379,6 +399,7 @@ impl Backups<'_> {
             command_errors.extend(self.run_pre_backup_command(replica, &command).await.err());
         }
         creation.has_failed_command |= !command_errors.is_empty();
+        // `Prepared` means that the commands have made the files consistent, which no longer holds after a failure.
         if creation.has_failed_command && creation.consistency == CopyConsistency::Prepared {
             creation.consistency = CopyConsistency::InUse;
         }
@@ -471,13 +492,15 @@ impl Backups<'_> {
         let task = Task::Restore { volume: volume.clone(), snapshot, host, into: target.clone() };
         match self.run_job(Some(volume), task).await {
             Ok(Outcome::Restored(snapshot)) => Ok((target, snapshot)),
-            result => {
+            failure => {
                 remove_directory(target).await?;
-                Err(result.map_or_else(|error| error, unexpected_outcome))
+                let outcome = failure?;
+                Err(unexpected_outcome(outcome))
             }
         }
     }
 
+    /// Restores each volume into its staging directory. If one fails, the data of the others is deleted too.
     async fn stage(
         &self,
         volumes: &SortedSet<VolumeName>,
@@ -504,6 +527,7 @@ impl Backups<'_> {
         Ok(())
     }
 
+    /// Exchanges the data of each volume with its staged data.
     async fn swap(&self, volumes: &SortedSet<VolumeName>) -> Result<(), BackupError> {
         let mut exchanges = Vec::new();
         for volume in volumes {
@@ -557,8 +581,8 @@ fn failure_of_stored(
 ) -> Option<BackupStep> {
     let directory_reason = missing_directory.map(|name| {
         format!(
-            "backup {} cannot rebuild its PostgreSQL database, because {name} is in no volume of the backup; put it in a \
-             volume that is backed up",
+            "backup {} cannot rebuild its PostgreSQL database, because {name} is in no volume of the backup; put it in \
+             a volume that is backed up",
             snapshot.short_id()
         )
     });
@@ -577,9 +601,12 @@ fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {
 pub async fn resume_paused_containers(docker: Docker) {
     let recorded_pauses = docker.containers().recorded_pauses();
     docker.containers().resume_with_retries().await;
-    // After a failure, the next backup tries again.
+
+    // An interrupted drill may have left the container of its check command. After a failure, the next backup tries
+    // again.
     let _ = docker.storage().remove_check_containers(is_claimed).await;
 
+    // Docker may complete a pause that the previous process requested only after the resume above.
     docker.containers().resume_when_paused(recorded_pauses, || true).await;
 }
 
@@ -615,14 +642,15 @@ async fn remove_unclaimed_data(docker: &Docker) {
     let mut leftovers = Vec::new();
     for directory in &directories {
         for path in [STAGING_DIRECTORY, DRILL_DIRECTORY].map(|name| sibling_path(directory, name)) {
-            // A claim precedes its data, so it is checked last.
+            // A request claims a volume before it writes there. The claim is therefore checked after the data was
+            // found; in the other order, data that was claimed and written in between would be deleted.
             if path.is_absolute() && path.symlink_metadata().is_ok() && !is_claimed(&docker_volume_at(directory)) {
                 leftovers.push(path);
             }
         }
     }
 
-    // A switch that has failed since the check above may have left the only copy of a volume's data here.
+    // A swap that has failed since the check above may have left the only copy of a volume's data here.
     if docker.storage().restore_journal().exists() {
         return;
     }
@@ -630,6 +658,7 @@ async fn remove_unclaimed_data(docker: &Docker) {
     for path in leftovers {
         let mut removed = remove_directory(path.clone()).await;
         if removed.is_err() {
+            // The backup process of a cancelled request may still have been writing to the directory.
             sleep(KILLED_PROCESS_GRACE).await;
             removed = remove_directory(path).await;
         }

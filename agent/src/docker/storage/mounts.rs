@@ -1,8 +1,8 @@
 //! Refuses host paths that would give a container control of the host or access to Orca's secrets.
 //!
-//! The planner has already applied [`check_mountable`] to the configured path; this module applies it to the real path, with
-//! information that only the node has. A path that contains a symbolic link is refused: a policy allows the path as
-//! written, and any process with write access to a parent directory, including a container, can create a link.
+//! The planner has already applied [`check_mountable`] to the configured path; this module applies it to the real path,
+//! with information that only the node has. A path that contains a symbolic link is refused: a policy allows the path
+//! as written, and any process with write access to a parent directory, including a container, can create a link.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,7 +72,8 @@ fn has_subpaths(api_version: &str) -> bool {
     (major.parse::<u32>().unwrap_or_default(), minor.parse::<u32>().unwrap_or_default()) >= SUBPATH_API
 }
 
-/// Symbolic links are not followed, because containers control the content of the volume.
+/// Creates the directory `subpath` inside the volume at `root`. Symbolic links are not followed, because containers
+/// control the content of the volume.
 fn create_subpath(root: &Path, subpath: &str) -> Result<(), Errno> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut directory = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -92,21 +93,25 @@ fn create_host_directory(path: &str, read_only: bool, socket: &Path, protected: 
         return Ok(());
     };
     let has_no_link = fs::canonicalize(existing).is_ok_and(|real_path| real_path == existing);
-    if existing == requested || !has_no_link || mount_conflict(requested, read_only, socket, protected).is_some() {
+    let is_missing = existing != requested;
+    let should_create = is_missing && has_no_link && mount_conflict(requested, read_only, socket, protected).is_none();
+    if !should_create {
         return Ok(());
     }
 
     fs::create_dir_all(requested).map_err(|error| refusal(path, &format!("cannot be created: {error}"), None))
 }
 
-/// `protected` lists the paths of Orca's own state.
+/// Checks that a host path may be mounted. `socket` is the Docker engine's, and `protected` lists the paths of Orca's
+/// own state.
 fn check(path: &str, read_only: bool, socket: &Path, protected: &[PathBuf]) -> Result<(), Cause> {
     let real_path = fs::canonicalize(path).map_err(|error| {
         let fix = format!("create it on that node: mkdir -p {path}");
         refusal(path, &format!("cannot be mounted: {error}"), Some(fix))
     })?;
 
-    // The policy has granted root access for this path, and `/var/run` is usually a link.
+    // Monitoring tools mount paths such as `/proc` and `/var/run` read-only. The policy has granted root access for
+    // such a path, so it is exempt from the checks below, which would also refuse `/var/run` for being a link.
     if is_monitoring_mount(path, read_only) {
         return Ok(());
     }
@@ -117,7 +122,8 @@ fn check(path: &str, read_only: bool, socket: &Path, protected: &[PathBuf]) -> R
     if real_path != Path::new(path) && !is_time_zone(path, &real_path, read_only) {
         let real_path = real_path.display();
         let fix = format!(
-            "to mount the target, set `host = \"{real_path}\"` and ask an administrator to allow it in `[policy] allow_host`"
+            "to mount the target, set `host = \"{real_path}\"` and ask an administrator to allow it in \
+             `[policy] allow_host`"
         );
         return Err(refusal(path, &format!("is a link to {real_path}"), Some(fix)));
     }

@@ -1,7 +1,7 @@
 //! Mounts NFS exports through the engine's `local` volume driver.
 //!
-//! The Docker volume only describes the mount. It has no cluster label, so no scan reads it and nothing deletes it. The engine
-//! ignores new options for an existing volume, so the name depends on the options.
+//! The Docker volume only describes the mount. It has no cluster label, so no scan reads it and nothing deletes it. The
+//! engine ignores new options for an existing volume, so the name depends on the options.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,8 +1,13 @@
 //! Scans the node's volumes for the leader, deletes the copies listed in the desired state, and retains the anonymous
 //! volumes of removed containers.
 //!
-//! An anonymous volume has no labels, so a note on disk records its service and path before its container is removed.
-//! The note is deleted when a cluster record refers to the volume.
+//! A *copy* is one instance of a volume's data, in a Docker volume or a host directory. The cluster state has a
+//! *record* of each copy that it knows, and the desired state lists the recorded copies of this node.
+//!
+//! Docker creates an *anonymous volume* for each `VOLUME` path of an image that the service does not mount. It has no
+//! Docker labels, so only its container shows whose data it holds. Before the container is removed, a *note* with the
+//! service and the path is therefore written to disk. The scan reports the note as a [`Leftover`] until the cluster has
+//! a record of the volume.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -81,7 +86,7 @@ impl Storage<'_> {
             }
         }
 
-        // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
+        // The volumes are listed last, so that one which was created during these calls is not taken for a deleted one.
         let notes = anonymous_volumes.read();
         let containers = self.docker.list(&[]).await?;
         let owned = self.owned_volumes().await?;
@@ -132,7 +137,11 @@ impl Storage<'_> {
             None => self.docker.containers().remove_orphan(replica, service).await,
         };
 
-        for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
+        if removed != ActionResult::Removed {
+            return removed;
+        }
+
+        for volume in &disposable {
             if let Err(cause) = self.erase_volume(volume).await {
                 warn!(%replica, volume, error = cause_message(&cause), "cannot delete an empty anonymous volume");
             }
@@ -156,7 +165,10 @@ impl Storage<'_> {
             let Some(name) = name.filter(|name| is_anonymous(name)) else { continue };
             let Some(path) = destination else { continue };
             let location = Location::Docker(name.clone());
-            if desired.is_some_and(|desired| desired.mounts.values().any(|mount| mount.location == location)) {
+            // A volume that the desired state mounts already has a record, so it is kept without a note.
+            let is_recorded =
+                desired.is_some_and(|desired| desired.mounts.values().any(|mount| mount.location == location));
+            if is_recorded {
                 continue;
             }
 
@@ -174,19 +186,27 @@ impl Storage<'_> {
 /// The state that a scan reads from the engine, before it examines the file system.
 struct Scan {
     cluster: String,
+    /// Where the labels of copies in host directories are stored.
     host_label_directory: Option<PathBuf>,
     desired: DesiredVolumes,
+    /// Why a copy could not be deleted, by the name of its Docker volume.
     deletion_errors: SortedMap<String, String>,
     notes: SortedMap<String, Leftover>,
+    /// The service and the mounts of each replica that has a container.
     mounts: SortedMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
+    /// The Docker volumes that this cluster owns, by name.
     volumes: HashMap<String, Volume>,
 }
 
 impl Scan {
+    /// Builds the report, and deletes the notes that are no longer needed.
     fn report(&self, anonymous_volumes: &AnonymousVolumes) -> VolumeReport {
         let recorded: SortedSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
+
+        // A copy can have a label on disk that identifies it even without a record. These copies are collected first,
+        // because `is_labelled` below looks them up in the report.
         report.found =
             self.volumes.values().filter_map(|volume| scan_copy(volume, &self.cluster, &self.desired)).collect();
         if let Some(directory) = &self.host_label_directory {
@@ -202,16 +222,17 @@ impl Scan {
         }
 
         for (name, leftover) in &self.notes {
-            if recorded.contains(&leftover.location)
-                || report.is_labelled(&leftover.location)
-                || !self.volumes.contains_key(name)
-            {
+            let is_identified = recorded.contains(&leftover.location) || report.is_labelled(&leftover.location);
+            let is_deleted = !self.volumes.contains_key(name);
+            let has_container = self.mounts.contains_key(&leftover.replica);
+            if is_identified || is_deleted {
                 anonymous_volumes.forget(name);
-            } else if !self.mounts.contains_key(&leftover.replica) {
+            } else if !has_container {
                 report.leftovers.push(leftover.clone());
             }
         }
 
+        // Named volumes that hold data, but have neither a record nor a label.
         let unrecorded = self.volumes.values().filter_map(|volume| {
             let name = named_volume_of(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
             let is_labelled = report.is_labelled(&Location::of_named_volume(&name));
@@ -233,10 +254,10 @@ impl Scan {
     fn presence(&self, copy: &DesiredCopy) -> Presence {
         match &copy.location {
             Location::Docker(name) if !self.volumes.contains_key(name) => Presence::Absent,
-            Location::Docker(name) => {
-                let failure = self.deletion_errors.get(name).filter(|_| copy.delete);
-                failure.map_or(Presence::Present, |reason| Presence::Undeletable(reason.clone()))
-            }
+            Location::Docker(name) => match self.deletion_errors.get(name) {
+                Some(reason) if copy.delete => Presence::Undeletable(reason.clone()),
+                Some(_) | None => Presence::Present,
+            },
             Location::Host(path) => match fs::metadata(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Presence::Absent,
                 Ok(_) | Err(_) => Presence::Present,
@@ -244,23 +265,32 @@ impl Scan {
         }
     }
 
-    /// Whether this is the image volume at `path`, which a move or a restore has given a name.
+    /// Whether the Docker volume `name` is a copy that a move or a restore made of the anonymous volume at `path`.
     fn is_image_copy(&self, name: &str, service: &ServiceName, path: &str) -> bool {
         let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
         label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image_path(service, path))
     }
 
+    /// The path in the container and the location of its data, for a writable anonymous volume or host path.
     fn data_path(&self, service: &ServiceName, mount: &MountPoint) -> Option<(String, DataPath)> {
-        let path = mount.destination.clone().filter(|_| mount.rw != Some(false))?;
+        let is_read_only = mount.rw == Some(false);
+        if is_read_only {
+            return None;
+        }
+
+        let path = mount.destination.clone()?;
         let data_path = match mount.name.as_ref().filter(|name| !name.is_empty()) {
             Some(name) if is_anonymous(name) || self.is_image_copy(name, service, &path) => {
                 let content = content(Path::new(&self.volumes.get(name)?.mountpoint));
                 DataPath { location: Location::Docker(name.clone()), content }
             }
-            Some(_) => return None,
+            Some(_named_volume) => return None,
+            // A mount without a volume name is a host path.
             None => {
                 let source = mount.source.clone().filter(|source| source.starts_with('/'))?;
-                if source.ends_with(resolv_conf::FILE_SUFFIX) || path == super::wal_spool::SPOOL_IN_CONTAINER {
+                let is_orca_mount =
+                    source.ends_with(resolv_conf::FILE_SUFFIX) || path == super::wal_spool::SPOOL_IN_CONTAINER;
+                if is_orca_mount {
                     return None;
                 }
                 let content = match fs::metadata(&source) {

@@ -1,4 +1,5 @@
-//! The Docker volumes on the source and the target node when a volume is moved.
+//! Prepares this node to receive a volume that is moved from another one: checks the replica's host paths, and names
+//! and creates the Docker volume for the new copy of the data.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ use super::volume::{LABEL_COPY, docker_volume_name};
 use crate::docker::container::create::container_spec;
 use crate::docker::{Error, LABEL_CLUSTER, Storage};
 
-/// Each copy of a volume that a node retains takes one name.
+/// The number of names that are tried for a new copy. Each copy of the volume that the node retains occupies one.
 const NAMES_MAX: u32 = 1_000;
 
 impl Storage<'_> {

@@ -1,5 +1,8 @@
-//! Locates the directories of named volumes for backups. A volume can be read while it is mounted, but replaced only
-//! when no container mounts it.
+//! Creates, locates and deletes the Docker volumes of this cluster.
+//!
+//! An Orca volume such as `shop/data` can have several *copies* on a node, because a move or a restore retains the data
+//! that it replaces. The first copy has the *plain name* `orca-shop.data`, and later ones add a suffix such as
+//! `.copy2`. A volume can be read while it is mounted, but replaced only when no container mounts it.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -20,7 +23,8 @@ pub(super) const LABEL_COPY: &str = "orca.copy";
 /// Names that are tried for a new copy. A node retains far fewer copies of one volume.
 const COPY_NAMES_MAX: u32 = 10_000;
 
-/// These names cannot contain a dot, so it distinguishes volume `c` of project `a-b` from `b-c` of project `a`.
+/// The plain name of a volume in Docker. The separator is a dot, which neither part can contain. With a hyphen, volume
+/// `c` of project `a-b` would have the same name as volume `b-c` of project `a`.
 pub fn docker_volume_name(project: &Label, volume: &Label) -> String {
     format!("orca-{}.{}", project.hyphenated(), volume.hyphenated())
 }
@@ -65,7 +69,7 @@ impl Storage<'_> {
             let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
             let created =
                 self.docker.client()?.create_volume(request).await.map_err(|error| self.docker.cause(error))?;
-            // The engine returns an existing volume unchanged.
+            // If the name was taken since the inspection, the engine returns that volume without adding the labels.
             if created.labels.contains_key(LABEL_COPY) {
                 return Ok(Location::Docker(name));
             }
@@ -121,8 +125,8 @@ impl Storage<'_> {
         }
     }
 
-    /// The name of the Docker volume that a volume record refers to. Its existence is checked here, because the engine
-    /// would replace a missing volume with an empty one.
+    /// The name of the Docker volume in which the cluster state locates a mount's data. Its existence is checked here,
+    /// because the engine would replace a missing volume with an empty one.
     pub(in crate::docker) async fn recorded_volume(
         self,
         desired: &DesiredReplica,
@@ -167,6 +171,7 @@ impl Storage<'_> {
         }
     }
 
+    /// Deletes a volume with its data. It succeeds without effect if the volume is missing or belongs to someone else.
     pub(in crate::docker) async fn erase_volume(self, name: &str) -> Result<(), Cause> {
         let client = self.docker.client()?;
         match client.inspect_volume(name).await {

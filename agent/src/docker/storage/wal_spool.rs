@@ -1,8 +1,9 @@
-//! Configures a PostgreSQL container to copy its WAL to a *spool* on the node, from which Orca uploads it.
+//! Configures a PostgreSQL container to copy its write-ahead log (WAL) to a *spool*: a directory on the node from which
+//! Orca uploads the segments.
 //!
 //! Each volume has a directory with the archive script, its settings and the spool. It outlives containers, and the
-//! script needs no running Orca. Any user can write to the spool, because the server's user is unknown; the parent of the
-//! directories keeps other users of the node out.
+//! script needs no running Orca. Any user can write to the spool, because Orca does not know as which user the server
+//! runs. Other users of the node still cannot reach it, because the parent of these directories has mode 0700.
 
 use std::collections::HashMap;
 use std::fs::{self, Permissions};
@@ -24,8 +25,12 @@ use crate::in_span;
 
 const DIRECTORY_IN_CONTAINER: &str = "/run/orca-wal";
 pub(super) const SPOOL_IN_CONTAINER: &str = "/run/orca-wal/spool";
-/// With `always`, a standby archives the segments that its primary had not uploaded. The timeout leaves 30 s for the
-/// upload before a commit is 90 s old. A container can outlive Orca and its script, and must not keep its WAL then.
+/// The settings that are passed to the server:
+///
+/// - With `archive_mode=always`, a standby archives the segments that its primary had not uploaded.
+/// - `archive_timeout` completes a segment after 60 s, which leaves 30 s for the upload before a commit is 90 s old.
+/// - `archive_command` succeeds if the script is missing. A container can outlive Orca and its script, and the server
+///   would keep every segment for which the command fails.
 const SERVER_SETTINGS: [&str; 3] = [
     "archive_mode=always",
     "archive_timeout=60",
@@ -44,7 +49,7 @@ impl SpoolDirectory {
         self.path.join("spool")
     }
 
-    /// The time since the settings were written, which they are for each new container.
+    /// The time since the settings were last written. They are written again for each new container.
     pub fn age(&self) -> Option<std::time::Duration> {
         fs::metadata(self.path.join("settings")).and_then(|metadata| metadata.modified()).ok()?.elapsed().ok()
     }
@@ -124,12 +129,13 @@ impl Storage<'_> {
             bind_mount(&directory.path, DIRECTORY_IN_CONTAINER, true),
             bind_mount(&directory.spool(), SPOOL_IN_CONTAINER, false),
         ];
-        let created = in_span::spawn_blocking(move || directory.create(&archiving)).await;
-        created.map_err(spool_error)?.map_err(spool_error)?;
+        let created = in_span::spawn_blocking(move || directory.create(&archiving)).await.map_err(spool_error)?;
+        created.map_err(spool_error)?;
         Ok(mounts)
     }
 
-    /// The arguments that follow the service's `command`. They replace the image's command, so they may have to repeat it.
+    /// The arguments that enable archiving, which are appended to the service's `command`. Docker ignores the image's
+    /// command as soon as a container has arguments, so they start with that command if the service relies on it.
     pub(in crate::docker) async fn wal_arguments(
         self,
         container: &Container,
@@ -157,9 +163,12 @@ impl Storage<'_> {
             return Err(Cause::Refused { reason });
         }
 
+        // `command_line` is the entry point followed by the command. With a command of one word in its place, all
+        // other words are the entry point.
         let with_one_argument =
             self.docker.images().command_line(image, &["postgres".to_owned()]).await?.unwrap_or_default();
-        Ok(command_line.into_iter().skip(with_one_argument.len().saturating_sub(1)).collect())
+        let entry_point_length = with_one_argument.len().saturating_sub(1);
+        Ok(command_line.into_iter().skip(entry_point_length).collect())
     }
 }
 

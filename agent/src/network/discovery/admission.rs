@@ -14,7 +14,8 @@ use tokio::time::timeout;
 use super::DiscoveryState;
 use crate::network::callers::Caller;
 
-/// This includes the rest of the container's start. After it, the forwarder serves the container's first connections.
+/// How long an admission may take, including the wait for the container's start to finish. If it takes longer, the
+/// container's first connections go through the forwarder.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(800);
 
 pub(super) async fn admit(address: IpAddr, caller: &Caller, state: &DiscoveryState) {
@@ -34,6 +35,7 @@ pub(super) async fn admit(address: IpAddr, caller: &Caller, state: &DiscoverySta
     let _ = timeout(ADMISSION_TIMEOUT, admission).await;
 }
 
+/// Admits each client whose connection has reached the forwarder.
 pub(super) async fn admit_forwarded(mut clients: mpsc::Receiver<(IpAddr, Caller)>, state: Arc<DiscoveryState>) {
     while let Some((address, caller)) = clients.recv().await {
         admit(address, &caller, &state).await;

@@ -1,6 +1,6 @@
 //! Checks that containers can reach the resolver. The query is sent from the network namespace of one container in each
-//! project, because a host firewall treats the host's own queries differently. It names one of the project's services, so
-//! it never leaves the node.
+//! project, because a host firewall treats the host's own queries differently. It names one of the project's services,
+//! so it never leaves the node.
 
 use std::fs::File;
 use std::io;
@@ -45,9 +45,11 @@ pub(super) async fn run(docker: Docker, tables: watch::Receiver<Arc<Tables>>, ch
 /// Returns `None` if the resolver is not running or Docker does not respond. Both are reported elsewhere.
 async fn check_projects(docker: &Docker, tables: &watch::Receiver<Arc<Tables>>) -> Option<Checks> {
     let DnsMode::Resolver(resolver) = docker.networks().dns_mode().await else { return None };
-    let members = timeout(DOCKER_TIMEOUT, docker.networks().network_members()).await.ok()?.ok()?;
+    let listed = timeout(DOCKER_TIMEOUT, docker.networks().network_members()).await.ok()?;
+    let members = listed.ok()?;
     let tables = Arc::clone(&tables.borrow());
 
+    // Any one container represents its project, provided that the resolver knows the container's service.
     let mut by_project = SortedMap::new();
     for member in members {
         if tables.services.contains_key(&member.service) {
@@ -76,8 +78,11 @@ async fn check_project(docker: &Docker, member: NetworkMember, resolver: Ipv4Add
     (member.service.project, check)
 }
 
+/// Opens a UDP socket in a container's network namespace. The socket stays in that namespace on any thread.
 async fn open_socket_in(docker: &Docker, member: &NetworkMember) -> io::Result<UdpSocket> {
-    let Ok(Ok(Some((pid, _)))) = timeout(DOCKER_TIMEOUT, docker.containers().process(member.replica)).await else {
+    let response = timeout(DOCKER_TIMEOUT, docker.containers().process(member.replica)).await.ok();
+    let process = response.and_then(Result::ok).flatten();
+    let Some((pid, _)) = process else {
         return Err(io::Error::other("Docker did not report the container's process"));
     };
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
@@ -91,7 +96,8 @@ async fn open_socket_in(docker: &Docker, member: &NetworkMember) -> io::Result<U
     let (sender, receiver) = oneshot::channel();
     // The thread stays in the namespace, so it must not belong to a pool.
     std::thread::Builder::new().name("namespace".to_owned()).spawn(move || sender.send(bind()).is_ok())?;
-    let socket = receiver.await.map_err(io::Error::other)??;
+    let bound = receiver.await.map_err(io::Error::other)?;
+    let socket = bound?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)
 }

@@ -2,8 +2,13 @@
 //! in the client's own network or behind the [tunnel](crate::network::tunnel). All other connections reach the
 //! [forwarder](crate::network::forward).
 //!
-//! A container is admitted when it is attached to the tunnel, or else when it first resolves a name or reaches the
-//! forwarder. Admission affects only the path of its connections, not the addresses that it resolves.
+//! The eBPF programs are the *connect hooks*, which rewrite the destination of a `connect` call. They act only on
+//! *admitted* containers, whose network namespaces are registered with them. A container is admitted when it is
+//! attached to the tunnel, or else when it first resolves a name or reaches the forwarder. Admission affects only the
+//! path of its connections, not the addresses that it resolves. A *caller* is a container in its role as a client.
+//!
+//! Containers from before an upgrade may still use the addresses of other containers, which are the
+//! [legacy addresses](legacy). The hooks redirect those too.
 //!
 //! Before new tables are acknowledged, the connections of draining replicas are [counted](drain). Sockets
 //! whose replica is gone are [repaired](stale) afterwards.
@@ -65,7 +70,7 @@ pub struct DirectConnections {
 
 #[derive(Debug, Default)]
 struct DirectStatus {
-    /// The entry of a removed container is overwritten when its address is reused.
+    /// The last admission of each address. The entry of a removed container is overwritten when its address is reused.
     callers: HashMap<Ipv4Addr, Admission>,
     /// A description of how containers reach replicas; `None` until there is a caller.
     description: Option<String>,
@@ -77,12 +82,23 @@ enum Admission {
     Failed { at: Instant },
 }
 
+/// What the last admission of an address implies at present.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CallerState {
+    Admitted,
+    /// An admission failed less than [`UNKNOWN_CALLER_TTL`] ago.
+    RecentlyFailed,
+    /// The address has to be looked up.
+    Unknown,
+}
+
 /// A container to admit.
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
     address: Ipv4Addr,
     network: Ipv4Net,
     pid: u32,
+    /// Whether it is attached to the tunnel.
     is_attached: bool,
 }
 
@@ -144,7 +160,7 @@ impl DirectConnections {
 
     /// Whether the container at this address is not admitted, and no attempt has failed recently.
     pub fn needs_admission(&self, address: Ipv4Addr) -> bool {
-        is_admitted(&self.status, address).is_none()
+        caller_state(&self.status, address) == CallerState::Unknown
     }
 
     /// Tries to redirect the connections of a running container.
@@ -167,18 +183,19 @@ impl DirectConnections {
     }
 }
 
-/// `None` if the address has to be looked up.
-fn is_admitted(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> Option<bool> {
-    let admission = *status.read().callers.get(&address)?;
+fn caller_state(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> CallerState {
+    let admission = status.read().callers.get(&address).copied();
     match admission {
-        // Another container may have the address by now.
-        Admission::Admitted { namespace, .. } => namespace.is_alive().then_some(true),
-        Admission::Failed { at } => (at.elapsed() < UNKNOWN_CALLER_TTL).then_some(false),
+        // If the namespace is gone, another container may have the address by now.
+        Some(Admission::Admitted { namespace, .. }) if namespace.is_alive() => CallerState::Admitted,
+        Some(Admission::Failed { at }) if at.elapsed() < UNKNOWN_CALLER_TTL => CallerState::RecentlyFailed,
+        Some(Admission::Admitted { .. } | Admission::Failed { .. }) | None => CallerState::Unknown,
     }
 }
 
 /// The task that writes the routing tables and the admitted containers to the kernel.
 struct DirectTask {
+    /// The directory in which the programs and their maps are pinned, so that they outlive this process.
     pins: PathBuf,
     switch: EbpfSwitch,
     was_ebpf_disabled: bool,
@@ -187,6 +204,7 @@ struct DirectTask {
     paths: PeerPaths,
     attached: watch::Receiver<AttachedContainers>,
     status: Arc<RwLock<DirectStatus>>,
+    /// `None` while the programs are not loaded, and while a blocking call has taken them.
     connect_hooks: Option<ConnectHooks>,
     /// eBPF was tried and is unavailable.
     is_unavailable: bool,
@@ -196,8 +214,11 @@ struct DirectTask {
     networks: Networks,
     drains: Drains,
     legacy: LegacyAddresses,
+    /// Decides when to reset the connections to a replaced or removed replica on a dead node.
     withdrawals: Withdrawals,
+    /// Decides when to reset the connections to a PostgreSQL primary that its standby has replaced.
     primaries: Primaries,
+    /// The input of the task that repairs [stale] sockets.
     destinations: watch::Sender<Destinations>,
 }
 
@@ -245,7 +266,8 @@ impl DirectTask {
                 done
             }
             DirectRequest::Admit { address, project, network, done } => {
-                if !done.is_closed() && is_admitted(&self.status, address).is_none() {
+                let is_awaited = !done.is_closed();
+                if is_awaited && caller_state(&self.status, address) == CallerState::Unknown {
                     self.admit_caller(address, project, network).await;
                 }
                 done
@@ -255,6 +277,7 @@ impl DirectTask {
         let _ = done.send(());
     }
 
+    /// Removes or restores the hooks if `orca dataplane off` or `on` has changed the setting.
     async fn check_switch(&mut self) {
         let is_ebpf_disabled = self.switch.is_ebpf_disabled();
         if std::mem::replace(&mut self.was_ebpf_disabled, is_ebpf_disabled) == is_ebpf_disabled {
@@ -272,13 +295,14 @@ impl DirectTask {
 
     async fn admit_legacy_clients(&mut self) {
         for (address, project, network) in self.legacy.clients() {
-            if is_admitted(&self.status, address) != Some(true) {
+            if caller_state(&self.status, address) != CallerState::Admitted {
                 self.admit_caller(address, project, network).await;
             }
         }
     }
 
-    /// Resumes from the state that an earlier process left.
+    /// Recovers the networks and the replicas that the hooks of an earlier process may serve. The networks in the
+    /// tables are used if Docker does not list its own.
     async fn resume(&mut self) {
         self.networks = local_replicas::routed_networks(&self.tables);
         let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.networks().project_subnets()).await else { return };
@@ -292,9 +316,11 @@ impl DirectTask {
     /// Updates the kernel from the tables and from the containers that are attached to the tunnel.
     async fn apply(&mut self) {
         let tables = Arc::clone(&self.tables);
-        let overlay = tables.overlay.as_deref().filter(|_| self.paths.tunnel.is_open());
+        // The addresses of containers on other nodes are usable only while the tunnel is open.
+        let overlay = if self.paths.tunnel.is_open() { tables.overlay.as_deref() } else { None };
         let attached = self.attached.borrow_and_update().clone();
 
+        // Each attached container is a caller, so its network needs entries in the hooks.
         let mut candidates = Vec::new();
         for (address, container) in attached {
             let subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&container.project));
@@ -303,11 +329,13 @@ impl DirectTask {
             let candidate = Candidate { address, network, pid: container.namespace.pid, is_attached: true };
             candidates.push((candidate, Admission::Admitted { namespace: container.namespace, is_attached: true }));
         }
+
         let projects: SortedSet<&Label> = tables.services.keys().map(|name| &name.project).collect();
         // A project that has only jobs still calls the internal services of others.
         let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
 
+        // Write the services that each network may use, with their replicas, to the hooks.
         let mut entries = local_replicas::connect_hook_entries(&tables, &self.networks, overlay);
         entries.extend(self.legacy.entries(&tables));
         let mut remote = local_replicas::remote_replica_ids(&tables, &entries);
@@ -319,6 +347,8 @@ impl DirectTask {
             self.write(entries).await;
         }
 
+        // Drain the replicas that the hooks no longer select. Without hooks, this node's containers connect directly to
+        // no replica, but those of other nodes still arrive through the tunnel.
         let local = match self.connect_hooks {
             Some(_) => local_replicas::directly_reachable_replicas(&tables, &self.networks, overlay),
             None => {
@@ -328,6 +358,7 @@ impl DirectTask {
         };
         self.drains.update(&tables, local, remote, &self.docker, &self.services).await;
 
+        // Admit the attached containers that are new, or whose admission is out of date.
         let unadmitted: Vec<Candidate> = {
             let status = self.status.read();
             candidates.retain(|(candidate, admission)| status.callers.get(&candidate.address) != Some(admission));
@@ -387,6 +418,7 @@ impl DirectTask {
     async fn write(&mut self, entries: Vec<Service>) {
         let Some(mut connect_hooks) = self.connect_hooks.take() else { return };
         let written = spawn_blocking(move || {
+            // A failure disables all direct connections, so the write is tried twice.
             let written = connect_hooks.apply(&entries).or_else(|_| connect_hooks.apply(&entries));
             (connect_hooks, written)
         });
@@ -404,7 +436,8 @@ impl DirectTask {
         self.disable(&reason).await;
     }
 
-    /// Leaves all clients to the forwarder. Programs that stayed attached would route to replicas that are about to stop.
+    /// Leaves all clients to the forwarder. Programs that stayed attached would route to replicas that are about to
+    /// stop.
     async fn disable(&mut self, reason: &str) {
         self.remove().await;
         self.is_unavailable = true;
@@ -425,7 +458,9 @@ impl DirectTask {
             return;
         }
 
-        if self.networks.insert(network, project.clone()).as_ref() != Some(&project) {
+        // The hooks have no entries yet for a network that is new, or that belonged to another project.
+        let previous_project = self.networks.insert(network, project.clone());
+        if previous_project.as_ref() != Some(&project) {
             self.apply().await;
         }
 
@@ -438,7 +473,7 @@ impl DirectTask {
             self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
         }
 
-        if is_admitted(&self.status, address).is_none() {
+        if caller_state(&self.status, address) == CallerState::Unknown {
             let mut status = self.status.write();
             status.callers.insert(address, Admission::Failed { at: Instant::now() });
         }
@@ -446,16 +481,28 @@ impl DirectTask {
 
     /// The container at this address. `None` without a lookup if it could not be admitted anyway.
     async fn find_container(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
-        self.connect_hooks.as_ref()?;
-        let members = timeout(DOCKER_TIMEOUT, self.docker.networks().network_members()).await.ok()?.ok()?;
+        let can_admit = self.connect_hooks.is_some();
+        if !can_admit {
+            return None;
+        }
+
+        let listed = timeout(DOCKER_TIMEOUT, self.docker.networks().network_members()).await.ok()?;
+        let members = listed.ok()?;
         let replica = members.into_iter().find(|member| member.address == address)?.replica;
-        let (pid, is_on_host_network) =
-            timeout(DOCKER_TIMEOUT, self.docker.containers().process(replica)).await.ok()?.ok()??;
+
+        let inspected = timeout(DOCKER_TIMEOUT, self.docker.containers().process(replica)).await.ok()?;
+        let process = inspected.ok()?;
+        let (pid, is_on_host_network) = process?;
         (!is_on_host_network).then_some(RunningContainer { replica, project, address, pid })
     }
 
+    /// Registers the containers with the hooks, if those are loaded.
     async fn admit(&mut self, candidates: Vec<Candidate>) {
-        let Some(mut connect_hooks) = self.connect_hooks.take_if(|_| !candidates.is_empty()) else { return };
+        if candidates.is_empty() {
+            return;
+        }
+
+        let Some(mut connect_hooks) = self.connect_hooks.take() else { return };
         let admitted = spawn_blocking(move || {
             let results: Vec<_> = candidates
                 .into_iter()

@@ -24,8 +24,9 @@ pub(super) enum Reply<'a> {
     Response(Vec<u8>),
     /// The query is for the [addresses](super::records) of a service.
     Addresses(AddressQuery<'a>),
-    /// See [`Resolution::Local`].
+    /// The name is not a service's, but Docker or the host's resolvers may know it. See [`Resolution::Local`].
     Local,
+    /// The query is for the resolvers outside the cluster.
     External,
     /// The packet is not a query, or is too short to contain an ID.
     Ignore,
@@ -45,7 +46,8 @@ impl AddressQuery<'_> {
             return empty_response(&self.query, ResponseCode::ServFail).to_vec().ok();
         }
 
-        // Most clients use the first address.
+        // Most clients use the first address, so the list is rotated by the query's ID to spread them over the
+        // replicas.
         let first = usize::from(self.query.metadata.id) % addresses.len().max(1);
         addresses.rotate_left(first);
 
@@ -70,6 +72,7 @@ impl AddressQuery<'_> {
     }
 }
 
+/// Decides how to respond to a packet from `caller`.
 pub(super) fn reply<'a>(packet: &[u8], tables: &'a Tables, caller: &Caller) -> Reply<'a> {
     let query = match Message::from_vec(packet) {
         Ok(query) if query.metadata.message_type == MessageType::Query => query,
@@ -103,6 +106,7 @@ pub(super) fn reply<'a>(packet: &[u8], tables: &'a Tables, caller: &Caller) -> R
 
 /// Whether a response is NXDOMAIN.
 pub(super) fn is_name_error(response: &[u8]) -> bool {
+    // The response code is in the low four bits of the header's fourth byte.
     response.get(3).is_some_and(|flags| flags & 0x0f == ResponseCode::NXDomain.low())
 }
 
@@ -120,12 +124,12 @@ pub(super) fn classify_unresolved(
     let name = name::strip_search_domain(&name);
 
     let target = name::qualify(name, caller)?;
-    let is_project =
+    let is_known_project =
         target.project == *caller_project || tables.services.keys().any(|known| known.project == target.project);
     let observation = match name::find_service(name, tables, caller) {
         Some(service) if caller.may_use(service.name, &service.upstream.endpoint) => return None,
         Some(_) => Observation::Denied { caller: caller_project.clone(), target },
-        None if is_project => Observation::UnknownName { caller: caller_project.clone(), name: name.to_owned() },
+        None if is_known_project => Observation::UnknownName { caller: caller_project.clone(), name: name.to_owned() },
         None => return None,
     };
 
@@ -164,6 +168,7 @@ fn empty_response(query: &Message, code: ResponseCode) -> Message {
 
 /// Responds only to packets that could be queries; otherwise two servers could respond to each other forever.
 fn reply_to_malformed(packet: &[u8]) -> Reply<'static> {
+    // The header starts with a two-byte ID. The next bit, QR, is set in a response.
     let is_query = packet.len() >= HEADER_LENGTH && packet[2] & 0x80 == 0;
     if !is_query {
         return Reply::Ignore;
@@ -192,6 +197,7 @@ pub(super) mod tests {
         BackendLocation::Local(address.parse::<SocketAddr>().unwrap())
     }
 
+    /// Services with the virtual addresses 10.212.0.16 to 10.212.0.20, and `blog/old`, which has none.
     fn tables() -> Tables {
         let services = [
             (
@@ -367,6 +373,7 @@ pub(super) mod tests {
         let cache = Arc::make_mut(tables.services.values_mut().next().unwrap());
         cache.unready = std::mem::take(&mut cache.backends);
 
+        // 10.212.255.252 is the virtual address of the remote replica, and 172.18.0.9 is the caller.
         let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &ListenerCoverage::default());
         assert_eq!(listed, "[10.212.255.252, 172.18.0.5, 172.18.0.9]");
 
@@ -393,6 +400,7 @@ pub(super) mod tests {
         let tables = tables();
         let all: Vec<Ipv4Addr> = (0..100).map(|last| Ipv4Addr::new(172, 18, 1, last)).collect();
         let mut query = address_query("tasks.cache.", &tables);
+        // This ID rotates the 100 addresses by 7.
         query.query.metadata.id = 107;
 
         let datagram = query.respond(all.clone(), Transport::Udp).unwrap();

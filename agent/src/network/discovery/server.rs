@@ -1,7 +1,10 @@
 //! The resolver's sockets. Local queries are served immediately, and forwarded queries do not block them.
 //!
-//! Containers query the resolver's second address first. It refuses the names that Docker may know, such as those of
-//! containers, so the client continues with Docker's DNS server. That server forwards unknown names to the first address.
+//! The resolver has two addresses, because some names, such as those of containers, are known only to Docker:
+//!
+//! 1. A container first queries [`network::direct_resolver`], which refuses the names that Docker may know.
+//! 2. After a refusal, the container continues with Docker's DNS server.
+//! 3. Docker forwards the names that it does not know to [`network::resolver`], which asks the external resolvers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -118,6 +121,7 @@ async fn serve_connection(
     let Ok(to) = stream.local_addr() else { return };
     let origin = Origin { client: from.ip(), server: to.ip(), transport: Transport::Tcp };
 
+    // Over TCP, each message is preceded by its length. A timeout or an I/O error closes the connection.
     while let Ok(Ok(length)) = timeout(IDLE_TIMEOUT, stream.read_u16()).await {
         let mut query = vec![0; length.into()];
         let Ok(Ok(_)) = timeout(IDLE_TIMEOUT, stream.read_exact(&mut query)).await else { return };
@@ -128,6 +132,7 @@ async fn serve_connection(
     }
 }
 
+/// The response to a query, or `None` if none is sent.
 async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external: &ExternalResolver) -> Option<Vec<u8>> {
     let range = state.tables.borrow().service_cidr?;
     let caller = state.callers.identify(origin.client, range).await;
@@ -140,17 +145,20 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             }
             Some(response)
         }
-        Reply::Addresses(query) => {
-            let caller_address = own_address(origin.client, query.service, state).await;
-            if caller_address.is_none() || query.service.omits_caller {
+        Reply::Addresses(address_query) => {
+            let service = address_query.service;
+            let caller_address = own_address(origin.client, service, state).await;
+
+            // The client is about to connect, so it is registered with eBPF first. A replica that looks up its own name
+            // receives its own address, and needs no redirection.
+            let resolves_to_itself = caller_address.is_some() && !service.omits_caller;
+            if !resolves_to_itself {
                 admission::admit(origin.client, &caller, state).await;
             }
 
             let coverage = Arc::clone(&state.coverage.read());
-            query.respond(
-                records::addresses(query.service, &caller, caller_address, &tables, &coverage),
-                origin.transport,
-            )
+            let addresses = records::addresses(service, &caller, caller_address, &tables, &coverage);
+            address_query.respond(addresses, origin.transport)
         }
         Reply::Local if origin.server == network::direct_resolver(range) => {
             error_response(query, ResponseCode::Refused)
@@ -162,13 +170,15 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
                 return error_response(query, ResponseCode::NXDomain);
             }
 
-            let mut upstream = None;
-            let response = external.resolve(query, origin.transport, |result| upstream = Some(result)).await;
+            let mut upstream_result = None;
+            let response = external.resolve(query, origin.transport, |result| upstream_result = Some(result)).await;
 
-            // Some resolvers reject every name without a dot, so a misspelt service does not indicate a failure of theirs.
-            let is_service =
-                response.as_deref().is_none_or(is_name_error) && observe_unresolved(query, &tables, &caller, state);
-            if let Some(result) = upstream.filter(|_| !is_service) {
+            let is_unresolved = response.as_deref().is_none_or(is_name_error);
+            let is_service = if is_unresolved { observe_unresolved(query, &tables, &caller, state) } else { false };
+
+            // Some external resolvers reject every name without a dot. A misspelt service name is therefore not counted
+            // in their results, where it would look like a failure of theirs.
+            if !is_service && let Some(result) = upstream_result {
                 state.services.observe(Observation::UpstreamQuery(result));
             }
             response.or_else(|| error_response(query, ResponseCode::ServFail))
@@ -177,7 +187,8 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
     }
 }
 
-/// The current tables, or the announced ones if the query may be for a service that they add.
+/// The current tables. If newer ones are about to be applied and the query may be for a service that they add, this
+/// waits for those, up to [`TABLES_TIMEOUT`].
 async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
     let announced_version = *state.announced_version.borrow();
     let current = Arc::clone(&state.tables.borrow());

@@ -1,4 +1,8 @@
 //! Tests service discovery with real sockets in two private network namespaces: the node and a container.
+//!
+//! The resolver is at 10.212.0.1, and [`endpoint`] gives a service the virtual address 10.212.0.x and the declared port
+//! 6379. A local [`replica`] responds with its prefix and the request. A remote one is simulated by [`EchoingPeer`],
+//! whose response starts with its node and replica, as in `n2 r1`.
 
 mod steered;
 
@@ -55,8 +59,8 @@ fn ip(arguments: &str) {
 /// Runs `work`, and everything it starts, in a private network namespace that is destroyed afterwards.
 fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
     thread::spawn(|| {
-        // SAFETY: only the network namespace of this thread changes. No memory, file or credential is shared any less, and
-        // nothing relies on the thread's network, because the thread is new.
+        // SAFETY: only the network namespace of this thread changes. No memory, file or credential is shared any less,
+        // and nothing relies on the thread's network, because the thread is new.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("root may make a network namespace");
         ip("link set lo up");
         work()
@@ -86,7 +90,8 @@ fn with_node_and_container(
         let container_thread_id = thread_id_receiver.recv_timeout(TIMEOUT).unwrap();
         ip("link add n0 type veth peer name c0");
         ip(&format!("link set c0 netns {container_thread_id}"));
-        // The device is on a bridge, as in Docker's networks, because `br_netfilter` changes how nftables sees the packets.
+        // The device is on a bridge, as in Docker's networks, because `br_netfilter` changes how nftables sees the
+        // packets.
         ip("link add br0 up type bridge");
         for address in [NODE, "172.31.0.1", "172.29.0.1"] {
             ip(&format!("address add {address}/24 dev br0"));
@@ -199,6 +204,7 @@ impl Container {
     }
 }
 
+/// With `internal`, other projects may use the service too.
 fn endpoint(last_octet: u8, internal: bool) -> Endpoint {
     Endpoint { address: Some([10, 212, 0, last_octet].into()), port: Some(6379), internal }
 }
@@ -247,7 +253,9 @@ fn is_root() -> bool {
 #[test]
 fn containers_reach_services_by_name_wherever_their_replicas_are() {
     if is_root() {
-        [true, false].into_iter().for_each(reach_services);
+        for is_ebpf_enabled in [true, false] {
+            reach_services(is_ebpf_enabled);
+        }
     }
 }
 
@@ -318,7 +326,9 @@ fn web_upstream(last_octet: u8, port: u16) -> Arc<Upstream> {
 #[test]
 fn a_project_reaches_every_port_of_its_services() {
     if is_root() {
-        [true, false].into_iter().for_each(reach_every_port);
+        for is_ebpf_enabled in [true, false] {
+            reach_every_port(is_ebpf_enabled);
+        }
     }
 }
 
@@ -350,6 +360,7 @@ fn reach_every_port(is_ebpf_enabled: bool) {
 }
 
 fn services_with_undeclared_ports() -> Tables {
+    // All local replicas have the loopback address, so this listener is the undeclared port 9000 of each.
     replica_at(9000, "admin");
     tables([
         ("shop/cache", upstream(endpoint(16, true), &[replica("cache")])),
@@ -362,7 +373,7 @@ fn portless_endpoint(last_octet: u8) -> Endpoint {
     Endpoint { port: None, ..endpoint(last_octet, true) }
 }
 
-/// Services whose only replicas are unready. They hold no connections.
+/// Services whose only replicas are unready. A connection to them fails without waiting for a ready one.
 fn unready_services() -> Tables {
     replica_at(9000, "peer");
     let mut tables = tables([
@@ -390,6 +401,7 @@ fn only_its_own_project_reaches_an_unready_replica() {
     for is_ebpf_enabled in [true, false] {
         with_node_and_container(is_ebpf_enabled, unready_services, |container| {
             assert_eq!(container.resolve(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
+            // `tasks.` lists the replicas. One on another node has a virtual address of its own.
             assert_eq!(container.resolve(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
             assert!(container.request(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
 
@@ -417,7 +429,8 @@ fn a_service_without_a_ready_replica_resolves_and_resets_connections() {
         return;
     }
 
-    with_node_and_container(true, stopped_service, |container| {
+    let is_ebpf_enabled = true;
+    with_node_and_container(is_ebpf_enabled, stopped_service, |container| {
         assert_eq!(container.resolve(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
         let refused = container.request(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionReset);

@@ -1,6 +1,6 @@
 //! Serves every port of the virtual addresses without eBPF, with [nftables rules](orca_dataplane::tproxy) and a pair of
 //! transparent sockets. The sockets have a fixed address, so the rules are the same for all processes: they stay valid
-//! during a restart, a handover, and after a failed handover.
+//! during a restart, during a handover to a new Orca process, and after a failed handover.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::Path;
@@ -49,7 +49,9 @@ pub async fn open(range: Ipv4Net, state: &DiscoveryState) -> Result<(TcpListener
     Ok(sockets)
 }
 
-/// Installs the rules again when `br_netfilter` has become active. The [host state](crate::host::state) restores deleted ones.
+/// Installs the rules again when `br_netfilter` becomes active or inactive. That kernel module passes bridged packets
+/// to the firewall, which can make the existing rules ineffective. Rules that were deleted are restored by the
+/// [host state](crate::host::state) instead.
 pub async fn maintain(range: Ipv4Net, state: Arc<DiscoveryState>) {
     let mut was_filtering = false;
 
@@ -68,7 +70,8 @@ pub async fn maintain(range: Ipv4Net, state: Arc<DiscoveryState>) {
     }
 }
 
-/// Removes the rules, which would take precedence over the `sk_lookup` program while their sockets are open.
+/// Removes the rules. While their sockets are open, they would take precedence over the eBPF `sk_lookup` program, which
+/// normally serves the virtual addresses.
 pub async fn remove(state: &DiscoveryState) {
     let table = state.switch.tproxy_table();
     let host_state = state.docker.networks().host_state();
@@ -92,7 +95,8 @@ fn open_sockets(range: Ipv4Net, state: &DiscoveryState) -> io::Result<(TcpListen
     SockRef::from(&connections).set_ip_transparent_v4(true)?;
     SockRef::from(&datagrams).set_ip_transparent_v4(true)?;
 
-    Ok((connections, Datagrams::from_steered_socket(datagrams, range.network())?))
+    let idle_address = range.network();
+    Ok((connections, Datagrams::from_steered_socket(datagrams, idle_address)?))
 }
 
 async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {

@@ -4,8 +4,12 @@
 //! process is not running. Without a local container they go to a node that has one, and the container sees this node's
 //! address. The userspace sockets stay open for the remaining traffic; [`Forwarding`] decides which that is.
 //!
-//! A relayed connection is neither relayed again nor limited again: limits apply on the node where the client arrives.
-//! The kernel's counters outlive the process, so a handover does not transfer them.
+//! A connection that is sent on to another node is *relayed*. It is neither relayed again nor limited again: rate
+//! limits apply on the node where the client arrives. The kernel's counters outlive the process, so a new Orca process
+//! does not need to receive them from its predecessor.
+//!
+//! Each port has a *plan*, the [`Forwarding`] that this module requests, and a *path*, which is what the kernel has
+//! achieved. The plan is *weighted* while a canary runs: new clients are then divided among the replicas by weight.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -46,6 +50,7 @@ pub struct KernelForwarder {
     docker: Docker,
     services: Services,
     mesh: Arc<Mesh>,
+    /// `None` while the programs are not loaded, and while a blocking call has taken them.
     programs: Option<EbpfBalancer>,
     /// Local containers that have received connections through eBPF and may still have some.
     containers: SortedMap<ReplicaId, KnownContainer>,
@@ -184,7 +189,9 @@ impl KernelForwarder {
     ) {
         self.write(tables, open, proxy_ports).await;
 
-        // The forwarder cannot compensate for exactly the share that the kernel misses, so it takes all new clients.
+        // If the kernel reaches only some replicas of a weighted plan, the others would not receive their share, and
+        // the userspace forwarder cannot make up exactly that share. The plan is therefore recorded as failed, and a
+        // second write leaves all new clients of the port to the forwarder.
         let before = self.failed_plans.len();
         for (port, plan) in self.plans.iter().filter(|(_, plan)| matches!(plan, Forwarding::Weighted { .. })) {
             if let Some(path) = self.paths.get(port).filter(|path| path.is_partial) {
@@ -227,11 +234,15 @@ impl KernelForwarder {
         })
     }
 
+    /// Plans the ports and writes them to the kernel. It loads the programs if a port needs them, and else removes
+    /// them.
     async fn write(&mut self, tables: &Tables, open: &SortedSet<ExposedPort>, proxy_ports: &SortedSet<ExposedPort>) {
         let ephemeral_ports = read_ephemeral_ports();
         self.devices = routes::default_route_devices();
         self.plan(tables, open, &ephemeral_ports);
 
+        // The kernel never forwards a port in the ephemeral range, because responses to outgoing connections arrive
+        // there too. Such a port, like those of the HTTP proxy, is written only if it has limits to enforce.
         let proxy_limits =
             PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
         let is_needed =
@@ -241,14 +252,18 @@ impl KernelForwarder {
             .iter()
             .filter(|(port, exposed)| open.contains(*port) && is_needed(port, exposed.exposure.limits))
             .collect();
-        let proxy_ports: Vec<_> = proxy_ports.difference(open).filter(|_| !proxy_limits.is_none()).collect();
+        let proxy_ports: Vec<&ExposedPort> =
+            if proxy_limits.is_none() { Vec::new() } else { proxy_ports.difference(open).collect() };
 
         if ports.is_empty() && proxy_ports.is_empty() {
             return self.remove().await;
         }
 
-        if self.programs.is_none() && !self.open_kernel(tables).await {
-            return;
+        if self.programs.is_none() {
+            let is_open = self.open_kernel(tables).await;
+            if !is_open {
+                return;
+            }
         }
 
         self.update_containers(tables).await;
@@ -256,7 +271,8 @@ impl KernelForwarder {
             proxy_ports.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
         for (port, target) in ports {
             let mut entry = limits_only(*port, target.exposure.limits);
-            // A response to an outgoing connection may have this port and any source. The forwarder checks `from`.
+            // At an ephemeral port, the allowed sources (`from`) would also drop responses to outgoing connections, so
+            // only the userspace forwarder checks them.
             if !ephemeral_ports.contains(&entry.port) {
                 entry.from = target.exposure.from.iter().copied().collect();
             }
@@ -278,7 +294,7 @@ impl KernelForwarder {
             });
         }
 
-        // A node whose process is unreachable still relays clients.
+        // Addresses are only added, because a node's kernel still relays clients while its process is unreachable.
         self.peer_addresses.extend(tables.mesh_peers.values().map(|mesh| mesh.ip().to_canonical()));
         let peer_addresses = self.peer_addresses.clone();
 
@@ -288,6 +304,7 @@ impl KernelForwarder {
         let applied = spawn_blocking(move || {
             programs.set_devices(devices);
             let mut apply = || programs.set_xdp(xdp).and_then(|()| programs.apply(&exposed, &peer_addresses));
+            // A failure breaks the connections that eBPF forwards, so the update is tried twice.
             let applied = apply().or_else(|_| apply());
             (programs, applied)
         });
@@ -355,13 +372,17 @@ impl KernelForwarder {
                 let is_known =
                     |container: &KnownContainer| container.address == address && container.pid.is_some_and(is_alive);
                 if !self.containers.get(&backend.replica).is_some_and(is_known) {
-                    let pid = self.find_pid(backend.replica).await;
-                    // The container has exited since the tables were computed, and the search for its device would time out.
-                    if pid == Ok(None) {
-                        self.containers.remove(&backend.replica);
-                        continue;
-                    }
-                    let pid = pid.ok().flatten();
+                    let pid = match self.find_pid(backend.replica).await {
+                        Ok(Some(pid)) => Some(pid),
+                        // The container has exited since the tables were computed, and the search for its network
+                        // device would time out.
+                        Ok(None) => {
+                            self.containers.remove(&backend.replica);
+                            continue;
+                        }
+                        // Docker did not respond. The container is used anyway, and is looked up again later.
+                        Err(()) => None,
+                    };
                     self.containers.insert(backend.replica, KnownContainer::new(service.clone(), address, pid));
                 }
             }
@@ -380,7 +401,8 @@ impl KernelForwarder {
 
         let backends = containers.map(|(replica, container)| l4::Backend {
             id: replica.0,
-            // Replicas of an earlier revision may use a different port.
+            // If `to` is the service's declared port, each container keeps the port in its own address, because
+            // replicas of an earlier revision may have declared a different one.
             address: match declared_port == Some(to) && container.address.port() != 0 {
                 true => container.address,
                 false => SocketAddr::new(container.address.ip(), to),
@@ -437,7 +459,8 @@ impl KernelForwarder {
     /// The first process of a replica, if it is running; an error if Docker does not respond in time.
     async fn find_pid(&self, replica: ReplicaId) -> Result<Option<u32>, ()> {
         let response = timeout(DOCKER_TIMEOUT, self.docker.containers().process(replica)).await;
-        let process = response.map_err(|_| ())?.map_err(|_| ())?;
+        let inspected = response.map_err(|_elapsed| ())?;
+        let process = inspected.map_err(|_cause| ())?;
         Ok(process.map(|(pid, _)| pid))
     }
 
@@ -480,8 +503,10 @@ impl KernelForwarder {
         true
     }
 
-    /// Leaves the ports to the sockets after an error. Programs that stayed attached would use maps that nothing updates.
+    /// Leaves the ports to the sockets after an error. Programs that stayed attached would use maps that nothing
+    /// updates.
     async fn fall_back(&mut self, reason: &str) {
+        // `remove` clears the description. It is restored, so that the same failure is not logged again.
         let before = self.description.take();
         self.remove().await;
         self.description = before;
@@ -566,6 +591,7 @@ fn read_ephemeral_ports() -> RangeInclusive<u16> {
     let mut bounds = range.split_ascii_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {
         (Some(Ok(first)), Some(Ok(last))) => first..=last,
+        // The default of Linux.
         _ => 32768..=60999,
     }
 }

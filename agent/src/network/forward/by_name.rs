@@ -1,5 +1,5 @@
-//! Access control for virtual addresses. A project reaches every port and every replica of its own services. Other clients
-//! reach only the declared port of a ready replica.
+//! Access control for virtual addresses. A project reaches every port and every replica of its own services. Other
+//! clients reach only a ready replica, at the *declared port*, which is the one in the service's configuration.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -41,7 +41,8 @@ impl Forwarder {
         Some(target)
     }
 
-    /// A forwarder that has no listener. Its connections end with their instances, and so with this process.
+    /// A forwarder for the connections that Wasm modules open to services. It has no listener. Its connections end with
+    /// their module instances, so they need not outlive this process.
     pub fn for_modules(services: Services, tables: watch::Receiver<Arc<Tables>>) -> Forwarder {
         let ingress = Ingress::Name(Arc::new(Callers::from_networks(Vec::new())));
         Forwarder {
@@ -72,7 +73,8 @@ impl ServicePorts for Forwarder {
     }
 }
 
-/// The target of a client that may use the service; `None` if it may not use this port or replica.
+/// The target of a client that may use the service; `None` if it may not use this port or replica. `replica` is set if
+/// the client has connected to the virtual address of a single replica.
 fn select_target(
     service: &ServiceName,
     upstream: &Upstream,
@@ -80,6 +82,7 @@ fn select_target(
     port: u16,
     is_own_project: bool,
 ) -> Option<ForwardTarget> {
+    // A service that is a Wasm module has only its declared port, even for its own project.
     let has_full_access = is_own_project && !upstream.module;
     let undeclared_port = Some(port).filter(|port| Some(*port) != upstream.endpoint.port);
     let (eligible, port) = match replica {

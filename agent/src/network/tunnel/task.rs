@@ -1,7 +1,12 @@
 //! The task that opens, updates, probes and removes the tunnel.
 //!
-//! A peer that reaches this node assumes that all of its routed containers are attached. The tunnel therefore has peers,
-//! and responds to their probes, only while that is true.
+//! A container is *routed* if other nodes reach its address through the tunnel, which works only after it has been
+//! *attached* to the tunnel's programs. Containers are attached when they start, and by a *scan*, which lists all
+//! running containers. A peer that reaches this node assumes that all of its routed containers are attached. While that
+//! is not known to be true, the tunnel is *suspended*: it is open but has no peers, and so responds to no probes.
+//!
+//! The tunnel outlives the process. The next process *adopts* it, which means that it opens the existing device and
+//! programs without interrupting their traffic.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -57,12 +62,15 @@ const NOT_SCANNED: &str = "waiting for Docker to list this node's containers";
 pub struct TunnelTask {
     directory: PathBuf,
     switch: EbpfSwitch,
+    /// The directory in which the programs and their maps are pinned, so that they outlive this process.
     pins: PathBuf,
     docker: Docker,
     channels: Arc<Channels>,
     key: Result<PrivateKey, Arc<PrivateFileError>>,
+    /// The results of the probes, which are stored for the next process.
     known_peers: watch::Sender<KnownPeers>,
     desired: Option<Arc<DesiredTunnel>>,
+    /// The peers that are eligible for the tunnel, and why the others are not.
     peers: PeerPlan,
     was_ebpf_disabled: bool,
     /// The tunnel, or why it is closed.
@@ -80,14 +88,16 @@ struct OpenTunnel {
     overlay: Arc<Overlay>,
     attachments: Arc<Mutex<Attachments>>,
     prober: Prober,
+    /// The tunnel's device at the time it was opened. A different one means that the tunnel was removed.
     device: Option<u32>,
-    /// Why the tunnel has no peers.
+    /// Why the tunnel is suspended, if it is.
     suspended: Option<String>,
     /// The peers that were last written.
     written: Option<Vec<Peer>>,
     paths: SortedMap<NodeId, PathMonitor>,
     /// The running scan, if there is one. Its result is `None` if Docker did not respond.
     scans: JoinSet<Option<Vec<RunningContainer>>>,
+    /// When the next scan is due, if one is needed.
     scan_at: Option<Timestamp>,
     /// The replicas that the next scan attaches again.
     reconnected: SortedSet<ReplicaId>,
@@ -122,7 +132,7 @@ impl TunnelTask {
             publish(&task.channels.routing, Routing { is_open: true, reachable });
         }
 
-        task.docker.networks().postpone_migration(task.channels.routing.borrow().reachable.is_empty());
+        task.update_network_migration();
         task.refresh_host_state();
         task
     }
@@ -146,7 +156,7 @@ impl TunnelTask {
         loop {
             let deadline = self.next_timeout(monotonic_now());
             tokio::select! {
-                // The desired state precedes the containers that it starts.
+                // A new desired state is handled before the containers that it has started.
                 biased;
                 Ok(()) = desired.changed() => {
                     self.desired = desired.borrow_and_update().clone();
@@ -166,14 +176,17 @@ impl TunnelTask {
     fn next_timeout(&self, now: Timestamp) -> Timestamp {
         let mut deadline = self.reconcile_at;
         if !self.peers.eligible.is_empty() {
-            // Probes are due at the same instants.
-            deadline = deadline.min(Timestamp((now.0 / CHECK_INTERVAL_MILLIS + 1) * CHECK_INTERVAL_MILLIS));
+            // Checks are aligned to whole intervals, as probes are, so that both share a wakeup.
+            let next_check = Timestamp((now.0 / CHECK_INTERVAL_MILLIS + 1) * CHECK_INTERVAL_MILLIS);
+            deadline = deadline.min(next_check);
         }
         let Ok(open) = &self.tunnel else { return deadline };
-        let scan_at = open.scan_at.filter(|_| open.scans.is_empty());
+        // The next scan waits for the running one.
+        let scan_at = if open.scans.is_empty() { open.scan_at } else { None };
         open.paths.values().map(PathMonitor::poll_timeout).chain(scan_at).fold(deadline, Timestamp::min)
     }
 
+    /// Does the periodic work that is due: reconciles and repairs the tunnel, starts a scan, and probes the peers.
     async fn handle_timeout(&mut self) {
         // `orca dataplane off` on the node itself removes the device without notifying this process.
         let is_removed =
@@ -189,7 +202,8 @@ impl TunnelTask {
             self.reconcile().await;
         }
 
-        if is_removed && self.tunnel.is_ok() {
+        let was_reopened = is_removed && self.tunnel.is_ok();
+        if was_reopened {
             self.docker.networks().host_state().record_repair(RepairSubject::Tunnel);
         } else if monotonic_now() >= self.repair_at {
             self.repair().await;
@@ -197,13 +211,17 @@ impl TunnelTask {
 
         let now = monotonic_now();
         let Ok(open) = &mut self.tunnel else { return };
-        if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
+        let is_scan_due = open.scan_at.is_some_and(|at| at <= now);
+        if is_scan_due && open.scans.is_empty() {
+            open.scan_at = None;
             let docker = self.docker.clone();
             open.scans.spawn_boxed(async move {
-                timeout(SCAN_TIMEOUT, docker.containers().running_containers()).await.ok()?.ok()
+                let listed = timeout(SCAN_TIMEOUT, docker.containers().running_containers()).await.ok()?;
+                listed.ok()
             });
         }
 
+        // Each peer's monitor receives the responses to its probes, and returns the sizes of the probes to send next.
         let responses = open.prober.responses();
         for (node, path) in &mut open.paths {
             let Some(peer) = self.peers.eligible.get(node).map(|peer| node_address(peer.block)) else { continue };
@@ -228,6 +246,7 @@ impl TunnelTask {
         }
     }
 
+    /// Attaches a container if the tunnel is open and its address is routed, and then notifies the caller.
     async fn handle_started(&mut self, StartedContainer { container, done }: StartedContainer) {
         if let Ok(open) = &mut self.tunnel
             && open.overlay.is_routed(&container.project, container.address)
@@ -253,11 +272,12 @@ impl TunnelTask {
         }
     }
 
+    /// Attaches the containers that a scan has found. `running` is `None` if Docker did not respond.
     async fn handle_scan(&mut self, running: Option<Vec<RunningContainer>>) {
         let Ok(open) = &mut self.tunnel else { return };
         let Some(desired) = &self.desired else { return };
         let Some(running) = running else {
-            // A node without Docker still sends to its peers.
+            // A node without routed replicas has nothing to attach, so it can use the tunnel even without Docker.
             match desired.has_routed_replicas {
                 true => open.scan_at = Some(monotonic_now() + SCAN_RETRY_DELAY),
                 false => {
@@ -279,11 +299,12 @@ impl TunnelTask {
                 open.suspended = None;
             }
             Err(error) => {
-                let has_failed = open.attach_failures.record_and_check_expired(monotonic_now());
-                if has_failed {
+                let is_persistent = open.attach_failures.record_and_check_expired(monotonic_now());
+                if is_persistent {
                     open.suspended = Some(format!("{error}; restart that replica"));
                 }
-                open.scan_at = Some(monotonic_now() + if has_failed { RECONCILE_INTERVAL } else { SCAN_RETRY_DELAY });
+                let delay = if is_persistent { RECONCILE_INTERVAL } else { SCAN_RETRY_DELAY };
+                open.scan_at = Some(monotonic_now() + delay);
             }
         }
 
@@ -306,12 +327,14 @@ impl TunnelTask {
 
         match &mut self.tunnel {
             Ok(open) if open.config == config => open.overlay = overlay,
-            // Opening adopts the device and changes its MTU.
+            // Only the MTU differs. The tunnel need not be closed, because opening adopts the device and changes its
+            // MTU.
             Ok(open) if Config { mtu: config.mtu, ..open.config.clone() } == config => self.open(config, overlay).await,
             Ok(_) => {
                 self.close(ClosedReason::SettingsChanged).await;
                 self.open(config, overlay).await;
             }
+            // The same configuration has failed, and its next attempt is not due yet.
             Err(_) if self.failed.as_ref().is_some_and(|(failed, at)| *failed == config && monotonic_now() < *at) => {}
             Err(_) => self.open(config, overlay).await,
         }
@@ -319,6 +342,7 @@ impl TunnelTask {
         self.update().await;
     }
 
+    /// Reads the eBPF setting, the private key and the host's routes, and schedules the next reconciliation.
     fn refresh_host_state(&mut self) {
         self.reconcile_at = monotonic_now() + RECONCILE_INTERVAL;
         self.was_ebpf_disabled = self.switch.is_ebpf_disabled();
@@ -335,8 +359,10 @@ impl TunnelTask {
 
     /// The configuration of the tunnel, or why there must be none.
     fn config(&self, desired: &DesiredTunnel) -> Result<(Config, Arc<Overlay>), ClosedReason> {
-        let overlay = desired.overlay.clone().filter(|_| !self.peers.eligible.is_empty());
-        let overlay = overlay.ok_or(ClosedReason::NoPeers)?;
+        let Some(overlay) = desired.overlay.clone() else { return Err(ClosedReason::NoPeers) };
+        if self.peers.eligible.is_empty() {
+            return Err(ClosedReason::NoPeers);
+        }
         if self.was_ebpf_disabled {
             return Err(ClosedReason::Disabled);
         }
@@ -347,7 +373,8 @@ impl TunnelTask {
             return Err(ClosedReason::RangeContainsAddress { range, address });
         }
 
-        // A route that appears later does not close the tunnel, which would break its connections.
+        // An overlapping route prevents only a new use of the range. One that appears later does not close the tunnel,
+        // because that would break its connections.
         let keeps_range = match &self.tunnel {
             Ok(open) => open.config.range == range,
             Err(_) => self.is_in_kernel(),
@@ -369,8 +396,9 @@ impl TunnelTask {
         Ok((Config { kind, port, vni, range, block, mtu, private_key }, overlay))
     }
 
-    /// A Docker network keeps its MTU when that of the underlay shrinks. The tunnel and its probes then keep the larger
-    /// size too; otherwise the probes would pass while the containers' packets are dropped.
+    /// The MTU of the tunnel: the largest that fits the network between the nodes, or that of a Docker bridge with
+    /// routed addresses if it is larger. A bridge keeps its MTU when that of the network shrinks. The probes must then
+    /// keep the larger size too; otherwise they would pass while the containers' packets are dropped.
     fn mtu(&self, overlay: &Overlay) -> u32 {
         let addresses: Vec<IpAddr> = self.peers.eligible.values().map(|peer| peer.underlay).collect();
         let text = routes::read();
@@ -384,8 +412,10 @@ impl TunnelTask {
         self.pins.exists() && probe::has_device()
     }
 
+    /// Creates or adopts the tunnel, and schedules a scan.
     async fn open(&mut self, config: Config, overlay: Arc<Overlay>) {
-        // The previous process may have stopped before it had attached the containers.
+        // The tunnel is suspended until that scan, unless it is adopted and was already reaching a peer. Its existence
+        // is not enough, because the previous process may have stopped before it had attached the containers.
         let is_adoption = self.is_in_kernel();
         let is_serving = is_adoption && self.known_peers.borrow().values().any(|peer| peer.is_reachable);
         self.tunnel = Err(ClosedReason::NotOpenedYet);
@@ -402,7 +432,8 @@ impl TunnelTask {
 
         let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(ClosedReason::Panicked(panicked))) {
             Ok(opened) => opened,
-            // The previous process's tunnel still carries connections.
+            // `fail` would remove the previous process's tunnel, which still carries connections. An adoption is
+            // therefore retried until it has been failing for too long.
             Err(reason) if is_adoption && !self.adoption_failures.record_and_check_expired(monotonic_now()) => {
                 self.tunnel = Err(reason);
                 self.reconcile_at = monotonic_now() + SCAN_RETRY_DELAY;
@@ -453,6 +484,7 @@ impl TunnelTask {
                 attachments.update(&overlay, &desired.internal_ports)?;
                 changed_peers.as_ref().map_or(Ok(()), |peers| attachments.tunnel.set_peers(peers))
             };
+            // A failure closes the tunnel and breaks its connections, so the write is tried twice.
             write(attachments).or_else(|_| write(attachments))?;
             Ok(attachments.containers.clone())
         });
@@ -471,6 +503,7 @@ impl TunnelTask {
         }
     }
 
+    /// Closes the tunnel, and delays the next attempt with the same configuration.
     async fn fail(&mut self, config: Config, reason: ClosedReason) {
         self.failed = Some((config, monotonic_now() + self.retry_delay.next_delay(&reason)));
         self.close(reason).await;
@@ -484,6 +517,8 @@ impl TunnelTask {
         remove_from_kernel(open.map(|open| open.attachments), self.pins.clone(), Tunnel::remove).await;
     }
 
+    /// Publishes which peers the tunnel reaches: for the routing tables, for the next process, and in the node's
+    /// report.
     fn publish_paths(&self) {
         // Until there is a desired state, the paths are those of the previous process.
         if self.desired.is_none() {
@@ -499,7 +534,7 @@ impl TunnelTask {
             &self.channels.routing,
             Routing { is_open, reachable: eligible.keys().copied().filter(is_reachable).collect() },
         );
-        self.docker.networks().postpone_migration(self.channels.routing.borrow().reachable.is_empty());
+        self.update_network_migration();
 
         let known_peers = eligible
             .iter()
@@ -512,12 +547,23 @@ impl TunnelTask {
 
         self.channels.report.send_modify(|report| {
             for (node, path) in &paths {
-                if let Some(peer) = eligible.get(node).filter(|_| report.peers.get(node) != Some(path)) {
-                    info!(address = %peer.underlay, kind = ?path.kind, reason = path.reason.as_deref(), "the path to a peer has changed");
+                let has_changed = report.peers.get(node) != Some(path);
+                if has_changed && let Some(peer) = eligible.get(node) {
+                    info!(
+                        address = %peer.underlay,
+                        kind = ?path.kind,
+                        reason = path.reason.as_deref(),
+                        "the path to a peer has changed"
+                    );
                 }
             }
             report.peers = paths;
         });
+    }
+
+    /// Moving a project to a network with routed addresses is worthwhile only while the tunnel reaches a peer.
+    fn update_network_migration(&self) {
+        self.docker.networks().postpone_migration(self.channels.routing.borrow().reachable.is_empty());
     }
 
     /// The path of the traffic to a peer that is eligible for the tunnel.
@@ -565,8 +611,8 @@ fn is_local(address: IpAddr) -> bool {
     address.is_loopback() || address.is_unspecified() || has_local_route(address).unwrap_or(false)
 }
 
-/// Connecting a UDP socket looks up the route and sends nothing. Binding would prove nothing, because `ip_nonlocal_bind`
-/// allows every address.
+/// Connecting a UDP socket looks up the route and sends nothing. Binding would prove nothing, because
+/// `ip_nonlocal_bind` allows every address.
 fn has_local_route(address: IpAddr) -> io::Result<bool> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;

@@ -43,7 +43,8 @@ impl Default for InputQueue {
 }
 
 impl InputQueue {
-    /// The progress to confirm on a new stream. It never changes for a client without input.
+    /// Subscribes a new stream to the amount of input received. Earlier input counts as a change, so that it is
+    /// confirmed again. A client without input never sees a change.
     pub fn subscribe(&self) -> watch::Receiver<InputProgress> {
         let mut progress = self.progress.subscribe();
         if *progress.borrow() != InputProgress::default() {
@@ -64,6 +65,7 @@ impl InputQueue {
     /// Queues the input of one stream, and returns only if that fails. Cancel safe.
     pub async fn receive(&self, stream: &mut Receiver) -> StreamError {
         loop {
+            // The slot is reserved first, so that no cancellation can occur between reading a message and queuing it.
             let permit = self.sender.reserve().await.expect("the queue owns its receiver");
             let message = match stream.next::<AttachInput>().await {
                 Ok(Some(message)) => message,
@@ -102,7 +104,8 @@ impl InputQueue {
                     Ok(())
                 }
             };
-            // A command may exit without reading all of its input. The reader of the output reports a failure of Docker.
+            // A command may exit without reading all of its input. The reader of the output reports a failure of
+            // Docker.
             if let Err(error) = written {
                 debug!(%replica, %error, "cannot write the input of a container");
             }
@@ -121,6 +124,7 @@ fn accept(progress: &mut InputProgress, message: AttachInput) -> Result<Option<A
         }
         AttachInput::Bytes { offset, bytes } => {
             let gap = StreamError::Unexpected { got: "input after a gap", expected: "the next input" };
+            // The message starts at `offset`, and everything before `progress.bytes` has been received already.
             let duplicate_length = progress.bytes.checked_sub(offset).ok_or(gap)?;
             let rest = usize::try_from(duplicate_length)
                 .ok()

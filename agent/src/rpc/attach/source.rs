@@ -1,8 +1,8 @@
 //! Reads the output of an attached container from Docker, a bounded amount ahead of the client.
 //!
-//! A slow client blocks the container. That does not work after the process has exited: Docker waits two seconds for the
-//! output that is still in its pipes, and then discards it without an error. So the process is watched, and the rest of its
-//! output is read into memory as soon as it has exited.
+//! A slow client blocks the container. That does not work after the process has exited: Docker waits two seconds for
+//! the output that is still in its pipes, and then discards it without an error. So the process is watched, and the
+//! rest of its output is read into memory as soon as it has exited.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,13 +27,13 @@ const READ_AHEAD_AFTER_EXIT: usize = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Docker does not respond to an inspection while it waits for the rest of the output.
 const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Docker records the exit when it closes the output, or a moment later.
+/// How often the container's state is read after its output has ended. Docker may record the exit a moment later.
 const EXIT_CHECKS_MAX: u32 = 20;
 
 #[derive(Debug)]
 pub enum Event {
     Attached,
-    /// The receiver returns its [`permits`] to the semaphore.
+    /// A chunk of output. Whoever receives it must return the chunk's [`permits`] to the read-ahead semaphore.
     Output(Output),
     /// All output was read, or reading has failed.
     Finished(Result<(), ReadError>),
@@ -114,6 +114,7 @@ impl Reader<'_> {
             Ok::<(), io::Error>(())
         };
 
+        // The container has no process to watch until it starts, which its first output shows.
         let watching = async {
             has_started.notified().await;
             self.extend_read_ahead_at_exit().await;
@@ -132,7 +133,8 @@ impl Reader<'_> {
         let mut inspection = Box::pin(self.docker.containers().process(self.replica));
         let process = match timeout(INSPECTION_TIMEOUT, &mut inspection).await {
             Ok(process) => process,
-            // It may have exited already.
+            // Docker may be blocked because the process has already exited, and then responds only after the rest of
+            // the output has been read.
             Err(_elapsed) => {
                 self.read_ahead.add_permits(READ_AHEAD_AFTER_EXIT);
                 inspection.await
@@ -140,12 +142,14 @@ impl Reader<'_> {
         };
 
         let pid = process.ok().flatten().and_then(|(pid, _)| Pid::from_raw(i32::try_from(pid).ok()?));
+        // `test_kill_process` sends no signal. It fails with ESRCH when the process no longer exists.
         while pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH)) {
             sleep(POLL_INTERVAL).await;
         }
         self.read_ahead.add_permits(READ_AHEAD_AFTER_EXIT);
     }
 
+    /// The container's state after Docker has closed its output.
     async fn state_after_output(&self) -> Result<RunState, Error> {
         for _ in 0..EXIT_CHECKS_MAX {
             let state = self.docker.containers().run_state(self.replica).await?;

@@ -1,7 +1,16 @@
 //! Restores snapshots into new copies of their volumes.
 //!
-//! A staged Docker volume has a marker file beside its data, and is deleted once its operation releases it. A commit removes the marker before
-//! the volume holds anything but the backup. A host directory is staged in a sibling directory.
+//! A *copy* is one instance of a volume's data, in a Docker volume or a host directory. A restore first *stages* a new
+//! copy from the snapshot, and a second request *commits* it. For a restore *in place*, the commit exchanges the
+//! contents of the staged and the current copy, so the staged location ends up with the replaced data, which is
+//! retained.
+//!
+//! An operation *claims* its staged copies in its [workspace](super::workspace), and a cleanup deletes unclaimed ones.
+//!
+//! - A Docker volume is staged in a new Docker volume, with a *marker* file beside its data that allows the cleanup to
+//!   delete it. A commit removes the marker before the exchange, so that replaced data is never deleted.
+//! - A host directory such as `/srv/db` is staged inside `/srv/db.orca-restore`. For a restore in place, an empty
+//!   *placeholder* directory, `/srv/db.orca-replaced-TIME`, reserves the location of the replaced data.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -31,12 +40,12 @@ use crate::docker::storage::labels::STAGED_MARKER as MARKER;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
 
-/// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
-/// directory deletes the data.
+/// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the
+/// same directory deletes the data.
 static STAGED_HOST_DIRECTORIES: Mutex<SortedMap<String, PathBuf>> = Mutex::new(SortedMap::new());
 
-/// The file, inside the staging directory of a host directory, with the time in the name of the empty directory that
-/// reserves the place of the replaced data. A commit removes it.
+/// The file in a staging directory that records the `TIME` in the name of its placeholder, so that a cleanup can find
+/// the placeholder. A commit removes the file.
 const PLACEHOLDER_FILE: &str = ".orca-placeholder";
 
 const WAL_GAP: &str = "the WAL archive has a gap, so later commits cannot be recovered from this backup";
@@ -57,6 +66,7 @@ impl StagedContent {
 }
 
 impl Backups<'_> {
+    /// Stages a copy of each volume. With `replay`, it then replays PostgreSQL's archived WAL on the copies.
     pub(super) async fn stage_copies(
         &self,
         copies: SortedMap<VolumeName, StagedCopyRequest>,
@@ -81,9 +91,9 @@ impl Backups<'_> {
             self.report(BackupStep::StagedLocation { volume, location }).await;
         }
 
-        if let Some(replay) = replay
-            && self.replay_on_copies(&replay, locations).await?
-        {
+        let Some(replay) = replay else { return Ok(()) };
+        let ends_at_gap = self.replay_on_copies(&replay, locations).await?;
+        if ends_at_gap {
             self.report(BackupStep::Note(format!("warning: {WAL_GAP}"))).await;
         }
         Ok(())
@@ -110,6 +120,8 @@ impl Backups<'_> {
         Box::pin(self.replay_wal(replay, &copies, root)).await
     }
 
+    /// Stages a copy in a new Docker volume. With `use_plain_name`, that has the volume's default name if it is free,
+    /// and otherwise a name that is only used for restores.
     async fn stage_in_docker(
         &self,
         volume: &VolumeName,
@@ -137,13 +149,16 @@ impl Backups<'_> {
         path: &str,
         in_place: bool,
     ) -> Result<(Location, Snapshot), BackupError> {
-        // This also checks that the path may be mounted and contains no symbolic link.
+        // This also checks that the path may be mounted and contains no symbolic link. Its error is returned only
+        // below, because it does not apply to a directory that the commit will create.
         let directory = self.directory_of(&Location::Host(path.to_owned())).await;
 
         let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
         let is_absent = !in_place && fs::symlink_metadata(path).is_err();
-        if !(is_absent && fs::canonicalize(parent).is_ok_and(|resolved| resolved == parent)) {
+        let can_be_created = is_absent && fs::canonicalize(parent).is_ok_and(|resolved| resolved == parent);
+        if !can_be_created {
             let directory = directory?;
+            // The commit renames the directory, which is impossible for a mount point.
             if device_of(&directory)? != device_of(parent)? {
                 return Err(BackupError::MountPoint(path.to_owned()));
             }
@@ -235,7 +250,8 @@ impl Backups<'_> {
                 self.complete_partial_copy(staged_location, current).await?;
             }
         }
-        // That can take long enough for a new leader to start the services.
+
+        // Completing the copies can take long enough for a new leader to start the services, so the check is repeated.
         self.docker.containers().check_no_writers(&current).await?;
 
         let mut planned = Vec::new();
@@ -245,7 +261,8 @@ impl Backups<'_> {
                     let to = self.directory_of(current).await?;
                     planned.push(Rename { from: self.make_permanent(staged_location).await?, to, is_exchange: true });
                 }
-                // A missing host directory counts as found as soon as it exists, and its service can then start.
+                // A service can start as soon as its missing host directory exists, so the directory is put in place
+                // together with the other copies.
                 (Location::Host(path), None) => {
                     planned.push(Rename {
                         from: staged_host_directory(path)?,
@@ -253,7 +270,10 @@ impl Backups<'_> {
                         is_exchange: false,
                     });
                 }
-                (Location::Docker(_), None) => _ = self.make_permanent(staged_location).await?,
+                // A Docker volume that replaces nothing is used where it is.
+                (Location::Docker(_), None) => {
+                    self.make_permanent(staged_location).await?;
+                }
             }
         }
 
@@ -271,7 +291,8 @@ impl Backups<'_> {
             Location::Host(path) => {
                 let staged = staged_host_directory(path)?;
                 fs::rename(&staged, path).map_err(path_error(Path::new(path)))?;
-                // The replaced data is a retained copy even if it is empty.
+                // Without this file, no cleanup removes the directory. It retains the replaced data, even if that is
+                // empty.
                 fs::remove_file(staged.with_file_name(PLACEHOLDER_FILE)).map_err(path_error(&staged))?;
                 PathBuf::from(path)
             }
@@ -280,8 +301,8 @@ impl Backups<'_> {
         Ok(directory)
     }
 
-    /// Tests a restore of several volumes together, replays WAL on the restored copies, and runs `command` on them. With
-    /// `check_repository`, it also checks the integrity of the repository.
+    /// Tests a restore of several volumes together, replays WAL on the restored copies, and runs `command` on them.
+    /// With `check_repository`, it also checks the integrity of the repository.
     pub(super) async fn test_restore_of_set(
         &self,
         snapshots: SortedMap<VolumeName, String>,
@@ -294,7 +315,8 @@ impl Backups<'_> {
         for (volume, snapshot_id) in snapshots {
             let at = now();
             let started = Instant::now();
-            let staged = self.stage_in_docker(&volume, StagedContent::whole(snapshot_id), false).await;
+            let use_plain_name = false;
+            let staged = self.stage_in_docker(&volume, StagedContent::whole(snapshot_id), use_plain_name).await;
             let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let drill = match staged {
                 Ok((location, snapshot)) => {
@@ -306,6 +328,7 @@ impl Backups<'_> {
             drills.push((volume, drill));
         }
 
+        // The replay is part of the drill of the database's volume, and is skipped if that could not be restored.
         if let Some(replay) = replay
             && let Some((_, drill)) = drills.iter_mut().find(|(volume, _)| *volume == replay.volume)
             && drill.reason.is_none()
@@ -326,6 +349,8 @@ impl Backups<'_> {
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,
         };
+
+        // The restored copies are no longer needed.
         self.workspace().release_claims();
         self.with_heartbeats(super::remove_temporary_data(self.docker)).await;
         if check_repository {
@@ -340,8 +365,8 @@ impl Backups<'_> {
     }
 }
 
-/// Deletes the check containers and uncommitted copies that no operation claims. `directories` are those of the cluster's
-/// Docker volumes.
+/// Deletes the check containers and uncommitted copies that no operation claims. `directories` are those of the
+/// cluster's Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     let abandoned: Vec<&PathBuf> = directories.iter().filter(|directory| is_abandoned(directory)).collect();
     let mut results = vec![docker.storage().remove_check_containers(is_claimed).await.map_err(BackupError::Engine)];
@@ -361,8 +386,10 @@ pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     }
 }
 
-/// The claim precedes the marker, and a commit removes the marker before the claim. The marker is therefore checked on
-/// both sides of the claim.
+/// Whether a Docker volume is a staged copy that no operation claims.
+///
+/// Staging claims a volume before it writes the marker, so the marker is checked first. A commit removes the marker
+/// before it releases the claim, so the marker is checked again, in case a commit has finished in between.
 fn is_abandoned(directory: &Path) -> bool {
     let marker = sibling_path(directory, MARKER);
     marker.is_file() && !is_claimed(&docker_volume_at(directory)) && marker.is_file()
@@ -429,6 +456,7 @@ mod tests {
         fs::create_dir(&earlier).unwrap();
         create_placeholder(&path, &staging, Timestamp(2)).unwrap();
 
+        // A placeholder with data is kept. Otherwise the removal of the file would fail.
         fs::write(own.join("row"), "").unwrap();
         remove_placeholder(&staging);
         fs::remove_file(own.join("row")).unwrap();

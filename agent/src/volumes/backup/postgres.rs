@@ -1,4 +1,6 @@
-//! Holds the PostgreSQL servers of a set in backup mode while the backup process reads their files.
+//! Holds PostgreSQL servers in *backup mode* while the backup process reads their files. In that mode, the files can be
+//! copied while the server runs, because the write-ahead log (WAL) of that period makes the copy consistent. One backup
+//! covers a set of volumes, its *members*, which may contain several servers.
 //!
 //! Backup mode and the temporary replication slot, which keeps the WAL, belong to a `psql` session in the server's
 //! container. `psql` exits when its input closes, so nothing remains in a server if the backup is cancelled or this
@@ -63,6 +65,7 @@ pub struct BackupMode<'a> {
     /// Whether the sessions were closed because the retained WAL was filling a disk.
     is_disk_low: bool,
     failures: Vec<String>,
+    /// The number of `failures` that [`BackupMode::take_notes`] has returned.
     reported_failure_count: usize,
 }
 
@@ -173,7 +176,8 @@ impl<'a> BackupMode<'a> {
         failures.map(|failure| format!("{failure}; its files are copied like those of any other service")).collect()
     }
 
-    /// Extends the reason why snapshots are not point-in-time copies. Notes are not shown for a scheduled backup.
+    /// Appends the failures to each snapshot's reason for not being a point-in-time copy. They are recorded there
+    /// because nobody sees the notes of a scheduled backup.
     pub fn add_failures_to(&self, mut outcome: Outcome) -> Outcome {
         if let Outcome::Created(snapshots) = &mut outcome
             && !self.failures.is_empty()
@@ -222,7 +226,8 @@ pub async fn switch_segment(docker: &Docker, location: &Location) -> Result<(Pat
     let replicas = replicas.map_err(|error| error_chain(&error))?;
 
     let found = in_span::spawn_blocking(move || discovery::find_server_in(&root, &replicas)).await;
-    let server = found.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))?;
+    let found = found.map_err(|panicked| panicked.to_string())?;
+    let server = found.map_err(|error| error_chain(&error))?;
     let segment = session::switch_segment(docker, &server).await.map_err(|error| error_chain(&error))?;
     Ok((server.directories.wal, segment))
 }

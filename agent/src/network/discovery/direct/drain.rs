@@ -1,5 +1,8 @@
 //! Counts the connections that bypass this process as requests in flight, so that a draining replica is not stopped
 //! before they close. They are found in the replica's network namespace, whichever node and port they come from.
+//!
+//! These are the *direct* connections, which the eBPF connect hooks send from a container straight to a replica. A
+//! replica *drains* after it has left the routing tables. Each [`InFlightGuard`] that exists for it delays its stop.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -53,8 +56,9 @@ impl Drains {
         !self.draining.is_empty() || !self.remote_guards.is_empty()
     }
 
-    /// Starts draining the replicas that have left the tables. `local` and `remote` are the replicas that receive direct
-    /// connections from now on. It must be called after the hooks are updated and before the tables are acknowledged.
+    /// Starts draining the replicas that have left the tables. `local` and `remote` are the replicas that receive
+    /// direct connections from now on. It must be called after the hooks are updated and before the tables are
+    /// acknowledged.
     pub async fn update(
         &mut self,
         tables: &Tables,
@@ -67,28 +71,33 @@ impl Drains {
         let ready: SortedSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         self.container_range = tables.overlay.as_ref().map(|overlay| overlay.range);
 
-        for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
+        let previous_remote = std::mem::replace(&mut self.remote, remote);
+        for replica in previous_remote.difference(&ready) {
             self.remote_guards.push((Instant::now() + REMOTE_HOLD_DURATION, services.delay_drain(*replica)));
         }
 
         self.draining.retain(|replica, _| !ready.contains(replica));
+
+        // After one timeout, the remaining replicas are skipped, because each would delay the new tables again.
         let mut is_docker_responsive = true;
-        for (replica, (service, port)) in std::mem::replace(&mut self.serving_replicas, local) {
+        let previously_serving = std::mem::replace(&mut self.serving_replicas, local);
+        for (replica, (service, port)) in previously_serving {
             if ready.contains(&replica) {
-                // It keeps the connections that it had before eBPF was disabled.
+                // A ready replica is missing from `local` if eBPF was disabled, but it keeps its direct connections.
                 self.serving_replicas.entry(replica).or_insert((service, port));
             } else if is_docker_responsive && tables.services.contains_key(&service) {
-                match timeout(DOCKER_TIMEOUT, docker.containers().process(replica)).await {
-                    Ok(Ok(Some((pid, _)))) => {
-                        self.draining.insert(replica, DrainingReplica { pid, port, in_flight: Vec::new() });
-                    }
-                    // The replica has exited, or its state is unknown.
-                    Ok(_) => {}
-                    Err(_) => {
-                        warn!(%replica, "Docker did not report the replica's network namespace; its connections will not be drained");
-                        is_docker_responsive = false;
-                    }
-                }
+                let Ok(inspected) = timeout(DOCKER_TIMEOUT, docker.containers().process(replica)).await else {
+                    warn!(
+                        %replica,
+                        "Docker did not report the replica's network namespace; its connections will not be drained"
+                    );
+                    is_docker_responsive = false;
+                    continue;
+                };
+
+                // A replica that has exited, or whose state is unknown, is not drained.
+                let Ok(Some((pid, _))) = inspected else { continue };
+                self.draining.insert(replica, DrainingReplica { pid, port, in_flight: Vec::new() });
             }
         }
 

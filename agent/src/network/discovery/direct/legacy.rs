@@ -1,6 +1,9 @@
-//! Keeps the addresses of containers from before an upgrade usable. Earlier releases resolved names to these addresses,
-//! and a client such as nginx uses them until it restarts. When such a container is replaced, the eBPF connect hooks
-//! redirect its address to the service's virtual address, until another container receives it.
+//! Keeps the addresses of containers from before an upgrade usable.
+//!
+//! A *legacy* container was created by a release that resolved a service's name to the address of a container, not to a
+//! virtual address. A client such as nginx resolves a name once, and uses the result until it restarts. When a legacy
+//! container is replaced, the eBPF connect hooks therefore redirect its address to the service's virtual address, until
+//! another container receives it.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -28,6 +31,7 @@ pub struct LegacyAddresses {
     /// Stores the containers, because Docker no longer lists those that were replaced.
     path: PathBuf,
     containers: Containers,
+    /// Receives the legacy containers that Docker lists, once. Applying tables does not wait for them.
     listed_containers: oneshot::Receiver<Containers>,
     _listing: AbortOnDropHandle<()>,
 }
@@ -73,11 +77,15 @@ impl LegacyAddresses {
 
         let path = self.path.clone();
         let containers = self.containers.clone();
-        if let Ok(Err(error)) =
+        let written =
             spawn_blocking(move || orca_files::replace(&path, orca_files::PRIVATE, &serde_json::to_vec(&containers)?))
-                .await
-        {
-            warn!(%error, path = %self.path.display(), "cannot store the addresses of containers from before the upgrade");
+                .await;
+        if let Ok(Err(error)) = written {
+            warn!(
+                %error,
+                path = %self.path.display(),
+                "cannot store the addresses of containers from before the upgrade"
+            );
         }
 
         true
@@ -115,6 +123,7 @@ async fn list_legacy_containers(docker: &Docker) -> Containers {
     loop {
         let listed = tokio::join!(docker.networks().network_members(), docker.networks().project_subnets());
         if let (Ok(members), Ok(networks)) = listed {
+            // The releases that created legacy containers did not mount Orca's `resolv.conf`.
             let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
             let containers = legacy.filter_map(|NetworkMember { replica, service, address, .. }| {
                 let (_, network) = networks.iter().find(|(_, network)| network.contains(&address))?;
@@ -141,9 +150,12 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
         let Some(upstream) = tables.services.get(&container.service) else { return false };
         let owner = owners.get(&(*address).into());
 
-        container.is_replaced =
-            owner.is_none() && (container.is_replaced || upstream.leaving.contains_key(&container.replica));
-        owner.is_none_or(|owner| *owner == container.replica)
+        // A container that is only restarting is missing from the tables too, but it is never listed as leaving.
+        let has_left = container.is_replaced || upstream.leaving.contains_key(&container.replica);
+        container.is_replaced = has_left && owner.is_none();
+
+        let is_reused = owner.is_some_and(|owner| *owner != container.replica);
+        !is_reused
     });
 }
 
