@@ -3,6 +3,10 @@
 //!
 //! There are three passes: the `toml` crate builds a tree with spans ([`parse`]), [`service`] and [`settings`] convert
 //! it to values, and [`check`] validates those values. The caller reads the files; this module does no I/O.
+//!
+//! Reading continues after an error, so a service is first read into a [*draft*](ServiceDraft), which has placeholders
+//! for invalid values. A *claim* is a route or an exposed port, which only one service in a cluster can have. A file
+//! may grow while it is read, for example through variables, so all files share a size [`budget`].
 
 mod acme;
 mod ai;
@@ -118,6 +122,8 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
 
     for (file_index, (file, default_name)) in files.iter().enumerate() {
         let (parsed, mut file_problems) = read_project(file, default_name, read_file, &budget);
+
+        // This report only converts spans to lines and columns, for which it needs no parse tree.
         let placeholder_root = DeValue::Boolean(false);
         let report = Report::new(file, &placeholder_root);
         let name = &parsed.project.name;
@@ -134,7 +140,7 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
             let owner = ServiceName::new(name.clone(), service);
             match claimed.get(&claim) {
                 // A conflict within one file has already been reported.
-                Some((other, ..)) if *other == file_index => {}
+                Some((other_file_index, ..)) if *other_file_index == file_index => {}
                 Some((_, owner, location)) => {
                     let (message, hint) = match &claim {
                         Claim::Route(route) => (
@@ -181,8 +187,10 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
     }
 }
 
-/// Locates the cluster's conflicts with the services of an otherwise valid file, in file order.
+/// Finds the positions of errors that the cluster has reported for the services of a valid file, such as a route that
+/// another project has. Each error comes with the name of its service. The problems are returned in file order.
 pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) -> Vec<Problem> {
+    // The file is parsed again only for its positions, so the problems that `parse` itself finds are discarded.
     let (problems, _) = parse(file, &refuse_file_read, &new_budget(), |root| {
         let drafts = read_drafts(root);
         errors
@@ -196,7 +204,8 @@ pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) 
     problems
 }
 
-/// Converts the error of the service `name` to a problem at its position. Returns `None` if the file has no such service.
+/// Converts the error of the service `name` to a problem at its position. Returns `None` if the file has no such
+/// service.
 fn locate_conflict(
     report: &Report<'_>,
     drafts: &[ServiceDraft],
@@ -215,6 +224,7 @@ fn locate_conflict(
 struct ParsedProject {
     project: Project,
     name_span: Range<usize>,
+    /// Each claim with the name of its service and its position.
     claims: Vec<(Claim, Label, Range<usize>)>,
 }
 
@@ -225,6 +235,7 @@ enum Claim {
     Port(ExposedPort),
 }
 
+/// Reads one service file. The project is incomplete if there are problems, and empty if the text cannot be parsed.
 fn read_project(
     file: &SourceFile,
     default_name: &Label,
@@ -262,7 +273,7 @@ fn read_project(
         let report = root.report;
         let claims = drafts.iter().flat_map(|draft| {
             let name = &draft.service.name;
-            let routes = draft.claims.iter().map(|(route, key_path)| (Claim::Route(route.clone()), key_path));
+            let routes = draft.routes.iter().map(|(route, key_path)| (Claim::Route(route.clone()), key_path));
             let ports = draft.exposed.iter().map(|(port, key_path)| (Claim::Port(*port), key_path));
             routes
                 .chain(ports)
@@ -302,18 +313,16 @@ fn read_drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
 fn check_service_relations(report: &Report<'_>, drafts: &[ServiceDraft]) {
     let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == NameState::Valid).collect();
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
+    let has_unnamed_service = drafts.iter().any(|draft| draft.name == NameState::Absent);
+
     for (index, mut error) in check::service_relations(&services) {
-        match error.at.steps() {
-            // The reference may be to a service whose name is missing.
-            [KeySegment::Key(key), KeySegment::Key(_)]
-                if key == "depends_on"
-                    && error.kind == Kind::Value
-                    && drafts.iter().any(|draft| draft.name == NameState::Absent) =>
-            {
-                continue;
-            }
-            _ => {}
+        // An invalid entry of `depends_on` may refer to the service whose name is missing, which is already reported.
+        let is_about_dependency =
+            matches!(error.at.steps(), [KeySegment::Key(key), KeySegment::Key(_)] if key == "depends_on");
+        if has_unnamed_service && is_about_dependency && error.kind == Kind::Value {
+            continue;
         }
+
         named[index].locate_error(&mut error);
         report.add_validation_error(&named[index].key_path, &error);
     }
@@ -339,40 +348,27 @@ fn parse<T>(
         return (None, vec![size_problem(file, span, &message, hint)]);
     }
 
+    // The parser recovers from syntax errors, so that the rest of the file is still checked.
     let (tree, errors) = DeTable::parse_recoverable(&file.text);
     let mut root = DeValue::Table(tree.into_inner());
 
-    // Ignore a `.env` file that exists for another purpose.
-    let has_variables = file.text.replace("${secrets.", "").contains("${");
-    let variables = if has_variables { read_file(file, variables::FILE) } else { Err(FileReadError::Absent) };
-    let assignments = variables.as_deref().map(env_file::assignments);
-    let secrets = match &assignments {
-        Ok(Ok(assignments)) => {
-            variables::substitute(&mut root, 0..0, &assignments.iter().cloned().collect(), false, budget)
-        }
-        Ok(Err(_)) | Err(_) => Vec::new(),
-    };
-
-    if budget.charge(file.text.len() + variables.as_ref().map_or(0, String::len)).is_err() {
+    let substitution = substitute_variables(file, read_file, budget, &mut root);
+    if budget.charge(file.text.len() + substitution.file_bytes).is_err() {
         return (None, vec![expansion_limit_problem(file)]);
     }
 
+    // Rewrite the keys of another orchestrator's format. The tree is final afterwards, so the report can borrow it.
     alternative::translate(&mut root);
 
     let mut report = Report::new(file, &root);
     report.budget = budget.clone();
     report.read_file = read_file;
 
-    let variables_error = match &assignments {
-        Ok(Ok(_)) | Err(FileReadError::Absent | FileReadError::NoDirectory) => None,
-        Ok(Err(line)) => Some(format!("line {line} of `{}` is not NAME=value", variables::FILE)),
-        Err(FileReadError::Failed(error)) => Some(format!("`{}` cannot be read: {error}", variables::FILE)),
-    };
-    if let Some(message) = variables_error {
+    if let Some(message) = substitution.error {
         report.add_at(0..0, Kind::Syntax, &message, None);
     }
 
-    for variables::SecretVariableUse { name, span } in secrets.into_iter().take(PROBLEMS_MAX) {
+    for variables::SecretVariableUse { name, span } in substitution.secret_uses.into_iter().take(PROBLEMS_MAX) {
         let message =
             format!("`{name}` in `{}` looks like a secret, and would be stored in plain text", variables::FILE);
         report.add_at(span, Kind::Value, &message, Some(&secret_import_hint(variables::FILE, &name)));
@@ -396,6 +392,52 @@ fn parse<T>(
 
     let syntax_errors = syntax_errors.into_iter().map(|(line, error)| (line, syntax_problem(&report, error)));
     (Some(value), report.finish(syntax_errors.take(PROBLEMS_MAX).collect()))
+}
+
+/// The result of substituting the variables of the `.env` file beside a service file.
+#[derive(Default)]
+struct Substitution {
+    /// The size of the `.env` file, or 0 if it was not read.
+    file_bytes: usize,
+    /// The references to variables that look like secrets.
+    secret_uses: Vec<variables::SecretVariableUse>,
+    /// Why the `.env` file cannot be used.
+    error: Option<String>,
+}
+
+/// Replaces `${NAME}` in the strings of the tree with the values from the `.env` file, if there is one.
+fn substitute_variables(
+    file: &SourceFile,
+    read_file: FileReader<'_>,
+    budget: &Budget,
+    root: &mut DeValue<'_>,
+) -> Substitution {
+    // A file without variables ignores the `.env` file, which may exist for another purpose.
+    let has_variables = file.text.replace("${secrets.", "").contains("${");
+    if !has_variables {
+        return Substitution::default();
+    }
+
+    let text = match read_file(file, variables::FILE) {
+        Ok(text) => text,
+        Err(FileReadError::Absent | FileReadError::NoDirectory) => return Substitution::default(),
+        Err(FileReadError::Failed(error)) => {
+            let message = format!("`{}` cannot be read: {error}", variables::FILE);
+            return Substitution { error: Some(message), ..Substitution::default() };
+        }
+    };
+
+    let values: SortedMap<&str, String> = match env_file::assignments(&text) {
+        Ok(assignments) => assignments.into_iter().collect(),
+        Err(line) => {
+            let message = format!("line {line} of `{}` is not NAME=value", variables::FILE);
+            return Substitution { file_bytes: text.len(), secret_uses: Vec::new(), error: Some(message) };
+        }
+    };
+
+    let is_command = false;
+    let secret_uses = variables::substitute(root, 0..0, &values, is_command, budget);
+    Substitution { file_bytes: text.len(), secret_uses, error: None }
 }
 
 fn expansion_limit_problem(file: &SourceFile) -> Problem {
@@ -422,6 +464,7 @@ fn secret_import_hint(file: &str, name: &str) -> String {
 /// The first position at which brackets and dotted keys nest too deeply. Depth is counted on tokens, before a tree is
 /// built. A bracket is closed only by its own kind, so invalid input can be overcounted but never undercounted.
 fn find_excessive_nesting(text: &str) -> Option<Range<usize>> {
+    // The brackets that are not closed yet, outermost first.
     let mut open = Vec::new();
     // The number of dots in the current key, for the line itself and for each open bracket.
     let mut dots = vec![0_usize];

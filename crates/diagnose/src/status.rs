@@ -1,5 +1,9 @@
 //! Computes the [status that clients see](orca_model::status) from the replicated state and the latest reports. The
 //! CLI, the API and the tests all use this module, so they always agree.
+//!
+//! A [`View`] combines both sources. Its `state` has what should run, including a *placement* for each replica, which
+//! assigns it to a node. Its `inventory` has what the nodes have last reported. `waiting` has the reasons for which the
+//! leader's planner makes no progress with a service, such as a lack of capacity.
 
 pub mod attempt;
 pub mod backup;
@@ -116,14 +120,15 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
 
     let floating = &view.state.floating_address;
-    let holds_floating_addresses = floating.holder == Some(id);
+    let floating_addresses =
+        if floating.holder == Some(id) { floating.addresses.iter().copied().collect() } else { Vec::new() };
 
     NodeStatus {
         id,
         name: node.name.clone(),
         address: node.address.clone(),
         public_address: nat::public_address(view, id).to_owned(),
-        floating_addresses: floating.addresses.iter().copied().filter(|_| holds_floating_addresses).collect(),
+        floating_addresses,
         role: node.role,
         witness: node.witness,
         availability: node.availability,
@@ -145,6 +150,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
 
 /// The network paths of a node, with its peers identified by name.
 fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
+    // If traffic to a peer uses the mesh and that link is relayed, the relay is shown as the reason for the path.
     let links = view.inventory.node_report(node).into_iter().flat_map(|node_report| &node_report.facts.peers);
     for link in links {
         if let Some(relay) = link.relay
@@ -332,7 +338,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &Placement) -> Repli
         usage: report.map(|report| report.usage).unwrap_or_default(),
         in_flight,
         pulled: report.and_then(|report| report.pulled),
-        pulling: report.filter(|_| !is_unknown).and_then(|report| report.pulling),
+        pulling: if is_unknown { None } else { report.and_then(|report| report.pulling) },
         registry_error: report.and_then(|report| report.registry_error.clone()),
         ready_after_ms: report.and_then(|report| report.ready_after_ms),
         is_one_off: matches!(placement.state, PlacementState::RunOnce { .. }),
@@ -376,6 +382,7 @@ fn service_state(
         if waiting.iter().any(is_canary) {
             return ServiceState::Canary;
         }
+        // `settled` is the last revision whose rollout succeeded, so a first deploy has none.
         return if deployed.settled.is_some() { ServiceState::Updating } else { ServiceState::Starting };
     }
 

@@ -6,6 +6,17 @@
 //! last for a [minor one](minor_problem). [`replica`](mod@replica) explains the problems of one replica, and [`output`]
 //! interprets its last log lines.
 //!
+//! The inputs are the replicated state and the nodes' reports, which a [`View`] combines, and `waiting`: the reasons
+//! for which the planner makes no progress with the service. These terms are used throughout:
+//!
+//! - A [`Diagnosis`] has a *cause*, its evidence, and a *fix*, which is the next step for the user. In a cause, "it" is
+//!   the service.
+//! - A [*symptom*](symptom) is a measurement of ready replicas, such as a high rate of failed requests.
+//! - A [`Candidate`] is a diagnosis with its symptom, if any. [`crate::health`] may still find a deeper cause.
+//! - A *defect* is a reason why the proxy could not forward a response, such as an invalid `Content-Length`.
+//! - An *instruction* is a change of the desired state that the leader sends to a node, such as a new replica.
+//! - An update is *abandoned* if its rollout fails and the service returns to the previous revision.
+//!
 //! Most functions here check for one situation, which their comment describes, and return `None` if it does not apply.
 
 mod attempt;
@@ -108,11 +119,12 @@ struct DefectiveReplica<'a> {
 }
 
 /// Diagnoses a service from its own state and measurements. Returns `None` if it runs as deployed. The
-/// [engine](crate::health) adds the causes in logs and in other services.
+/// [health evaluation](crate::health) adds the causes that are found in logs and in other services.
 pub fn why(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
     worst_problem(view, name, waiting).map(|candidate| candidate.diagnosis)
 }
 
+/// Like [`why`], but keeps the symptom on which the diagnosis is based.
 pub(crate) fn worst_problem(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Candidate> {
     let deployed = view.state.services.get(name)?;
     if let Some(diagnosis) = blocking_problem(view, name, deployed, waiting) {
@@ -154,9 +166,11 @@ pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &Dep
     });
 
     let slow_probes = probe::diagnose_slow_probes(view, name).map(Candidate::from);
-    let invalid = invalid_responses(view, name, deployed, symptom.is_some());
+    let has_symptom = symptom.is_some();
+    let invalid = invalid_responses(view, name, deployed, has_symptom);
 
     let candidate = match (invalid, symptom) {
+        // An invalid response is the most specific cause. The symptom only adds the affected paths.
         (Some(mut invalid), symptom) => {
             if let Some(symptom) = symptom.filter(|symptom| !symptom.paths.is_empty()) {
                 invalid.cause += &format!(" (most affected: {})", symptom.paths.join(", "));
@@ -174,7 +188,7 @@ pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &Dep
     Some(with_adapted_fix(view, name, candidate))
 }
 
-/// A problem of a service whose requests succeed.
+/// A problem of a service whose requests succeed. The first one that applies is reported.
 pub(crate) fn minor_problem(
     view: View<'_>,
     name: &ServiceName,
@@ -425,7 +439,8 @@ fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Di
     Diagnosis { replica: Some(id), ..diagnosis }
 }
 
-/// A replica that is stuck shutting down. No replacement can start while it holds a volume, and nothing is removed.
+/// A replica is stuck shutting down. While it exists, its service cannot be removed, and no replacement can use its
+/// volume.
 fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let mut diagnosis = match placement.state {
@@ -434,6 +449,7 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
             | PlacementState::Prepare
             | PlacementState::RunOnce { .. } => return None,
             PlacementState::Drain { since, at } => diagnose_stuck_drain(view, id, since, at)?,
+            // A database that has failed over to its standby does not wait for its replica on an unreachable node.
             PlacementState::Stop { .. } if standby::is_replaced(view, placement) => return None,
             PlacementState::Stop { erase } => diagnose_stuck_stop(view, name, deployed, id, placement, erase)?,
         };
@@ -466,7 +482,8 @@ fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Ti
     None
 }
 
-/// The replica should stop, but its node cannot stop it or has not received the instruction.
+/// The replica should stop, but its node cannot stop it or has not received the instruction. `erase` is true if
+/// its volumes should be deleted too.
 fn diagnose_stuck_stop(
     view: View<'_>,
     name: &ServiceName,
@@ -486,7 +503,7 @@ fn diagnose_stuck_stop(
         let spec = placement_spec(deployed, placement);
         let mut diagnosis = match &error.cause {
             Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
-            // The usual message for this cause describes a start.
+            // `diagnose_cause` would describe this cause as a failure to start.
             Cause::Refused { reason } => Diagnosis::new(
                 Code::Refused,
                 reason.clone(),
@@ -507,8 +524,8 @@ fn diagnose_stuck_stop(
         return None;
     }
 
-    // The time of the instruction is not stored, so only a fault reported by the node distinguishes this from a short
-    // delay.
+    // The node has not applied the instruction. Its time is not stored, so this may be a normal short delay. It is
+    // reported only if the node also reports that it cannot save its checkpoint.
     let error = view.inventory.node_report(placement.node)?.facts.error_message.as_ref()?;
     let diagnosis = checkpoint_error(view, placement.node, error);
     Some(Diagnosis {
@@ -552,7 +569,8 @@ pub fn hung_disk_diagnosis(directory: &Path, hangs_for: Duration) -> Diagnosis {
     Diagnosis::new(Code::DiskHangs, cause, fix)
 }
 
-/// A node does not start work that it cannot record in its checkpoint.
+/// A node cannot write its checkpoint, the local file with its instructions. It starts no work that it cannot record
+/// there.
 fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
@@ -674,6 +692,7 @@ fn invalid_responses(
     deployed: &DeployedService,
     has_symptom: bool,
 ) -> Option<Diagnosis> {
+    // `total` counts the responses with the worst defect of each replica, including those that are not candidates.
     let mut total = 0;
     let mut candidates = Vec::new();
     for (id, placement) in serving_placements(view, name) {
@@ -694,6 +713,7 @@ fn invalid_responses(
     // precedence over a current symptom only if they can account for those errors.
     let errors = view.recent_window(name).map_or(0, |window| window.errors);
     let is_old = view.now.since(worst.defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
+    // The defects explain fewer than half of the errors.
     let are_too_few = total * 2 < errors;
     let have_errors_continued = is_old && errors > 0;
     if has_symptom && (are_too_few || have_errors_continued) {
@@ -714,6 +734,7 @@ fn worst_defect<'a>(view: View<'_>, id: ReplicaId, placement: &'a Placement) -> 
     Some(DefectiveReplica { id, placement, defect, count, defects })
 }
 
+/// Reports a replica's worst defect as the cause, and its other defects as evidence.
 fn describe_defects(name: &ServiceName, deployed: &DeployedService, worst: DefectiveReplica<'_>) -> Diagnosis {
     let DefectiveReplica { id, placement, defect, count, defects } = worst;
 
@@ -770,6 +791,7 @@ fn is_protocol_violation(defect: ResponseDefect) -> bool {
     }
 }
 
+/// The user's next step for a defect.
 fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
     match defect {
         ResponseDefect::NoResponse | ResponseDefect::HeadTruncated | ResponseDefect::BodyTruncated => {
@@ -814,7 +836,7 @@ fn route_handover(name: &ServiceName, waiting: &WaitReason) -> Option<Diagnosis>
     Some(Diagnosis::new(Code::Removing, cause, fix))
 }
 
-/// Another service claimed one of this service's routes first.
+/// One of the service's routes is served by another service, which had it first.
 fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     if deployed.rollout.is_some() || deployed.desired_replicas() == 0 {
         return None;
@@ -826,6 +848,7 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService
     });
     let (route, owner, other) = conflict?;
 
+    // The owner no longer has the route in its specification, and serves it only until it is handed over.
     if !other.claims(route) {
         let cause = format!("{route} is answered by {owner}, its previous owner, until this service is ready");
         return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
@@ -949,7 +972,7 @@ fn ordinal(number: u32) -> String {
     format!("{number}{suffix}")
 }
 
-/// A replica's diagnosis as the reason for abandoning a revision.
+/// Explains why a rollout is abandoned because of this replica. `report` is `None` if its node has not reported it.
 fn replica_failure(
     view: View<'_>,
     name: &ServiceName,
@@ -1096,6 +1119,7 @@ fn diagnose_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
         return Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}"));
     }
 
+    // The dependency's own wait reasons are not known here, so only the problems of its state and replicas are found.
     let Some(diagnosis) = diagnose_unready(view, &dependency, &[]) else {
         let cause = format!("it waits for `{service}`, which it depends on, to be ready");
         return Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}"));
@@ -1179,6 +1203,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
         return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).with_observations(node_reasons);
     }
 
+    // All reachable nodes have the same kind of reason, so the first one represents them.
     let diagnosis = match first {
         NodeRejection::Label { key, required, .. } => Diagnosis::new(
             Code::NoSuchLabel,
@@ -1215,6 +1240,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
             format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
             "push the image to a registry, or bring a node back that has it",
         ),
+        // The first two return early, and unreachable nodes are not among `reasons`.
         NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::Unreachable => {
             unreachable!("left out above")
         }
@@ -1231,6 +1257,7 @@ fn diagnose_unschedulable_on_node(
     constraint: &str,
     refused: &SortedMap<NodeId, NodeRejection>,
 ) -> Diagnosis {
+    // The restriction comes either from volumes on that node or from a pin. Only a pin can be corrected in the file.
     let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
 
     if view.state.nodes.values().any(|candidate| candidate.name == node && candidate.witness) {
@@ -1254,6 +1281,7 @@ fn diagnose_unschedulable_on_node(
         );
     }
 
+    // The node exists and can run services, so its own reason for rejecting the replica selects the fix.
     let rejection = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
     let cause = |reason: &NodeRejection| format!("{constraint} node `{node}`, which cannot take it: {reason}");
     match rejection {
@@ -1309,6 +1337,7 @@ pub(crate) fn explain_unreported_leader(name: &str) -> (String, String) {
     )
 }
 
+/// The leader receives no reports from the replica's node.
 fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let name = view.state.node_name(node);
     let (cause, fix) = if view.inventory.is_leader(node) {

@@ -3,7 +3,14 @@
 //!
 //! All times are wall-clock times, because schedules use the wall clock.
 //!
-//! A *drill* is a test restore of the newest backup.
+//! Backups are stored in a *repository* in the format of `restic`, which is a directory or an S3 bucket. A *snapshot*
+//! is one backup of one volume, and a *set* is the snapshots that one run took of a service's volumes. A *drill* is a
+//! test restore of the newest backup. [*WAL*](wal) is PostgreSQL's write-ahead log, with which a snapshot can be
+//! recovered to a later time.
+//!
+//! An "earlier release" is an older version of Orca, whose snapshots and nodes may still be in use. A field "from
+//! cluster version 3" is written only after all nodes understand it. The serde names that differ from the Rust names
+//! are the stored format, and must not change.
 
 pub mod image;
 pub mod incarnation;
@@ -158,8 +165,8 @@ pub struct Record<B = Snapshot> {
     /// The result of the last test restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
-    /// The volume's node was lost with all others, and nothing has been restored yet. A backup of the current contents
-    /// would displace the last good one. Never set for the cluster state.
+    /// The whole cluster was lost and recovered, and this volume has not been restored yet. A backup of its current
+    /// contents would displace the last good one. Never set for the cluster state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
     /// The nodes that have found the newest backup in their repository directory. Empty for a bucket.
@@ -261,8 +268,8 @@ impl Backups {
         *self == Backups::default()
     }
 
-    /// Whether the repository must already exist for this node. If it is missing, its disk is missing, and a new
-    /// repository would be created on another disk.
+    /// Whether the repository must already exist for this node, because a backup has been written to it. If it is then
+    /// not found, its disk is probably not mounted, and creating it again would put the backups on another disk.
     pub fn expects_repository(&self, node: NodeId, repository: &Repository) -> bool {
         match repository {
             Repository::Directory(_) => self.written_repositories.get(&node) == Some(repository),
@@ -364,7 +371,7 @@ impl fmt::Display for CopyConsistency {
 }
 
 impl Snapshot {
-    /// The start of `reason` if a directory of a PostgreSQL server was in no volume of the set.
+    /// The start of `reason` if a PostgreSQL server keeps some of its files outside the volumes that were backed up.
     pub const MISSING_DATABASE_FILES: &str = "its PostgreSQL database lacks `pg_wal` or a tablespace";
 
     /// Whether the text is a valid ID prefix.
@@ -377,7 +384,8 @@ impl Snapshot {
         Some(self.origin.as_ref()?.lineage?.id)
     }
 
-    /// Whether `reason` names files that the copy lacks, which a longer pause would not add.
+    /// Whether `reason` says that the copy lacks files. The other use of `reason` is to say why the containers could
+    /// not be paused, which does not apply to a point-in-time copy.
     pub fn is_incomplete(&self) -> bool {
         let Some(reason) = &self.reason else { return false };
         self.consistency.is_point_in_time() || reason.starts_with(Snapshot::MISSING_DATABASE_FILES)

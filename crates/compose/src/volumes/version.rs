@@ -1,7 +1,12 @@
-//! Identifies the version of a mounted directory or file, which is the same in every clone of the project.
+//! Identifies the *version* of a mounted directory or file: a digest of its content, which names the volume to which
+//! that content is uploaded. A new version restarts the service, so every clone of the project must compute the same
+//! one.
 //!
-//! A clone lacks the paths that Git ignores. They have digests of their own, and the record supplies those of the
-//! missing ones, so a clone with no other difference has the deployed version.
+//! A fresh clone lacks the paths that Git ignores, such as `dist`. The [fingerprint](MountFingerprint) of a mount
+//! therefore has one digest for all other files, and a separate digest for each ignored path. The last deploy has
+//! stored its fingerprint in the [record of the mount](orca_model::project::mounts::MountRecord). A clone copies the
+//! digests of the ignored paths that it lacks from there, so if it has no other difference, it has the deployed
+//! version.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -22,7 +27,8 @@ use crate::{FileDigest, Files};
 /// Entries that tools leave in a working directory.
 const TOOL_ENTRIES: [&str; 10] =
     [".DS_Store", ".git", ".hg", ".idea", ".mypy_cache", ".pytest_cache", ".svn", ".venv", ".vscode", "__pycache__"];
-/// The rest of a merge's kept paths is for the mounts below it.
+/// The maximum number of ignored paths with a digest of their own. Each becomes a [kept path](super::kept_paths), and
+/// the other half of that limit is left for the mounts below the directory.
 const IGNORED_PATHS_MAX: usize = KEPT_PATHS_MAX / 2;
 
 #[derive(Debug, Clone)]
@@ -31,6 +37,7 @@ pub struct ScanOptions {
     pub skipped: SortedSet<String>,
     /// Also skips the entries that look like local data.
     pub skips_data: bool,
+    /// The scan fails if the content is larger.
     pub bytes_max: u64,
 }
 
@@ -40,7 +47,7 @@ pub struct LocalVersion {
     pub fingerprint: MountFingerprint,
     /// The entries that are not part of the version.
     pub excluded: SortedSet<String>,
-    /// Those of them that look like data.
+    /// The excluded entries that look like local data, such as a database file.
     pub data_paths: SortedSet<String>,
     /// The directories with ignored entries that the fingerprint has no room for.
     pub partly_ignored: SortedSet<String>,
@@ -48,6 +55,7 @@ pub struct LocalVersion {
     pub files: Rc<SortedMap<String, FileDigest>>,
 }
 
+/// Classifies the entries of a mounted path during a scan. The last three fields become those of [`LocalVersion`].
 struct Scanner<'a> {
     root: &'a str,
     files: &'a dyn Files,
@@ -79,7 +87,8 @@ impl LocalVersion {
         let mut unignored = digests.clone();
         unignored.retain(|path, _| ignored_parent(path, &scanner.ignored).is_none());
 
-        // An edit of these files restarts the services whose configuration it changes, and no others.
+        // If the whole project is mounted, its Compose and env files do not count towards the version. An edit of them
+        // then restarts only the services whose configuration it changes.
         if root.is_empty() {
             digests.retain(|path, _| !is_project_file(path));
         }
@@ -91,13 +100,15 @@ impl LocalVersion {
 
     /// Adds the ignored paths of the recorded version that this machine lacks, and returns them.
     pub fn add_missing_paths(&mut self, root: &str, recorded: &MountFingerprint, files: &dyn Files) -> Vec<String> {
+        // A newly ignored file may be the successor of a missing one, which must then not be kept.
         let added = self.fingerprint.ignored.keys().filter(|path| !recorded.ignored.contains_key(*path));
         let added: Vec<String> = added.cloned().collect();
 
         let mut missing = Vec::new();
         for (path, digest) in &recorded.ignored {
             let is_present = has_content(&join(root, &format!("./{path}")), files);
-            if !is_present && !added.iter().any(|other| is_rebuilt_file(path, other)) {
+            let has_successor = added.iter().any(|other| is_rebuilt_file(path, other));
+            if !is_present && !has_successor {
                 self.fingerprint.ignored.insert(path.clone(), digest.clone());
                 // A merge of an empty directory would delete the deployed files in it.
                 self.excluded.insert(path.clone());
@@ -107,7 +118,7 @@ impl LocalVersion {
         missing
     }
 
-    /// The digits that end the name of the version's volume.
+    /// Combines the fingerprint into one digest, with which the name of the version's volume ends.
     pub fn id(&self) -> String {
         let mut context = Context::new(&SHA256);
         context.update(self.fingerprint.tracked.as_bytes());
@@ -117,8 +128,8 @@ impl LocalVersion {
         shorten(context)
     }
 
-    /// The digests of the files for [`Merge::replace`](orca_model::spec::merge::Merge::replace). Env files have none,
-    /// because it would confirm a guess of their passwords.
+    /// The digests of the files for [`Merge::replace`](orca_model::spec::merge::Merge::replace). The Compose and env
+    /// files are omitted, because the digest of an env file would confirm a guess of its passwords.
     pub fn file_digests(&self) -> impl Iterator<Item = String> {
         self.files.iter().filter(|(path, _)| !is_project_file(path)).map(|(path, digest)| {
             let mut context = Context::new(&SHA256);
@@ -129,7 +140,7 @@ impl LocalVersion {
 }
 
 impl Scanner<'_> {
-    /// Whether an entry is part of the version. A directory is visited before its entries.
+    /// Classifies an entry, and returns whether it is part of the version. A directory is visited before its entries.
     fn visit(&mut self, path: &str, is_directory: bool) -> bool {
         let name = file_name(path);
         if self.options.skipped.contains(path) || TOOL_ENTRIES.contains(&name) || extension(name) == "swp" {
@@ -141,7 +152,7 @@ impl Scanner<'_> {
         let has_ignored_parent = ignored_parent(path, &self.ignored).is_some();
         let is_ignored = !has_ignored_parent && self.ignore.is_ignored(&project_path, is_directory);
 
-        // Installed packages have directories and files with any name.
+        // Names below an ignored path are not examined, because installed packages have entries with any name.
         let may_be_data = self.options.skips_data && !has_ignored_parent;
         if may_be_data && self.is_local_data(path, &project_path, is_directory, is_ignored) {
             self.excluded.insert(path.to_owned());
@@ -152,13 +163,17 @@ impl Scanner<'_> {
         if is_ignored && is_relative_path(path) && self.ignored.len() < IGNORED_PATHS_MAX {
             self.ignored.insert(path.to_owned());
         } else if is_ignored {
+            // The entry cannot have a digest of its own, because there are too many or a specification cannot name it.
             self.partly_ignored.insert(path.rsplit_once('/').map_or(path, |(parent, _)| parent).to_owned());
         } else if is_directory && !has_ignored_parent {
+            // The directory's `.gitignore` applies to its entries, which are visited next.
             self.ignore.read(&project_path, self.files);
         }
         true
     }
 
+    /// Whether an entry looks like data that a local run of the project has written. `path` is relative to the mount,
+    /// and `project_path` is the same entry relative to the project.
     fn is_local_data(&self, path: &str, project_path: &str, is_directory: bool, is_ignored: bool) -> bool {
         if is_ignored && path.split('/').any(has_data_name) {
             return true;
@@ -167,10 +182,16 @@ impl Scanner<'_> {
             return is_data_file(path);
         }
 
-        let has_usual_name = path == "data" || file_name(path) == "uploads";
-        let names = if has_usual_name { self.files.list(project_path) } else { None };
-        has_usual_name && !names.iter().flatten().any(|name| is_source_file(name))
-            || is_database_directory(project_path, self.files)
+        // These names usually mean data, unless the directory has source code.
+        if path == "data" || file_name(path) == "uploads" {
+            let names = self.files.list(project_path).unwrap_or_default();
+            let has_source_files = names.iter().any(|name| is_source_file(name));
+            if !has_source_files {
+                return true;
+            }
+        }
+
+        is_database_directory(project_path, self.files)
     }
 }
 
@@ -187,20 +208,23 @@ fn ignored_parent<'a>(path: &str, ignored: &'a SortedSet<String>) -> Option<&'a 
     prefixes.find_map(|prefix| ignored.get(prefix))
 }
 
-/// Whether a new file takes the place of a missing one, as when a bundler puts a hash into its name.
+/// Whether a new file takes the place of a missing one, as when a bundler puts a hash into its name. Both must
+/// have the same directory and extension, like `app.3f2a.js` and `app.9c41.js`.
 fn is_rebuilt_file(missing: &str, added: &str) -> bool {
     !extension(missing).is_empty()
         && extension(missing) == extension(added)
         && missing.strip_suffix(file_name(missing)) == added.strip_suffix(file_name(added))
 }
 
+/// Combines the digests of single files into one for each ignored path, and one for all other files.
 fn combine_digests(digests: &SortedMap<String, FileDigest>, ignored: &SortedSet<String>) -> MountFingerprint {
     let mut tracked = Context::new(&SHA256);
     for (path, digest) in digests.iter().filter(|(path, _)| ignored_parent(path, ignored).is_none()) {
         add_entry(&mut tracked, path, digest);
     }
 
-    // An ignored file may be a password, so its digest continues from the tracked files, which the record lacks.
+    // An ignored file may hold a password, which a plain digest would let a reader of the record guess. Its digest
+    // therefore continues from the hash state of the tracked files, which the record does not contain.
     let mut contexts: SortedMap<&String, Context> = SortedMap::new();
     for (path, digest) in digests {
         if let Some(parent) = ignored_parent(path, ignored) {
@@ -218,6 +242,7 @@ fn add_entry(context: &mut Context, path: &str, digest: &[u8]) {
     context.update(digest);
 }
 
+/// Finishes a digest, and returns its first [`VERSION_DIGITS`] hexadecimal digits.
 fn shorten(context: Context) -> String {
     let mut text = String::new();
     for byte in &context.finish().as_ref()[..VERSION_DIGITS / 2] {

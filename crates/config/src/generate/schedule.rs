@@ -55,8 +55,8 @@ const WEEKDAYS: &[&[&str]] = &[
     &["saturday", "samstag", "samedi"],
 ];
 
-/// Parses the leading schedule phrase, and returns it with the number of words consumed. "At 2" is a time only for a
-/// job.
+/// Parses the schedule phrase at the start of `words`, and returns it with the number of words consumed. A bare number,
+/// as in "at 2", is a time only if `is_job` is true.
 pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
     let first = word_at(words, 0);
     if is_cron(first) {
@@ -74,28 +74,36 @@ pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
         return Some((ScheduleParts { frequency: *frequency, ..ScheduleParts::default() }, 1));
     }
 
-    let from = match first {
+    if let Some(days) = parse_days(words) {
+        return Some(days);
+    }
+
+    let has_preposition = matches!(first, "at" | "um");
+    let index = usize::from(has_preposition);
+    let expects_time = has_preposition && is_job;
+    let (time, consumed) = parse_time(word_at(words, index), word_at(words, index + 1), expects_time)?;
+    Some((ScheduleParts { time: Some(time), ..ScheduleParts::default() }, index + consumed))
+}
+
+/// Parses "weekdays", "weekends", "Monday" or "Monday to Friday". Also returns the number of words consumed.
+fn parse_days(words: &[String]) -> Option<(ScheduleParts, usize)> {
+    let from = match word_at(words, 0) {
         "weekday" | "weekdays" | "workday" | "workdays" => return Some((ScheduleParts::on_weekdays(1..=5), 1)),
         "weekend" | "weekends" => return Some((ScheduleParts::on_weekdays([0, 6]), 1)),
-        _ => parse_weekday(first),
+        day => parse_weekday(day)?,
     };
 
-    if let Some(from) = from {
-        // The day may start a range, as in "Monday to Friday".
-        let until = parse_weekday(word_at(words, 2))
-            .filter(|_| matches!(word_at(words, 1), "to" | "till" | "until" | "through" | "bis"));
-        let Some(until) = until else { return Some((ScheduleParts::on_weekdays([from]), 1)) };
+    let is_range = matches!(word_at(words, 1), "to" | "till" | "until" | "through" | "bis");
+    if is_range && let Some(until) = parse_weekday(word_at(words, 2)) {
+        // A range may continue into the next week, as in "Friday to Monday".
         let days = (until + 7 - from) % 7;
         return Some((ScheduleParts::on_weekdays((0..=days).map(|offset| (from + offset) % 7)), 3));
     }
 
-    let index = usize::from(matches!(first, "at" | "um"));
-    let (time, consumed) = parse_time(word_at(words, index), word_at(words, index + 1), index == 1 && is_job)?;
-    Some((ScheduleParts { time: Some(time), ..ScheduleParts::default() }, index + consumed))
+    Some((ScheduleParts::on_weekdays([from]), 1))
 }
 
-/// Whether the text is a cron expression. A schedule that is always due must be written in words, because its cron form
-/// is ambiguous.
+/// Whether the text is a valid cron expression with at least one `*`. Five plain numbers are not recognized as one.
 pub fn is_cron(text: &str) -> bool {
     text.contains(' ') && text.contains('*') && cron::check(text).is_ok()
 }
@@ -103,34 +111,53 @@ pub fn is_cron(text: &str) -> bool {
 /// Parses "every 15 minutes", "hourly" or "3 times a day". Returns the minutes and the number of words consumed.
 fn parse_interval(words: &[String]) -> Option<(u32, usize)> {
     match word_at(words, 0) {
-        "hourly" => return Some((MINUTES_PER_HOUR, 1)),
-        "every" | "each" | "alle" | "jede" => {}
-        first => {
-            let times = if first == "twice" { Some(2) } else { number(first).filter(|_| word_at(words, 1) == "times") };
-            let period_index = if first == "twice" { 1 } else { 2 };
-            let period_minutes = if word_at(words, period_index + 1) == "day" {
-                Some(MINUTES_PER_DAY)
-            } else {
-                unit_minutes(word_at(words, period_index + 1))
-            };
-            let has_period_word = matches!(word_at(words, period_index), "a" | "an" | "per" | "each" | "every");
-            let period_minutes = period_minutes?;
-            let times = times.filter(|times| *times > 0 && has_period_word)?;
-            return Some((if period_minutes % times == 0 { period_minutes / times } else { 0 }, period_index + 2));
-        }
+        "hourly" => Some((MINUTES_PER_HOUR, 1)),
+        "every" | "each" | "alle" | "jede" => parse_every(words),
+        _ => parse_times_per_period(words),
     }
+}
 
-    if let Some(minutes) = unit_minutes(word_at(words, 1)) {
+/// Parses "every hour", "every 15min" or "every 15 minutes". The caller has checked the first word.
+fn parse_every(words: &[String]) -> Option<(u32, usize)> {
+    let second = word_at(words, 1);
+    if let Some(minutes) = unit_minutes(second) {
         return Some((minutes, 2));
     }
 
-    // The unit is attached to the number in "15min", and separate in "15 minutes".
-    let digits = word_at(words, 1).find(|c: char| !c.is_ascii_digit()).filter(|index| *index > 0);
-    if let Some((count, name)) = digits.map(|index| word_at(words, 1).split_at(index)) {
-        return Some((count.parse::<u32>().ok()?.checked_mul(unit_minutes(name)?)?, 2));
+    // The unit is attached to the number, as in "15min".
+    if let Some(unit_start) = second.find(|c: char| !c.is_ascii_digit())
+        && unit_start > 0
+    {
+        let (digits, unit) = second.split_at(unit_start);
+        let count: u32 = digits.parse().ok()?;
+        let minutes = count.checked_mul(unit_minutes(unit)?)?;
+        return Some((minutes, 2));
     }
 
-    Some((number(word_at(words, 1))?.checked_mul(unit_minutes(word_at(words, 2))?)?, 3))
+    let count = number(second)?;
+    let minutes = count.checked_mul(unit_minutes(word_at(words, 2))?)?;
+    Some((minutes, 3))
+}
+
+/// Parses "twice an hour" or "3 times a day". The interval is 0 if it is not a whole number of minutes.
+fn parse_times_per_period(words: &[String]) -> Option<(u32, usize)> {
+    let (times, article_index) = match (word_at(words, 0), word_at(words, 1)) {
+        ("twice", _) => (2, 1),
+        (count, "times") => (number(count)?, 2),
+        _ => return None,
+    };
+
+    let has_article = matches!(word_at(words, article_index), "a" | "an" | "per" | "each" | "every");
+    if times == 0 || !has_article {
+        return None;
+    }
+
+    let period_minutes: u32 = match word_at(words, article_index + 1) {
+        "day" => MINUTES_PER_DAY,
+        unit => unit_minutes(unit)?,
+    };
+    let interval_minutes = if period_minutes.is_multiple_of(times) { period_minutes / times } else { 0 };
+    Some((interval_minutes, article_index + 2))
 }
 
 /// The word at this index, or an empty string after the last word.
@@ -154,7 +181,8 @@ fn parse_weekday(word: &str) -> Option<u32> {
     index.and_then(|day| u32::try_from(day).ok())
 }
 
-/// Parses `2:30`, `4am`, `9 pm` or `noon`. A bare number is accepted only where a time is expected.
+/// Parses `2:30`, `4am`, `9 pm` or `noon`. A bare number is accepted only if `expects_time` is true. Returns the
+/// hour and minute, and the number of words consumed.
 fn parse_time(word: &str, next: &str, expects_time: bool) -> Option<((u32, u32), usize)> {
     match word {
         "midnight" => return Some(((0, 0), 1)),
@@ -169,11 +197,12 @@ fn parse_time(word: &str, next: &str, expects_time: bool) -> Option<((u32, u32),
         return None;
     }
 
-    let separate_offset = meridiem_offset(next).filter(|_| attached_offset.is_none());
+    let separate_offset = if attached_offset.is_some() { None } else { meridiem_offset(next) };
     let (hour, minute) = text.split_once(':').unwrap_or((text, "0"));
     let hour: u32 = hour.parse().ok()?;
     let minute: u32 = minute.parse().ok()?;
 
+    // "12 am" is hour 0. The German "9 Uhr" uses the 24-hour clock.
     let hour = match attached_offset.or(separate_offset) {
         Some(offset) if (1..=12).contains(&hour) => hour % 12 + offset,
         Some(_) => return None,
@@ -205,20 +234,23 @@ impl ScheduleParts {
 
     /// Adds a phrase, and returns whether it is compatible with the earlier ones.
     pub fn add(&mut self, phrase: ScheduleParts) -> bool {
-        let is_conflict = phrase.time.is_some() && self.time.is_some()
-            || phrase.interval_minutes.is_some() && self.interval_minutes.is_some()
-            || phrase.cron.is_some() && self.is_specified()
-            || self.cron.is_some();
-
-        if !is_conflict {
-            self.cron = phrase.cron;
-            self.interval_minutes = phrase.interval_minutes.or(self.interval_minutes);
-            self.time = phrase.time.or(self.time);
-            self.weekdays.extend(phrase.weekdays);
-            self.frequency = if phrase.frequency == Frequency::Unspecified { self.frequency } else { phrase.frequency };
+        let repeats_time = phrase.time.is_some() && self.time.is_some();
+        let repeats_interval = phrase.interval_minutes.is_some() && self.interval_minutes.is_some();
+        // A cron expression is a complete schedule, so no phrase may precede or follow it.
+        let is_combined_with_cron = self.cron.is_some() || (phrase.cron.is_some() && self.is_specified());
+        if repeats_time || repeats_interval || is_combined_with_cron {
+            return false;
         }
 
-        !is_conflict
+        self.cron = phrase.cron;
+        self.interval_minutes = phrase.interval_minutes.or(self.interval_minutes);
+        self.time = phrase.time.or(self.time);
+        self.weekdays.extend(phrase.weekdays);
+        if phrase.frequency != Frequency::Unspecified {
+            self.frequency = phrase.frequency;
+        }
+
+        true
     }
 
     /// The five cron fields, if they can express the schedule.
@@ -240,10 +272,14 @@ impl ScheduleParts {
             return Some(format!("{minute} {hour} {day} * {weekday_field}"));
         };
 
+        // An interval cannot be combined with a time of day.
+        if self.time.is_some() {
+            return None;
+        }
+
         // Cron steps restart every hour and every day, so an interval that does not divide them evenly would be
         // irregular.
-        let times = match interval_minutes {
-            _ if self.time.is_some() => return None,
+        let minute_and_hour_fields = match interval_minutes {
             1 => "* *".to_owned(),
             2..MINUTES_PER_HOUR if MINUTES_PER_HOUR.is_multiple_of(interval_minutes) => {
                 format!("*/{interval_minutes} *")
@@ -258,7 +294,7 @@ impl ScheduleParts {
             _ => return None,
         };
 
-        Some(format!("{times} * * {weekday_field}"))
+        Some(format!("{minute_and_hour_fields} * * {weekday_field}"))
     }
 }
 

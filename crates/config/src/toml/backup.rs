@@ -1,4 +1,4 @@
-//! `[backup]` of `cluster.toml`, and `[service.backup]`.
+//! Reads `[backup]` of `cluster.toml`, and `[service.backup]` of `service.toml`.
 
 use orca_model::spec::backup::{BackupSettings, Repository, RetentionPeriod, RetentionPolicy, ServiceBackup};
 use orca_model::spec::cron;
@@ -24,6 +24,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let mut schedule = cron_expression(backup, "schedule");
         // `drill` schedules test restores.
         let mut drill = cron_expression(backup, "drill");
+        // An invalid schedule counts too, so that `timezone` is not also reported as having no schedule.
         let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
         timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
 
@@ -35,6 +36,8 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let pause = backup.seconds("pause_secs");
         let allow_local = backup.flag("allow_local").unwrap_or_default();
         let skips_images = backup.flag("images") == Some(false);
+
+        // The early return comes last, because any key that was not requested would be reported as unknown.
         let repository = repository?;
         Some(BackupSettings {
             repository,
@@ -88,11 +91,15 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
         if !backup.is_present() {
             return None;
         }
+
+        // `check_timeout_secs` is not listed, because it has no effect on its own.
         let keys = ["before", "check", "pause_secs", "enabled", "archive_wal", "wal_spool_max"];
-        if keys.map(|key| backup.get(key).is_none()) == [true; 6] {
+        let are_present = keys.map(|key| backup.get(key).is_some());
+        if !are_present.contains(&true) {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
             backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
+
         let service_backup = ServiceBackup {
             pre_backup_command: arguments(backup, "before"),
             pause: backup.seconds("pause_secs"),

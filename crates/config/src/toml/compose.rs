@@ -1,5 +1,6 @@
-//! Finds Compose keys that were written into a service.toml in the [table of Compose keys](crate::compose_keys). Their
-//! hints take precedence over spelling suggestions, because an Orca key with a similar name may mean something else.
+//! Users who know Compose may write its keys into a service.toml, such as `environment` for `env`. This module looks up
+//! such an unknown key in the [list of Compose keys](crate::compose_keys), which has a hint for it. That hint takes
+//! precedence over a spelling suggestion, because an Orca key with a similar name may mean something else.
 
 use orca_rules::check::KeySegment;
 
@@ -57,6 +58,7 @@ impl ComposeEquivalentTable {
         self.keys().find(|key| key.name == name)
     }
 
+    /// The keys of all Compose mappings that correspond to this table.
     fn keys(self) -> impl Iterator<Item = &'static Key> {
         let (sections, extra_keys): (&'static [Section], &'static [Key]) = match self {
             ComposeEquivalentTable::File => (&[Section::File], &[]),
@@ -89,6 +91,7 @@ mod tests {
         ComposeEquivalentTable::Volume,
     ];
 
+    /// A service file that has `key = {}` in this table. The value is irrelevant, because only the key is examined.
     fn file_with_key(table: ComposeEquivalentTable, key: &str) -> String {
         let service = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
         match table {

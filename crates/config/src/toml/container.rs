@@ -11,7 +11,7 @@ use super::table::{Item, Table};
 use super::value::memory_size;
 use crate::env_file;
 
-/// Returns the options and the key path of each of their files.
+/// Returns the options, and the key path of each entry of their `files`, with which later errors are located.
 pub(super) fn read(table: &mut Table<'_>, is_module: bool) -> (ContainerOptions, Vec<KeyPath>) {
     // The files of a module are part of its source.
     let (files, key_paths) = if is_module { Default::default() } else { files(table).into_iter().unzip() };
@@ -93,6 +93,7 @@ fn ulimit(item: &Item<'_>) -> Option<Ulimit> {
         DeValue::Table(_) => item.read_table(|limit| {
             let both = [limit.count("soft"), limit.count("hard")];
             let [Some(soft), Some(hard)] = both else {
+                // A value that is present but invalid has already been reported.
                 if limit.get("soft").is_none() || limit.get("hard").is_none() {
                     limit.report_missing(
                         "soft",
@@ -133,6 +134,7 @@ fn string_map(table: &mut Table<'_>, key: &'static str) -> SortedMap<String, Str
     })
 }
 
+/// Reads one `[[service.merge]]`, which updates the volume mounted at `into` with the files mounted at `from`.
 fn read_merge(merge: &mut Table<'_>) -> Option<Merge> {
     for key in ["from", "into"] {
         if merge.get(key).is_none() {
@@ -160,6 +162,7 @@ fn files(table: &mut Table<'_>) -> Vec<(File, KeyPath)> {
     table.tables("file", read_file_mount).into_iter().flatten().collect()
 }
 
+/// Reads one `[[service.file]]`. Its text is either inline in `content`, or in the local file that `source` names.
 fn read_file_mount(file: &mut Table<'_>) -> Option<(File, KeyPath)> {
     const EXACTLY_ONE_HINT: &str = "a file must have exactly one of `source` and `content`";
 
@@ -177,16 +180,7 @@ fn read_file_mount(file: &mut Table<'_>) -> Option<(File, KeyPath)> {
             content.report_conflict("this file has both `source` and `content`", EXACTLY_ONE_HINT);
             None
         }
-        (Some(source), None) => source.file_contents().filter(|text| {
-            let has_secrets = env_file::contains_secrets(text);
-            if has_secrets {
-                source.report_invalid(
-                    "this file contains secrets, and would be stored in plain text",
-                    Some("put its text in `content`, with `${secrets.NAME}` in place of each secret"),
-                );
-            }
-            !has_secrets
-        }),
+        (Some(source), None) => source_file_text(&source),
         (None, Some(content)) => content.string().map(str::to_owned),
         (None, None) => {
             file.report_missing(
@@ -208,6 +202,20 @@ fn read_file_mount(file: &mut Table<'_>) -> Option<(File, KeyPath)> {
         owner: owner.unwrap_or_default(),
     };
     Some((mount, file.key_path.clone()))
+}
+
+/// The text of the file that `source` names, unless it contains secrets.
+fn source_file_text(source: &Item<'_>) -> Option<String> {
+    let text = source.file_contents()?;
+    if env_file::contains_secrets(&text) {
+        source.report_invalid(
+            "this file contains secrets, and would be stored in plain text",
+            Some("put its text in `content`, with `${secrets.NAME}` in place of each secret"),
+        );
+        return None;
+    }
+
+    Some(text)
 }
 
 fn parse_mode(text: &str) -> Result<u32, &'static str> {

@@ -1,4 +1,8 @@
-//! Reads the proxy settings of a service into an [`Edge`].
+//! Reads the keys of a service that configure the proxy in front of it, such as `tls`, `redirects` and `rate_limit`,
+//! into an [`Edge`].
+//!
+//! A reader reports an invalid value and continues with `None` or a default. The file is then refused, so that
+//! replacement is never deployed.
 
 use std::time::Duration;
 
@@ -17,15 +21,18 @@ use orca_rules::check::KeyPath;
 use super::table::{Item, Table};
 use super::value::memory_size;
 
-/// The valid settings, and the key paths of their list elements. Invalid elements are omitted but still count towards
-/// positions in the file.
+/// The valid settings, with the key paths at which validation errors are located later. Invalid list elements are
+/// omitted, so an index in [`Edge`] may differ from the index in the file.
 #[derive(Default)]
 pub(super) struct ParsedEdge {
     pub edge: Edge,
+    /// The key path of each entry of `edge.redirects`.
     pub redirects: Vec<KeyPath>,
+    /// The key path of each entry of `edge.basic_auth`.
     pub users: Vec<KeyPath>,
-    /// The limits for the ports in `expose`, and the position of the first limit.
+    /// The part of `rate_limit` that applies to the ports in `expose`.
     pub port_limits: PortLimits,
+    /// The key path of the first of those limits, if there is one.
     pub port_limit_path: Option<KeyPath>,
 }
 
@@ -34,10 +41,12 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
     let (basic_auth, users) = basic_auth(table).into_iter().unzip();
     let (rate_limit, port_limits, port_limit_path) = rate_limit(table).unwrap_or_default();
     let tls_passthrough = table.get("tls_passthrough").and_then(|item| port_number(&item));
+    // With passthrough, the service terminates TLS itself.
+    let default_tls = if tls_passthrough.is_some() { Tls::Off } else { Tls::Auto };
 
     let edge = Edge {
         protocol: protocol(table),
-        tls: tls(table, if tls_passthrough.is_some() { Tls::Off } else { Tls::Auto }),
+        tls: tls(table, default_tls),
         hsts: table.get("hsts").and_then(|item| hsts(&item)),
         redirects,
         strip_prefix: table.get("strip_prefix").and_then(|item| item.parse(path_prefix, Some("for example \"/api\""))),
@@ -65,8 +74,9 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
 }
 
 impl ParsedEdge {
-    /// The routes that the service has because all requests for their host are redirected.
-    pub fn claims(&self) -> impl Iterator<Item = (Route, KeyPath)> {
+    /// A route for each host that is redirected as a whole, such as `www.example.com`. The service needs this route to
+    /// receive the requests that it redirects.
+    pub fn redirected_host_routes(&self) -> impl Iterator<Item = (Route, KeyPath)> {
         self.edge.redirects.iter().zip(&self.redirects).filter_map(|(redirect, key_path)| match &redirect.from {
             RedirectFrom::Host(name) => Some((Route::all_paths_of(name), key_path.key("from"))),
             RedirectFrom::Path(_) | RedirectFrom::Prefix(_) => None,
@@ -129,7 +139,8 @@ fn sticky(table: &mut Table<'_>) -> Sticky {
     }
 }
 
-/// Reads one of `words`, which include "off". For a boolean, the hint suggests `word_for_true` or "off".
+/// Reads one of `words`, which include "off". A Boolean is refused, with a hint to write `word_for_true` for `true` and
+/// "off" for `false`.
 fn choice(item: &Item<'_>, words: &[&'static str], word_for_true: &str) -> Option<&'static str> {
     if let DeValue::Boolean(flag) = item.value {
         let word = if *flag { word_for_true } else { "off" };
@@ -163,17 +174,19 @@ struct InvalidHstsDuration {
 }
 
 fn parse_hsts_duration(text: &str) -> Result<Duration, InvalidHstsDuration> {
-    let (number, unit) = text.split_at(text.len() - text.chars().next_back().map_or(0, char::len_utf8));
-    let unit = match unit {
+    // The unit is the last character, which may have several bytes.
+    let unit_length = text.chars().next_back().map_or(0, char::len_utf8);
+    let (number, unit) = text.split_at(text.len() - unit_length);
+    let unit_secs = match unit {
         "h" => 60 * 60,
         "d" => SECONDS_PER_DAY,
         "y" => SECONDS_PER_YEAR,
-        _ => 0,
+        _ => return Err(InvalidHstsDuration { text: text.to_owned() }),
     };
 
     match number.parse::<u32>() {
-        Ok(number) if unit > 0 => Ok(Duration::from_secs(u64::from(number) * unit)),
-        _ => Err(InvalidHstsDuration { text: text.to_owned() }),
+        Ok(number) => Ok(Duration::from_secs(u64::from(number) * unit_secs)),
+        Err(_) => Err(InvalidHstsDuration { text: text.to_owned() }),
     }
 }
 
@@ -198,11 +211,13 @@ fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, KeyPath)> {
             }
         };
 
+        // An oversized number becomes another invalid status, which validation reports.
         let status = redirect.count("status").map(|status| u16::try_from(status).unwrap_or(u16::MAX));
         let from = from?;
         let to = to?;
 
-        // Other proxies use this notation, which is equivalent to a URL without a path.
+        // Other proxies write `https://example.com/*` as the target for a whole host, which means the same as
+        // `https://example.com`. A URL without a path has only the two slashes of its scheme.
         let to = match (&from, to.strip_suffix("/*")) {
             (RedirectFrom::Host(_), Some(url)) if url.matches('/').count() == 2 => url,
             _ => to,
@@ -215,6 +230,7 @@ fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, KeyPath)> {
     redirects.into_iter().flatten().collect()
 }
 
+/// Reads the source of a redirect: a path such as `/old`, a prefix such as `/old/*`, or a host.
 fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
     let text = item.string()?;
     if text.starts_with('/') {
@@ -225,6 +241,7 @@ fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
         };
     }
 
+    // If the user wrote a URL, the hint suggests its host.
     let host_name = text.split_once("://").map_or(text, |(_, rest)| rest);
     let host_name = host_name.split(['/', ':']).next().unwrap_or_default();
     let hint = match host_name != text && host_name.parse::<Host>().is_ok() {
@@ -306,6 +323,8 @@ fn error_pages(table: &mut Table<'_>) -> SortedMap<String, String> {
     table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.file_contents()?))).collect()
 }
 
+/// Reads the routes that send a path or a domain to another port of the container.
+///
 /// Returns no routes if one is invalid, so that later errors are not reported at the position of another route.
 fn port_routes(table: &mut Table<'_>) -> Vec<PortRoute> {
     reject_empty_list(table, "port_routes", "remove it");
@@ -364,20 +383,22 @@ fn exact_domain(item: &Item<'_>) -> Option<String> {
     }
 }
 
+/// Reads a list of networks such as `10.0.0.0/8`. A plain address is a network of one host.
 pub(super) fn networks(table: &mut Table<'_>, key: &'static str) -> SortedSet<IpNet> {
     reject_empty_list(table, key, "remove it: it would have no effect");
     let mut networks = SortedSet::new();
     for (item, text) in table.get(key).iter().flat_map(Item::strings) {
         let network = text.parse::<IpNet>().or_else(|_| text.parse().map(|address: std::net::IpAddr| address.into()));
-        match network {
-            Err(_) => item.report_invalid(
+        let Ok(network) = network else {
+            item.report_invalid(
                 format!("`{text}` is not a network or an address"),
                 Some("for example \"10.0.0.0/8\", \"203.0.113.7\" or \"2001:db8::/32\""),
-            ),
-            Ok(network) if !networks.insert(network) => {
-                item.report_invalid(format!("`{text}` is given twice"), Some("remove it here"));
-            }
-            Ok(_) => {}
+            );
+            continue;
+        };
+
+        if !networks.insert(network) {
+            item.report_invalid(format!("`{text}` is given twice"), Some("remove it here"));
         }
     }
 
@@ -393,15 +414,21 @@ fn reject_empty_list(table: &mut Table<'_>, key: &'static str, hint: &str) {
     }
 }
 
-/// Reads `true`, `false` or a size.
+/// Reads the size of the request buffer. `true` selects the default size, and `false` disables buffering.
 fn request_buffering(item: &Item<'_>) -> Option<Memory> {
     let is_size = match item.value.as_str() {
         Some(text) => text.starts_with(|character: char| character.is_ascii_digit()),
         None => item.value.as_integer().is_some(),
     };
-    if is_size { body_size(item) } else { item.flag()?.then_some(Edge::REQUEST_BUFFER) }
+    if is_size {
+        return body_size(item);
+    }
+
+    let is_enabled = item.flag()?;
+    is_enabled.then_some(Edge::REQUEST_BUFFER)
 }
 
+/// Reads a size such as `"50Mi"`. A number without a unit is refused, with a hint at the size that was probably meant.
 fn body_size(item: &Item<'_>) -> Option<Memory> {
     if let DeValue::Integer(number) = item.value
         && let Ok(bytes) = number.as_str().parse::<u64>()
@@ -414,7 +441,8 @@ fn body_size(item: &Item<'_>) -> Option<Memory> {
     memory_size(item)
 }
 
-/// Reads the rate limits for proxied requests and for traffic to exposed ports.
+/// Reads `rate_limit`. Returns the limit for HTTP requests, the limits for exposed ports, and the key path of the first
+/// port limit.
 fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, Option<KeyPath>)> {
     let item = table.get("rate_limit")?;
     if let Some(number) = item.value.as_integer() {
@@ -423,6 +451,7 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
         return None;
     }
 
+    // This reports any other value that is not a table.
     item.table()?;
     table.table("rate_limit", |limit| {
         let requests = limit.get("requests_per_second");

@@ -15,6 +15,7 @@ const PORT_HINT: Option<&str> = Some("for example \"5432/tcp\" or \"7000-7009/ud
 pub(super) fn read(projects: &mut Table<'_>) -> SortedMap<Label, Grant> {
     let mut grants = SortedMap::new();
     for (name, item) in projects.entries() {
+        // `table` reports a value of another type.
         if item.table().is_none() {
             continue;
         }
@@ -88,6 +89,7 @@ mod tests {
 
     #[test]
     fn an_invalid_grant_is_reported_with_its_cause() {
+        // These 50 ranges of 100 ports exceed the limit of 4096.
         let ranges: Vec<String> = (10..60).map(|hundreds| format!("'{hundreds}00-{hundreds}99/tcp'")).collect();
         let too_many = format!("[project.blog]\nports = [{}]", ranges.join(", "));
         for (text, cause) in [

@@ -49,6 +49,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         )
     });
 
+    // An invalid schedule counts too, so that `timezone` is not also reported as having no schedule.
     let is_scheduled = table.get("schedule").is_some();
     timezone::apply(table, is_scheduled, schedule.iter_mut());
 
@@ -60,6 +61,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         Some(retries)
     });
 
+    // A job is stored as a service that has no routes and no permanent replicas.
     let service = &mut draft.service;
     service.schedules = schedule.into_iter().map(|cron| Schedule { cron }).collect();
     service.routes = SortedSet::new();

@@ -72,6 +72,7 @@ pub fn render(problem: &Problem, source: &str, color: bool) -> String {
 
 /// The first line of the span as it can be shown on a terminal, and the marks that go below it.
 fn underline(problem: &Problem, source: &str) -> (String, String) {
+    // Only one line is shown, so the span is cut at the end of its first line.
     let start = source.floor_char_boundary(problem.span.start);
     let line_start = source[..start].rfind('\n').map_or(0, |index| index + 1);
     let line_end = source[start..].find('\n').map_or(source.len(), |index| start + index);
@@ -79,20 +80,19 @@ fn underline(problem: &Problem, source: &str) -> (String, String) {
 
     let mut line = String::new();
     let mut markers = String::new();
-    let mut skipped = false;
+
+    // If the span starts far to the right, the start of the line is omitted.
     let columns_before = source[line_start..start].chars().count();
+    let omitted_columns =
+        if columns_before > COLUMNS_MAX - COLUMNS_BEFORE { columns_before - COLUMNS_BEFORE } else { 0 };
+    if omitted_columns > 0 {
+        line.push_str("...");
+        markers.push_str("   ");
+    }
 
-    for (index, (offset, c)) in source[line_start..line_end].char_indices().enumerate() {
-        if columns_before > COLUMNS_MAX - COLUMNS_BEFORE && index < columns_before - COLUMNS_BEFORE {
-            skipped = true;
-            continue;
-        }
-
-        if std::mem::take(&mut skipped) {
-            line.push_str("...");
-            markers.push_str("   ");
-        }
-
+    for (offset, c) in source[line_start..line_end].char_indices().skip(omitted_columns) {
+        // `markers` has one byte per column. Characters of zero width add none, so the bytes of the line are limited
+        // too.
         if line.len() > 4 * COLUMNS_MAX || markers.len() > COLUMNS_MAX {
             line.push_str("...");
             break;

@@ -1,4 +1,10 @@
 //! Reads one `[[service]]` table into a [`Service`].
+//!
+//! A reader reports an invalid value and continues with a default or a placeholder, so that one run finds all errors.
+//! The result is therefore a [`ServiceDraft`], which is deployed only if the file has no problems.
+//!
+//! [`check::service()`] then validates the service without knowing the file. To locate its errors, the draft keeps the
+//! *key path* of many values: their position in the TOML tree, such as `service[0].domains[2]`.
 
 use std::time::Duration;
 
@@ -31,12 +37,14 @@ pub(super) struct ServiceDraft {
     pub service: Service,
     pub name: NameState,
     pub key_path: KeyPath,
-    /// The service's hosts and routes, each with the key path it came from.
+    /// The hosts in file order, each with the key path it came from.
     pub hosts: Vec<(Host, KeyPath)>,
-    pub claims: Vec<(Route, KeyPath)>,
+    /// The routes, including those of redirected hosts, each with the key path at which a conflict is reported.
+    pub routes: Vec<(Route, KeyPath)>,
     /// The exposed ports, each with its key path.
     pub exposed: Vec<(ExposedPort, KeyPath)>,
-    /// The key path of each volume. Invalid volumes are omitted but still count towards positions in the file.
+    /// The key path of each volume. Invalid elements are omitted here and in the next three lists, so an index in
+    /// `service` may differ from the index in the file.
     pub volumes: Vec<KeyPath>,
     pub files: Vec<KeyPath>,
     /// The key paths of the redirects and of the basic auth users.
@@ -65,12 +73,15 @@ pub(super) fn read_with_timezone(table: &mut Table<'_>) -> ServiceDraft {
     draft
 }
 
+/// Reads and validates the keys that services and jobs have in common.
 pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     let (name, name_state) = read_name(table);
     let (source, mut limits) = read_source(table, &name);
+
+    // `env` takes precedence over `env_file`.
     let mut env = read_env(table);
-    for (name, value) in read_env_files(table) {
-        env.entry(name).or_insert(value);
+    for (variable, value) in read_env_files(table) {
+        env.entry(variable).or_insert(value);
     }
 
     let secrets_as = match table.get("secrets_as").and_then(|item| item.word(&["env", "files"])) {
@@ -78,6 +89,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         Some(_) | None => SecretsAs::Env,
     };
 
+    // For a module, `resources.memory` is also the memory limit of each instance.
     let resources = read_resources(table);
     if let Some(memory) = resources.memory {
         limits.memory = memory;
@@ -87,16 +99,19 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     let (volumes, volume_paths) = read_volumes(table).into_iter().unzip();
 
     let is_module = matches!(source, Source::Module(_));
-    let ParsedRoutes { hosts, mut claims, schedules } = read_routes(table, is_module);
+    let ParsedRoutes { hosts, mut routes, schedules } = read_routes(table, is_module);
     let edge = edge::read(table);
-    for (route, key_path) in edge.claims() {
-        if !claims.iter().any(|(claimed, _)| *claimed == route) {
-            claims.push((route, key_path));
+    for (route, key_path) in edge.redirected_host_routes() {
+        let is_listed = routes.iter().any(|(other, _)| *other == route);
+        if !is_listed {
+            routes.push((route, key_path));
         }
     }
 
     let (mut expose, exposed) = read_expose(table);
     let (container, files) = container::read(table, is_module);
+
+    // The port limits in `rate_limit` apply to every exposed port.
     for exposure in expose.values_mut() {
         exposure.limits = edge.port_limits;
     }
@@ -121,13 +136,14 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         port: read_port(table),
         replicas: scheduling::replicas(table, autoscale.as_ref()),
         autoscale: autoscale.map(Box::new),
-        routes: claims.iter().map(|(route, _)| route.clone()).collect(),
+        routes: routes.iter().map(|(route, _)| route.clone()).collect(),
         env,
         secrets_as,
         resources,
         liveness,
         readiness,
         depends_on,
+        // A placeholder. The default strategy depends on the other fields, so `[service.deploy]` is read below.
         deploy: Deploy {
             strategy: Strategy::Rolling,
             max_unavailable: 0,
@@ -171,13 +187,14 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         service.port = first.and_then(|(port, _)| Some(service.expose.get(port)?.to.get()));
     }
 
-    // Routes are sorted, so the first domain of the file must be recorded separately.
-    let first = hosts.iter().find_map(|(host, _)| match host {
+    // Probes use the first domain of the file. The routes are sorted and may yield another one, in which case the first
+    // domain must be stored separately.
+    let first_domain = hosts.iter().find_map(|(host, _)| match host {
         Host::Exact(name) if !service.edge.redirects_host(name) => Some(name.clone()),
         Host::Exact(_) | Host::Wildcard(_) | Host::Any => None,
     });
-    if service.probe_host() != first.as_deref() {
-        service.main_domain = first;
+    if service.probe_host() != first_domain.as_deref() {
+        service.main_domain = first_domain;
     }
 
     service.deploy = read_deploy(table, service.is_exclusive());
@@ -186,7 +203,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         name: name_state,
         key_path: table.key_path.clone(),
         hosts,
-        claims,
+        routes,
         exposed,
         volumes: volume_paths,
         files,
@@ -205,14 +222,16 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
 }
 
 impl ServiceDraft {
-    /// Moves an error to the position of its value in the file. Only the reader knows that position: routes are
-    /// products of domains and paths, a host can be under two keys, and an array may have invalid elements.
+    /// Rewrites the path of a validation error to the key path of its value in the file. Validation names a value as it
+    /// is stored, for example the route `a.test/api/*`, and only the reader knows where that came from: routes are
+    /// products of domains and paths, a host can be under `domain` or `domains`, and an array may have invalid
+    /// elements.
     pub fn locate_error(&self, error: &mut ValidationError) {
         let source_path = match error.at.steps() {
             [KeySegment::Key(key), KeySegment::Key(route)] if key == "routes" => self
-                .claims
+                .routes
                 .iter()
-                .find(|(claimed, _)| claimed.to_string() == *route)
+                .find(|(candidate, _)| candidate.to_string() == *route)
                 .map(|(_, source_path)| source_path.clone()),
             [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => self
                 .hosts
@@ -242,6 +261,7 @@ impl ServiceDraft {
             _ => None,
         };
 
+        // The draft's paths start at the root of the file, but that of an error starts at the service's table.
         if let Some(source_path) = source_path {
             error.at = source_path.steps()[self.key_path.steps().len()..].iter().cloned().collect();
         }
@@ -278,9 +298,11 @@ fn read_aliases(table: &mut Table<'_>) -> (SortedMap<Label, KeyPath>, SortedMap<
 
     for (item, text) in list.strings() {
         let earlier = if text.contains('.') {
-            item.parse(DottedAlias::new, HINT).and_then(|alias| dotted.insert(alias, item.key_path.clone()))
+            let Some(alias) = item.parse(DottedAlias::new, HINT) else { continue };
+            dotted.insert(alias, item.key_path.clone())
         } else {
-            item.parse(Label::new, HINT).and_then(|alias| plain.insert(alias, item.key_path.clone()))
+            let Some(alias) = item.parse(Label::new, HINT) else { continue };
+            plain.insert(alias, item.key_path.clone())
         };
         if earlier.is_some() {
             item.report_invalid(format!("`{text}` is given twice"), Some("remove it here"));
@@ -332,10 +354,12 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     let mut first_key = None;
     for key in ["image", "module", "build", "template"] {
         let Some(item) = table.get(key) else { continue };
-        if let Some(first_key) = first_key.filter(|first_key| (*first_key, key) != ("module", "build")) {
+        let is_build_of_module = first_key == Some("module") && key == "build";
+        if !is_build_of_module && let Some(first_key) = first_key {
             item.report_conflict(format!("`{name}` has both `{first_key}` and `{key}`"), EXACTLY_ONE_HINT);
         }
 
+        // The first valid key provides the source. The others are still read, so that their errors are reported.
         first_key = first_key.or(Some(key));
         match key {
             "image" => source = source.or(item.string().map(|text| Source::Image(text.to_owned()))),
@@ -391,18 +415,18 @@ fn read_env(table: &mut Table<'_>) -> SortedMap<String, Template> {
     table.table("env", |env| {
         let mut values = SortedMap::new();
         for (name, item) in env.entries() {
-            let hint = match item.value {
-                DeValue::String(_) => None,
-                _ if SERVICE_KEYS.contains(&name) => {
-                    Some(format!("move the service key `{name}` above the `[service.env]` line"))
-                }
-                _ => None,
-            };
-            if hint.is_some() {
-                item.report_wrong_type("a string", hint);
-            } else if item.free_form_string().is_some()
-                && let Some(value) = item.parse(str::parse::<Template>, None)
-            {
+            // A string may be a real variable of that name.
+            if !item.value.is_str() && SERVICE_KEYS.contains(&name) {
+                let hint = format!("move the service key `{name}` above the `[service.env]` line");
+                item.report_wrong_type("a string", Some(hint));
+                continue;
+            }
+
+            // `parse` also refuses other types, but has no hint to put a Boolean in quotes.
+            if item.free_form_string().is_none() {
+                continue;
+            }
+            if let Some(value) = item.parse(str::parse::<Template>, None) {
                 values.insert(name.to_owned(), value);
             }
         }
@@ -461,6 +485,7 @@ fn read_resources(table: &mut Table<'_>) -> Resources {
 
 /// Reads a number of CPUs, rounded to a thousandth.
 fn read_cpu(item: &Item<'_>) -> Option<Cpu> {
+    // A string, such as "500m" of Kubernetes, is refused. It is parsed only for the hint.
     if let Some(text) = item.value.as_str() {
         let millis = text.strip_suffix('m').and_then(|number| number.parse::<u32>().ok());
         let number = millis.map(|millis| f64::from(millis) / 1000.0).or_else(|| text.parse().ok());
@@ -472,6 +497,7 @@ fn read_cpu(item: &Item<'_>) -> Option<Cpu> {
     Some(Cpu(thousandths as u32))
 }
 
+/// Reads the liveness and the readiness probe. `health = "/path"` is a short form that defines both.
 fn read_probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
     let health = table.get("health").and_then(|item| {
         let Some(path) = item.value.as_str() else {
@@ -480,6 +506,8 @@ fn read_probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
             item.report_wrong_type("a string", Some(hint.to_owned()));
             return None;
         };
+
+        // This only reports an invalid path. The probes are created anyway, so that their other keys are checked.
         item.parse(request_path, Some("for example \"/healthz\""));
         Some(path)
     });
@@ -521,7 +549,8 @@ fn http_request(probe: &mut Table<'_>) -> HttpRequest {
     }
 }
 
-/// Reads a probe's check from exactly one of four keys, or from `health`.
+/// Reads a probe's check from exactly one of four keys, or from `health`. `name` is the key of the probe's table, and
+/// `is_present` is true if the file has that key.
 fn read_check(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_present: bool) -> Option<Check> {
     const EXACTLY_ONE_HINT: &str = "a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`";
 
@@ -558,18 +587,19 @@ fn read_check(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, i
         }
     }
 
-    // Mark these keys as known even if there is no check.
-    for key in [
-        "interval_secs",
-        "timeout_secs",
-        "failure_threshold",
-        "success_threshold",
-        "initial_delay_secs",
-        "host",
-        "headers",
-        "scheme",
-    ] {
-        if check.is_none() {
+    // Without a check, the caller reads no further keys. They are requested here, so that they are not reported as
+    // unknown.
+    if check.is_none() {
+        for key in [
+            "interval_secs",
+            "timeout_secs",
+            "failure_threshold",
+            "success_threshold",
+            "initial_delay_secs",
+            "host",
+            "headers",
+            "scheme",
+        ] {
             probe.get(key);
         }
     }
@@ -578,82 +608,78 @@ fn read_check(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, i
 }
 
 fn read_volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
-    table
-        .tables("volume", |volume| {
-            let name = volume.get("name");
-            let host = volume.get("host");
-            let nfs = volume.get("nfs");
-            let nfs_options = volume.get("nfs_options");
+    table.tables("volume", read_volume).into_iter().flatten().collect()
+}
 
-            if let Some(size) = volume.get("size")
-                && memory_size(&size).is_some()
-            {
-                size.report_unsupported("`size` of a volume", "remove it: a volume can grow as large as its disk");
+/// Reads one `[[service.volume]]`. Its source is exactly one of `name`, `host` and `nfs`.
+fn read_volume(volume: &mut Table<'_>) -> Option<(Volume, KeyPath)> {
+    let name = volume.get("name");
+    let host = volume.get("host");
+    let nfs = volume.get("nfs");
+    let nfs_options = volume.get("nfs_options");
+
+    // `memory_size` reports an invalid size, which then needs no second problem.
+    if let Some(size) = volume.get("size")
+        && memory_size(&size).is_some()
+    {
+        size.report_unsupported("`size` of a volume", "remove it: a volume can grow as large as its disk");
+    }
+
+    if let Some(options) = &nfs_options
+        && nfs.is_none()
+    {
+        options.report_conflict("`nfs_options` needs `nfs`", "add `nfs = \"SERVER:/PATH\"`, or remove this key");
+    }
+
+    let source = match (&name, &host, &nfs) {
+        (_, _, Some(nfs)) => {
+            if let Some(other) = name.as_ref().or(host.as_ref()) {
+                other.report_conflict("a volume with `nfs` has no `name` or `host`", "remove this key");
             }
+            let options = nfs_options.as_ref().and_then(Item::string).unwrap_or_default().to_owned();
+            nfs.string().map(|address| VolumeSource::Nfs(NfsExport { address: address.to_owned(), options }))
+        }
+        (Some(_), Some(host), None) => {
+            host.report_conflict("a volume can have `name` or `host`, not both", "`host` mounts a path from the host");
+            None
+        }
+        (Some(name), None, None) => name.parse(Label::new, None).map(VolumeSource::Named),
+        (None, Some(host), None) => host.string().map(|path| VolumeSource::Host(path.to_owned())),
+        (None, None, None) => {
+            volume.report_missing("name", "this volume has no `name`", "add `name = \"data\"`");
+            None
+        }
+    };
 
-            if let Some(options) = nfs_options.as_ref().filter(|_| nfs.is_none()) {
-                options
-                    .report_conflict("`nfs_options` needs `nfs`", "add `nfs = \"SERVER:/PATH\"`, or remove this key");
-            }
+    let path = match volume.get("path") {
+        Some(item) => item.string().map(|path| match path.strip_suffix('/') {
+            Some(trimmed) if !trimmed.is_empty() => trimmed.to_owned(),
+            _ => path.to_owned(),
+        }),
+        None => {
+            let hint = "add `path = \"/data\"`: its path inside the container";
+            volume.report_missing("path", "this volume has no `path`", hint);
+            None
+        }
+    };
 
-            let source = match (&name, &host) {
-                _ if nfs.is_some() => {
-                    if let Some(other) = name.as_ref().or(host.as_ref()) {
-                        other.report_conflict("a volume with `nfs` has no `name` or `host`", "remove this key");
-                    }
-                    let options = nfs_options.as_ref().and_then(Item::string).unwrap_or_default().to_owned();
-                    let address = nfs.as_ref().and_then(Item::string);
-                    address.map(|address| VolumeSource::Nfs(NfsExport { address: address.to_owned(), options }))
-                }
-                (Some(_), Some(host)) => {
-                    host.report_conflict(
-                        "a volume can have `name` or `host`, not both",
-                        "`host` mounts a path from the host",
-                    );
-                    None
-                }
-                (Some(name), None) => name.parse(Label::new, None).map(VolumeSource::Named),
-                (None, Some(host)) => host.string().map(|path| VolumeSource::Host(path.to_owned())),
-                (None, None) => {
-                    volume.report_missing("name", "this volume has no `name`", "add `name = \"data\"`");
-                    None
-                }
-            };
-
-            let path = match volume.get("path") {
-                Some(item) => item.string().map(|path| match path.strip_suffix('/') {
-                    Some(trimmed) if !trimmed.is_empty() => trimmed.to_owned(),
-                    _ => path.to_owned(),
-                }),
-                None => {
-                    volume.report_missing(
-                        "path",
-                        "this volume has no `path`",
-                        "add `path = \"/data\"`: its path inside the container",
-                    );
-                    None
-                }
-            };
-
-            let read_only = volume.flag("read_only").unwrap_or_default();
-            let backup = volume.flag("backup");
-            let shared = volume.flag("shared").unwrap_or_default();
-            let subpath = volume.string("subpath").map(str::to_owned);
-            Some((Volume { source: source?, path: path?, subpath, backup, read_only, shared }, volume.key_path.clone()))
-        })
-        .into_iter()
-        .flatten()
-        .collect()
+    let read_only = volume.flag("read_only").unwrap_or_default();
+    let backup = volume.flag("backup");
+    let shared = volume.flag("shared").unwrap_or_default();
+    let subpath = volume.string("subpath").map(str::to_owned);
+    Some((Volume { source: source?, path: path?, subpath, backup, read_only, shared }, volume.key_path.clone()))
 }
 
 /// A service's routes, each with its position in the file, and its schedules.
 #[derive(Default)]
 struct ParsedRoutes {
     hosts: Vec<(Host, KeyPath)>,
-    claims: Vec<(Route, KeyPath)>,
+    routes: Vec<(Route, KeyPath)>,
     schedules: Vec<Schedule>,
 }
 
+/// Reads the routes, which are all combinations of the hosts in `domain` or `domains` with the paths in `routes`. The
+/// `triggers` of a module add further paths (`http:/api/*`) and its schedules (`cron:0 9 * * *`).
 fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     let domain = table.get("domain");
     let domains = table.get("domains");
@@ -671,33 +697,21 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     domain_items.extend(domain);
     domain_items.extend(domains.iter().flat_map(Item::items));
     let has_domains = !domain_items.is_empty();
-    let mut hosts: Vec<(Host, KeyPath)> = Vec::new();
-
-    for item in domain_items {
-        let Some(host) = read_host(&item) else { continue };
-        if hosts.len() == check::ROUTES_MAX {
-            item.report_invalid(format!("a service can have at most {} domains", check::ROUTES_MAX), None);
-            break;
-        }
-        if hosts.iter().any(|(other, _)| *other == host) {
-            item.report_invalid(format!("`{host}` is given twice"), Some("remove it here"));
-        } else {
-            hosts.push((host, item.key_path));
-        }
-    }
+    let mut hosts = read_hosts(domain_items);
 
     let mut paths: Vec<(String, KeyPath)> = Vec::new();
-    let routes = table.get("routes");
+    let path_list = table.get("routes");
     let triggers = table.get("triggers");
-    let mut has_paths = routes.is_some();
+    // Like `has_domains`, this also counts invalid entries, so that they are not replaced by the default below.
+    let mut has_paths = path_list.is_some();
 
-    for list in domains.iter().chain(&routes).chain(&triggers) {
+    for list in domains.iter().chain(&path_list).chain(&triggers) {
         if list.value.as_array().is_some_and(|array| array.is_empty()) {
             list.report_invalid("the list is empty", Some("remove it"));
         }
     }
 
-    for (item, text) in routes.iter().flat_map(Item::strings) {
+    for (item, text) in path_list.iter().flat_map(Item::strings) {
         add_path(&mut paths, item, text, "for example \"/*\" or \"/api/*\"");
     }
 
@@ -735,6 +749,8 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     if !receives_requests {
         return ParsedRoutes { schedules, ..ParsedRoutes::default() };
     }
+
+    // By default, a route covers every host and every path.
     if !has_domains {
         hosts.push((Host::Any, table.key_path.clone()));
     }
@@ -742,7 +758,7 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
         paths.push(("/".to_owned(), table.key_path.clone()));
     }
 
-    let claims = hosts.iter().flat_map(|(host, host_key_path)| {
+    let combinations = hosts.iter().flat_map(|(host, host_key_path)| {
         paths.iter().map(move |(path, path_key_path)| {
             // Report a conflict at the path if one is written, otherwise at the domain.
             let key_path = if has_paths { path_key_path } else { host_key_path };
@@ -751,12 +767,31 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     });
 
     // One route over the limit suffices for rejection, and the product of two lists can be far larger than the file.
-    let claims = claims
+    let routes = combinations
         .take(check::ROUTES_MAX + 1)
         .take_while(|(route, _)| table.report.budget.charge(ROUTE_BYTES + route.path.len()).is_ok())
         .collect();
 
-    ParsedRoutes { hosts, claims, schedules }
+    ParsedRoutes { hosts, routes, schedules }
+}
+
+/// The valid and distinct hosts among the entries of `domain` and `domains`, in file order.
+fn read_hosts(items: Vec<Item<'_>>) -> Vec<(Host, KeyPath)> {
+    let mut hosts: Vec<(Host, KeyPath)> = Vec::new();
+    for item in items {
+        let Some(host) = read_host(&item) else { continue };
+        if hosts.len() == check::ROUTES_MAX {
+            item.report_invalid(format!("a service can have at most {} domains", check::ROUTES_MAX), None);
+            break;
+        }
+        if hosts.iter().any(|(other, _)| *other == host) {
+            item.report_invalid(format!("`{host}` is given twice"), Some("remove it here"));
+        } else {
+            hosts.push((host, item.key_path));
+        }
+    }
+
+    hosts
 }
 
 /// Adds the path prefix `text` to `paths`, or reports why it cannot be added.
@@ -780,6 +815,8 @@ fn read_host(item: &Item<'_>) -> Option<Host> {
     }
 
     let text = item.string()?;
+
+    // The hint is shown only if the text is invalid. If it is a URL, the hint suggests its host.
     let host_name = text.split_once("://").map_or(text, |(_, rest)| rest);
     let host_name = host_name.split(['/', ':']).next().unwrap_or_default().trim_end_matches('.');
 
@@ -820,46 +857,36 @@ fn read_port(table: &mut Table<'_>) -> Option<u16> {
     }
 }
 
+/// Reads `[service.deploy]`. `is_exclusive` is true if two replicas cannot run at the same time, for example because
+/// they would write to one volume. The default strategy is then "recreate".
 fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
     table.table("deploy", |deploy| {
-        let strategy = deploy.get("strategy");
-        let word = strategy.as_ref().and_then(|item| item.word(&["rolling", "canary", "blue-green", "recreate"]));
-        let weight = deploy.get("canary_weight");
-        let canary = weight.as_ref().map(Item::count);
+        let strategy_item = deploy.get("strategy");
+        let word = strategy_item.as_ref().and_then(|item| item.word(&["rolling", "canary", "blue-green", "recreate"]));
+        let weight_item = deploy.get("canary_weight");
+        // An oversized number becomes another invalid percentage, which validation reports.
+        let weight = weight_item.as_ref().and_then(Item::count).map(|weight| u8::try_from(weight).unwrap_or(u8::MAX));
 
         let strategy = match word {
-            Some("canary") => Strategy::Canary {
-                weight: canary
-                    .flatten()
-                    .map_or(Deploy::CANARY_WEIGHT, |weight| u8::try_from(weight).unwrap_or(u8::MAX)),
-            },
+            Some("canary") => Strategy::Canary { weight: weight.unwrap_or(Deploy::CANARY_WEIGHT) },
             Some("blue-green") => Strategy::BlueGreen,
             Some("recreate") => Strategy::Recreate,
-            None if strategy.is_none() && is_exclusive => Strategy::Recreate,
+            None if strategy_item.is_none() && is_exclusive => Strategy::Recreate,
             Some(_) | None => Strategy::Rolling,
         };
 
-        if let Some(weight) = &weight
+        if let Some(item) = &weight_item
             && word != Some("canary")
         {
-            weight.report_conflict(
+            item.report_conflict(
                 "`canary_weight` needs strategy \"canary\"",
                 "add `strategy = \"canary\"`, or remove this key",
             );
         }
 
-        let promote = deploy.get("auto_promote");
-        let auto_promote = promote.as_ref().filter(|item| item.table().is_some()).map(|_| {
-            let AutoPromote { after, success_per_10_000 } = Deploy::AUTO_PROMOTE;
-            deploy.table("auto_promote", |promote| {
-                let rate = promote.get("success_rate").and_then(|item| item.number());
-                AutoPromote {
-                    after: promote.seconds("after_secs").unwrap_or(after),
-                    // The range is checked later, during validation.
-                    success_per_10_000: rate.map_or(success_per_10_000, |rate| (rate * 100.0).round() as u32),
-                }
-            })
-        });
+        // An empty table enables automatic promotion with the default settings.
+        let has_auto_promote = deploy.get("auto_promote").is_some_and(|item| item.table().is_some());
+        let auto_promote = if has_auto_promote { Some(deploy.table("auto_promote", read_auto_promote)) } else { None };
 
         Deploy {
             strategy,
@@ -875,6 +902,17 @@ fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
             auto_promote,
         }
     })
+}
+
+fn read_auto_promote(promote: &mut Table<'_>) -> AutoPromote {
+    let AutoPromote { after, success_per_10_000 } = Deploy::AUTO_PROMOTE;
+    let percent = promote.get("success_rate").and_then(|item| item.number());
+
+    AutoPromote {
+        after: promote.seconds("after_secs").unwrap_or(after),
+        // The range is checked later, during validation.
+        success_per_10_000: percent.map_or(success_per_10_000, |percent| (percent * 100.0).round() as u32),
+    }
 }
 
 fn read_placement(table: &mut Table<'_>) -> Placement {
@@ -920,6 +958,7 @@ fn read_expose(table: &mut Table<'_>) -> (SortedMap<ExposedPort, Exposure>, Vec<
 
     for item in table.get("expose").iter().flat_map(Item::items) {
         let key_path = item.key_path.clone();
+        // `mappings` has one entry for each port of a range, and `from` has the networks of the allowed clients.
         let (mappings, from, proxy_protocol) = match item.value {
             DeValue::Table(_) => item.read_table(|entry| {
                 let port = entry.get("port");
@@ -976,7 +1015,12 @@ fn host_access(table: &mut Table<'_>) -> HostAccess {
 }
 
 fn is_host_network(item: &Item<'_>) -> bool {
-    if let Some(name) = item.value.as_str().filter(|name| suggestion(name, ["host"]).is_none() && *name != "host") {
+    // A name that does not resemble "host" is probably that of a Docker network, and gets its own hint. `word` reports
+    // a misspelling.
+    if let Some(name) = item.value.as_str()
+        && name != "host"
+        && suggestion(name, ["host"]).is_none()
+    {
         let hint =
             "remove it: the services of a project share one network, and `internal = true` admits other projects";
         item.report_invalid(format!("`{name}` is not \"host\""), Some(hint));

@@ -30,10 +30,10 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
     });
 
     root.table("network", |table| read_network(table, &mut settings));
-    (settings.allow_host, settings.allow_outbound) = root.table("policy", |policy| {
+    root.table("policy", |policy| {
         let entries = policy.get("allow_host");
-        let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
-        (hosts, edge::networks(policy, "allow_outbound"))
+        settings.allow_host = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
+        settings.allow_outbound = edge::networks(policy, "allow_outbound");
     });
 
     settings.grants = root.table("project", super::grant::read);
@@ -60,6 +60,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
 
 /// Reads `[network]`. A default value is stored as unset, so that a cluster of an older version accepts it.
 fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
+    // `string` reports a value of another type, which then needs no second problem.
     if let Some(item) = table.get("node_interface")
         && item.string().is_some()
     {

@@ -1,6 +1,10 @@
 //! A TOML table reader that accounts for every key. A key is known once a reader has requested it; keys that remain
 //! afterwards are reported as unknown. Reading continues after an error: the reader gets [`None`] for an invalid or
 //! absent value, and the [`Report`] records the error.
+//!
+//! A [`Table`] is a table that is being read, and an [`Item`] is one of its values. Both know their *key path*, which
+//! is their position in the tree, such as `service[0].deploy.strategy`. The [`Report`] converts a key path to a
+//! position in the text. A "reader" is any function that takes a table and requests its keys.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -27,6 +31,7 @@ pub(super) struct Report<'f> {
     file: &'f SourceFile,
     /// Reads the files that this file references.
     pub read_file: FileReader<'f>,
+    /// Limits the size to which the file may expand. See [`super::budget`].
     pub budget: Budget,
     root: &'f DeValue<'f>,
     /// The byte offset at which each line starts.
@@ -55,18 +60,24 @@ impl<'f> Report<'f> {
         Table::new(self, KeyPath::default(), self.root.as_table())
     }
 
-    /// All problems, in file order. `syntax_errors` is indexed by line. The parse tree is unreliable on these lines, so
-    /// only the syntax error is reported for such a line or below such a header, and no key in the file is reported as
-    /// missing.
+    /// All problems, in file order.
+    ///
+    /// `syntax_errors` has the parser's errors by line number. Such a line is unreliable in the parse tree, and so is
+    /// the whole table if the line is its header. Other problems in these places are dropped. A key may also be absent
+    /// from the tree only because of a syntax error, so if there is one, no key is reported as missing.
     pub fn finish(&self, syntax_errors: SortedMap<usize, Problem>) -> Vec<Problem> {
         let misplaced_secrets = self.misplaced_secrets.take();
-        let problems_found = self.problems_found.take().into_iter();
-        let problems_found = problems_found.filter(|(key_path, _)| {
-            !misplaced_secrets.iter().any(|(secret_path, _)| is_at_or_below(key_path, secret_path))
-        });
 
-        let mut problems: Vec<Problem> =
-            problems_found.chain(misplaced_secrets.iter().cloned()).map(|(_, problem)| problem).collect();
+        let mut problems: Vec<Problem> = Vec::new();
+        for (key_path, problem) in self.problems_found.take() {
+            let has_misplaced_secret =
+                misplaced_secrets.iter().any(|(secret_path, _)| is_at_or_below(&key_path, secret_path));
+            if !has_misplaced_secret {
+                problems.push(problem);
+            }
+        }
+        problems.extend(misplaced_secrets.into_iter().map(|(_, problem)| problem));
+
         if !syntax_errors.is_empty() {
             let headers: Vec<usize> =
                 (1..=self.line_starts.len()).filter(|line| self.line(*line).trim_start().starts_with('[')).collect();
@@ -86,15 +97,18 @@ impl<'f> Report<'f> {
         self.file.text.get(span.clone()).unwrap_or_default()
     }
 
+    /// The text of a line. Line numbers start at 1.
     fn line(&self, number: usize) -> &'f str {
         let end = self.line_starts.get(number).copied().unwrap_or(self.file.text.len());
         &self.file.text[self.line_starts[number - 1]..end]
     }
 
+    /// The number of the line that contains this byte offset.
     pub fn line_of(&self, offset: usize) -> usize {
         self.line_starts.partition_point(|start| *start <= offset)
     }
 
+    /// Creates a problem without adding it to the report.
     pub fn problem(&self, span: Range<usize>, kind: Kind, message: &str, hint: Option<&str>) -> Problem {
         let text = &self.file.text;
         let start = text.floor_char_boundary(span.start);
@@ -129,12 +143,10 @@ impl<'f> Report<'f> {
         }
         match value {
             DeValue::String(text) => {
-                let Some(offset) = text.find(SECRET_REFERENCE_PREFIX).filter(|offset| !text[..*offset].ends_with('$'))
-                else {
-                    return;
-                };
-
-                if allows_secrets(key_path.steps()) {
+                let Some(offset) = text.find(SECRET_REFERENCE_PREFIX) else { return };
+                // `$${` is the notation for a literal `${`.
+                let is_escaped = text[..offset].ends_with('$');
+                if is_escaped || allows_secrets(key_path.steps()) {
                     return;
                 }
 
@@ -174,6 +186,7 @@ impl<'f> Report<'f> {
         self.push(KeyPath::default(), self.problem(span, kind, message, hint));
     }
 
+    /// Reports a problem at the key or the value that `key_path` names.
     pub fn add(&self, key_path: &KeyPath, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
         if !self.is_full() {
             self.push(key_path.clone(), self.problem(self.locate(key_path, part), kind, message, hint));
@@ -189,8 +202,9 @@ impl<'f> Report<'f> {
         self.problems_found.borrow().len() >= 2 * PROBLEMS_MAX
     }
 
-    /// Reports a validation error for a value read from `table_path`, unless one of its inputs was already reported. Each
-    /// mistake thus produces one problem.
+    /// Reports a validation error for a value read from `table_path`, unless its key or a related key already has a
+    /// problem. A reader replaces an invalid value with a placeholder, which may then fail validation too, and each
+    /// mistake should produce only one problem.
     pub fn add_validation_error(&self, table_path: &KeyPath, error: &ValidationError) {
         if self.is_full() {
             return;
@@ -207,7 +221,8 @@ impl<'f> Report<'f> {
         self.add(&error_path, part, error.kind, &error.message, error.hint.as_deref());
     }
 
-    /// Whether a problem below the table `table_path` has been reported for this key path, or for a path above or below it.
+    /// Whether a problem has been reported for this key path, or for a path above or below it. Problems of the table
+    /// `table_path` itself and of its parents do not count, because they are above every key.
     fn is_reported(&self, table_path: &KeyPath, key_path: &KeyPath) -> bool {
         let problems_found = self.problems_found.borrow();
         problems_found
@@ -232,6 +247,7 @@ impl<'f> Report<'f> {
                     let points_at_key = is_last && part == Part::Key;
                     span = if points_at_key || value.span().is_empty() { key.span() } else { value.span() };
                 }
+                // Validation names an element of a set by its text, because it does not know the index.
                 (KeySegment::Key(text), DeValue::Array(array)) => {
                     let element = array.iter().find(|element| {
                         element.get_ref().as_str().is_some_and(|element| element.eq_ignore_ascii_case(text))
@@ -365,6 +381,8 @@ impl<'r> Table<'r> {
                 item.report_wrong_type("a table", Some(hint));
                 continue;
             };
+
+            // A short table in the file may become a large value, so its size counts towards the expansion limit.
             if self.report.budget.charge(size_of::<T>()).is_err() {
                 break;
             }
@@ -408,6 +426,8 @@ impl<'r> Table<'r> {
             }
 
             let key_path = self.key_path.key(key.to_owned());
+
+            // The key may belong to another orchestrator's format or to Compose. Otherwise it is probably a mistake.
             if let Some(hint) = hint::find(&key_path, value.get_ref()) {
                 self.report.add(
                     &key_path,
@@ -434,9 +454,14 @@ impl<'r> Table<'r> {
 
     /// The entry for `key` in the table of Compose keys.
     fn compose_key(&self, key: &str) -> Option<&'static Key> {
-        // Compose keys do not apply to `cluster.toml`, which has no services.
-        let is_service_file = !self.key_path.steps().is_empty() || self.known_keys.contains(&"service");
-        ComposeEquivalentTable::at(self.key_path.steps()).filter(|_| is_service_file)?.key(key)
+        // Compose keys do not apply to `cluster.toml`. Its root is recognized by having no reader for `service`, and
+        // `at` matches none of its other tables.
+        let is_cluster_root = self.key_path.steps().is_empty() && !self.known_keys.contains(&"service");
+        if is_cluster_root {
+            return None;
+        }
+
+        ComposeEquivalentTable::at(self.key_path.steps())?.key(key)
     }
 
     /// Suggests the key or table that the user probably meant.
@@ -510,13 +535,16 @@ impl<'r> Table<'r> {
         }
 
         match self.key_path.steps() {
+            // The top level of a service file.
             [] if self.known_keys.contains(&"service") && key != "cluster" => {
                 Some("service keys belong under a `[[service]]` line".to_owned())
             }
+            // The top level of `cluster.toml`, or a table such as `[[service]]`.
             [] | [KeySegment::Key(_), KeySegment::Index(_)] => {
                 let (_, table) = OWNING_TABLES.iter().find(|(name, _)| *name == key)?;
                 Some(format!("`{key}` belongs in `{table}`"))
             }
+            // Any other table has few enough keys to list them.
             _ => {
                 let mut seen = SortedSet::new();
                 let distinct = self.known_keys.iter().filter(|key| seen.insert(**key));
@@ -551,6 +579,7 @@ impl<'r> Item<'r> {
         self.report.add(&self.key_path, Part::Value, Kind::Unsupported, &message, Some(workaround));
     }
 
+    /// Like [`Item::report_unsupported`], but points at the key instead of its value.
     pub fn report_unsupported_key(&self, feature: &str, workaround: &str) {
         let message = format!("{UNSUPPORTED_PREFIX}{feature}");
         self.report.add(&self.key_path, Part::Key, Kind::Unsupported, &message, Some(workaround));
@@ -565,12 +594,15 @@ impl<'r> Item<'r> {
         if let Some(text) = self.value.as_str() {
             return Some(text);
         }
-        // No key expects "true" as a string.
-        self.report_wrong_type("a string", self.quoting_hint().filter(|_| !matches!(self.value, DeValue::Boolean(_))));
+
+        // No key expects "true" as a string, so quoting a Boolean would not help.
+        let hint = if matches!(self.value, DeValue::Boolean(_)) { None } else { self.quoting_hint() };
+        self.report_wrong_type("a string", hint);
         None
     }
 
-    /// The contents of the file that this value names.
+    /// The contents of the file that this value names. If they exceed the budget, no problem is reported here, because
+    /// the whole file is refused later.
     pub fn file_contents(&self) -> Option<String> {
         let path = self.string()?;
         if self.report.budget.is_exceeded() {
@@ -589,7 +621,8 @@ impl<'r> Item<'r> {
         }
     }
 
-    /// A free-form string, such as the value of a variable.
+    /// A string with any content, such as the value of a variable. Unlike [`Item::string`], this also suggests quotes
+    /// for a Boolean.
     pub fn free_form_string(&self) -> Option<&'r str> {
         if let Some(text) = self.value.as_str() {
             return Some(text);
@@ -631,14 +664,16 @@ impl<'r> Item<'r> {
             self.report_wrong_type("a whole number", hint.map(|number| format!("write it without quotes: {number}")));
             return None;
         };
-        match i128::from_str_radix(number.as_str(), number.radix()).map(u32::try_from) {
-            Ok(Ok(number)) => Some(number),
-            Ok(Err(_)) | Err(_) => {
-                let sign = if number.as_str().starts_with('-') { "negative" } else { "too large" };
-                self.report_invalid(format!("the number is {sign}"), None);
-                None
-            }
+
+        if let Ok(wide) = i128::from_str_radix(number.as_str(), number.radix())
+            && let Ok(count) = u32::try_from(wide)
+        {
+            return Some(count);
         }
+
+        let defect = if number.as_str().starts_with('-') { "negative" } else { "too large" };
+        self.report_invalid(format!("the number is {defect}"), None);
+        None
     }
 
     /// A non-negative integer or float.
@@ -810,7 +845,7 @@ fn format_argument_list(text: &str) -> Option<String> {
     (!arguments.is_empty() && list.len() <= LIST_LENGTH_MAX).then_some(list)
 }
 
-/// Quotes text as a TOML string.
+/// Quotes text as a TOML string. Single quotes are used where they make escapes unnecessary.
 fn quoted(text: &str) -> String {
     match text.contains(['"', '\\']) && !text.contains(['\'', '\n']) {
         true => format!("'{text}'"),

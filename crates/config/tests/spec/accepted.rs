@@ -16,7 +16,8 @@ fn every_supported_key_is_read() {
     expect_file!["../fixtures/all.json"].assert_eq(&json);
 }
 
-/// docs/reference/service.toml and docs/reference/cluster.toml document every key, so they must be correct and complete.
+/// docs/reference/service.toml and docs/reference/cluster.toml document every key, so they must be correct and
+/// complete.
 #[test]
 fn the_reference_files_are_valid_and_list_every_key() {
     const SERVICE: &str = include_str!("../../../../docs/reference/service.toml");
@@ -30,6 +31,7 @@ fn the_reference_files_are_valid_and_list_every_key() {
     let words: Vec<&str> = SERVICE.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).collect();
 
     for line in ALL_KEYS_FIXTURE.lines() {
+        // A line names a key either as `key = value`, or as the last part of a header such as `[service.deploy]`.
         let key = match (line.split_once(" = "), line.trim_matches(['[', ']']).rsplit_once('.')) {
             (Some((key, _)), _) => key,
             (None, Some((_, table))) if line.starts_with('[') => table,
@@ -39,6 +41,7 @@ fn the_reference_files_are_valid_and_list_every_key() {
     }
 }
 
+/// Parses a service named `web` with these keys, which must be valid.
 fn service(text: &str) -> Service {
     let text = format!("[[service]]\nname = \"web\"\n{text}");
     let project = project(&text).unwrap_or_else(|problems| panic!("{}", rendered(&text, &problems)));
@@ -85,7 +88,8 @@ fn assert_routes(text: &str, expect: Expect) {
     expect.assert_eq(&routes.join(" "));
 }
 
-/// The host that the probes of a service send, and the main domain that it stores.
+/// The host that the probes of a service send, and its `main_domain`. The latter is stored only if the first domain in
+/// the file is not the one that the sorted routes yield.
 fn probe_host_and_main_domain(domains: &str) -> (Option<String>, Option<String>) {
     let service = service(&format!("image = \"nginx\"\nport = 80\n{domains}"));
     (service.probe_host().map(str::to_owned), service.main_domain)
@@ -256,6 +260,7 @@ fn settings_are_read() {
 
 #[test]
 fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster() {
+    // `required` computes the oldest cluster version that understands a specification.
     use orca_model::command::requirement::spec as required;
     use orca_model::version::ClusterVersion;
 

@@ -43,6 +43,7 @@ fn every_provider_is_read() {
 
 #[test]
 fn a_bad_value_is_reported_with_its_line_and_cause() {
+    // Each case replaces `old` with `new` in `VALID`, and expects one problem on that line of the file.
     for (old, new, line, cause) in [
         ("customer-1", "a b", 2, "not a key ID"),
         ("eab_hmac_key = \"${secrets.EAB}\"", "", 1, "needs `eab_hmac_key`"),

@@ -46,6 +46,8 @@ fn every_build_key_of_a_job_is_read_and_survives_a_json_round_trip() {
     assert_eq!(job.source, Source::Image(PLACEHOLDER_IMAGE.to_owned()));
     assert_eq!(Vec::from_iter(job.build_secrets()), ["NPMRC", "TOKEN"]);
     assert!(job.secrets().is_empty(), "replicas must not receive the secrets of the build");
+
+    // `ValidProject` validates while it is deserialized, so it refuses a `target` that looks like an option.
     let json = serde_json::to_string(&project).unwrap();
     assert_eq!(serde_json::from_str::<ValidProject>(&json).unwrap().0, project);
     assert!(serde_json::from_str::<ValidProject>(&json.replace("\"release\"", "\"--push\"")).is_err());
@@ -68,6 +70,7 @@ fn changing_only_the_build_settings_replaces_no_replicas() {
 
 #[test]
 fn each_mistake_is_one_problem_at_its_line() {
+    // The mistake is always in the first line of a case, which becomes line 4 of the file.
     for (key, cause) in [
         ("path = \"\"", "not a valid file path"),
         ("path = \"../other\"\nrepo = \"a/b\"", "not a directory within the repository"),

@@ -1,4 +1,6 @@
-//! The effects of differences between two specifications.
+//! Tests the comparison of two specifications of a service. Each difference has a description for the user, and an
+//! [effect](orca_model::spec::change::Effect) that tells the cluster how to apply it. For example, `Replace` needs new
+//! replicas, `Reroute` only updates the proxies, and `Remember` only stores the new value.
 
 use expect_test::{Expect, expect};
 use orca_config::toml;
@@ -27,6 +29,8 @@ fn module_service(path: &str, digest: &str) -> Service {
     service
 }
 
+/// Compares two services with these keys. `expect` lists each difference with its effect, and ends with a line that
+/// says whether the replicas are replaced.
 fn assert_change(old: &str, new: &str, expect: Expect) {
     let change = change(&service(old), &service(new));
     let lines: Vec<String> = change

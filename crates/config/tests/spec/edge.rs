@@ -1,4 +1,5 @@
-//! Valid and invalid proxy settings.
+//! Tests valid and invalid proxy settings of a service. In an expected refusal, each problem starts with the text that
+//! it underlines in the file, and its hint follows on an indented line.
 
 use expect_test::{Expect, expect};
 use orca_model::spec::edge::{RateLimit, Tls};
@@ -9,6 +10,7 @@ use crate::{project, rendered};
 
 const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"nginx\"\nport = 80\ndomain = \"example.com\"\n";
 
+/// Parses [`WEB`] with these additional keys, and panics unless they are valid.
 fn service(keys: &str) -> Service {
     let text = format!("{WEB}{keys}");
     let project = project(&text).unwrap_or_else(|problems| panic!("{}", rendered(&text, &problems)));
@@ -63,6 +65,7 @@ fn a_redirected_host_is_routed_to_the_service_but_never_probed() {
     // Probes also skip a redirected host that sorts first, or that is listed in `domains`.
     let blog = service("redirects = { from = \"blog.example.com\", to = \"https://example.com/blog\" }");
     assert_eq!((blog.probe_host(), blog.main_domain.clone()), (Some("example.com"), None));
+
     let text = WEB.replace("domain = \"example.com\"", "domains = [\"www.example.com\", \"example.com\"]") + www;
     let both = project(&text).unwrap_or_else(|problems| panic!("{}", rendered(&text, &problems)));
     assert_eq!(both.services.into_values().next(), Some(web));
@@ -455,6 +458,8 @@ fn invalid_proxy_settings_in_json_are_refused() {
     );
 
     let valid = serde_json::to_value(project(&text).expect("it is valid")).expect("a project is JSON");
+    // The API accepts projects as JSON, which bypasses the TOML reader. Each case replaces one value in a valid
+    // project.
     for (pointer, expected, value) in [
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "host": "other.example.com" })),
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "prefix": "/a/" })),
@@ -467,6 +472,7 @@ fn invalid_proxy_settings_in_json_are_refused() {
         let mut json = valid.clone();
         *json.pointer_mut(&format!("/services/web/edge/{pointer}")).expect(pointer) = value;
         let error = serde_json::from_value::<ValidProject>(json).expect_err(pointer).to_string();
+        // The error must not repeat the plain password of "ann:secret".
         assert!(error.contains(expected) && !error.contains("secret"), "{pointer}: {error}");
     }
 }

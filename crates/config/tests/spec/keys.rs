@@ -1,5 +1,11 @@
-//! The parser, the export and the comparison each list the keys of a service. The compiler checks that they name every
-//! field, and this test that they use it. Validation and version requirements rely on the compiler alone.
+//! Three modules each handle every key of a service: the parser, the export back to TOML, and the comparison of two
+//! specifications. The compiler checks that they name every field, but not that they use it.
+//!
+//! This test therefore changes or removes each key of the sample files in turn. A key is *effective* if at least one
+//! such variant is valid, compares as different from the original, and survives an export. Every key must be effective.
+//! The test also searches the parser's source code for key names, so that a new key cannot be missing from the samples.
+//!
+//! Validation and version requirements rely on the compiler alone.
 
 use ::toml::{Table, Value};
 use orca_config::export::Export;
@@ -33,7 +39,7 @@ const PARSERS: [&str; 10] = [
 #[test]
 fn every_key_is_parsed_exported_and_compared() {
     let mut keys = SortedSet::new();
-    // A name identifies a project or a service, so it is never a difference.
+    // A name identifies a project or a service, so it is never a difference and is exempt from the test.
     let mut effective_keys = SortedSet::from(["project", "service.name", "job.name"].map(str::to_owned));
 
     for text in SAMPLES {
@@ -48,6 +54,7 @@ fn every_key_is_parsed_exported_and_compared() {
                 continue;
             }
 
+            // Many variants are invalid, and prove nothing.
             let Ok(changed) = parse(&variant.to_string()) else { continue };
             if has_differences(&original, &changed) && is_exported(&changed) {
                 effective_keys.insert(key);
@@ -64,6 +71,8 @@ fn every_key_is_parsed_exported_and_compared() {
     assert!(missing.is_empty(), "no sample has these keys: {missing:?}");
 }
 
+/// Parses a service file. Each file that it refers to has a content that depends on the path, so that a changed path is
+/// a difference. That content is also a valid env file.
 fn parse(text: &str) -> Result<Project, Vec<Problem>> {
     let mut parsed = projects(&[(file(text), label("p"))], &|_, path| Ok(format!("FILE={path}")))?;
     Ok(parsed.remove(0))
@@ -82,7 +91,9 @@ fn has_differences(old: &Project, new: &Project) -> bool {
 fn table_variants(table: &Table) -> Vec<(String, Table)> {
     let mut variants = Vec::new();
     for (key, value) in table {
-        if !value.get(0).unwrap_or(value).is_table() {
+        // A table or an array of tables is not removed as a whole, because its own keys are varied below.
+        let has_nested_keys = value.get(0).unwrap_or(value).is_table();
+        if !has_nested_keys {
             let mut without_key = table.clone();
             without_key.remove(key);
             variants.push((key.clone(), without_key));
@@ -97,7 +108,8 @@ fn table_variants(table: &Table) -> Vec<(String, Table)> {
     variants
 }
 
-/// Similar values, each with the path of the change inside the value. They need not be valid.
+/// Similar values, which need not be valid. Each comes with the path of the change inside the value, such as `.memory`.
+/// The path is empty if the value itself has changed.
 fn value_variants(value: &Value) -> Vec<(String, Value)> {
     let changed = |value| (String::new(), value);
     match value {
@@ -115,6 +127,7 @@ fn value_variants(value: &Value) -> Vec<(String, Value)> {
         }
         Value::Array(items) => {
             let mut variants = Vec::new();
+            // A list of plain values also loses its last element.
             if !items[0].is_table() {
                 variants.push(changed(Value::Array(items[..items.len() - 1].to_vec())));
             }
@@ -133,6 +146,7 @@ fn value_variants(value: &Value) -> Vec<(String, Value)> {
 
 /// The keys that the parser requests by a literal name, as in `table.flag("init")`.
 fn parser_keys() -> SortedSet<&'static str> {
+    // The part of `backup.rs` before this function reads cluster settings.
     let (_, backup) =
         include_str!("../../src/toml/backup.rs").split_once("fn service_backup").expect("the function exists");
 

@@ -1,4 +1,4 @@
-//! The overlay keys of `[network]`, and `aliases`.
+//! Tests the keys of `[network]` that configure the network between containers, and the `aliases` of a service.
 
 use orca_config::toml;
 use orca_model::command::requirement;
@@ -34,6 +34,7 @@ fn only_values_other_than_the_defaults_are_stored_and_need_a_newer_cluster() {
         let settings = settings(keys).expect("it is valid");
         assert_eq!(requirement::spec::settings(&settings).version, ClusterVersion::V2, "{keys}");
         let changes = orca_rules::settings_change::describe(&Settings::default(), &settings);
+        // The description of the change starts with the name of the key.
         assert_eq!(changes[0].split(' ').next(), keys.split(' ').next());
     }
 }
@@ -78,6 +79,7 @@ fn an_invalid_or_taken_alias_is_reported_at_its_line() {
         ("a..b", "cannot be empty"),
         ("db.local", "already an alias of `db`"),
     ] {
+        // The other services take 7 lines, and the alias is on the fifth line of `web`, which is line 12.
         let text =
             format!("{OTHER_SERVICES}[[service]]\nname = \"web\"\nimage = \"a\"\naliases = [\"www\",\n\"{alias}\"]\n");
         assert_only_problem(&project(&text).expect_err(alias), 12, message);

@@ -215,6 +215,9 @@ fn no_nesting_overflows_the_stack() {
             let problems = project(&input).expect_err("the text is not a project");
             assert!(problems.len() <= PROBLEMS_MAX);
         }
+
+        // The deepest permitted nesting is parsed and read. The problems are the type of `name` and the missing
+        // `image`.
         let deepest = format!("[[service]]\nname = {}1{}", "[".repeat(NESTING_MAX), "]".repeat(NESTING_MAX));
         assert_eq!(project(&deepest).expect_err("an array is not a name").len(), 2);
     });
@@ -222,7 +225,7 @@ fn no_nesting_overflows_the_stack() {
     thread.expect("a thread can be started").join().expect("the thread does not panic");
 }
 
-/// Repeats the text until it almost fills a file.
+/// Repeats the text until it almost fills a file. The remaining 200 bytes are for the text that a test adds around it.
 fn fill_with(text: &str) -> String {
     text.repeat((FILE_BYTES_MAX - 200) / text.len())
 }
@@ -286,6 +289,8 @@ fn an_invalid_project_in_json_is_refused() {
     let valid = project(FIXTURES[0]).expect("the fixture is valid");
     let json = serde_json::to_value(&valid).expect("a project is JSON");
 
+    // The API accepts projects as JSON, which bypasses the TOML reader. Each case replaces one value in a valid
+    // project.
     let refusals = [
         ("/services/api/source/image", "lower case", serde_json::json!("UPPER/x")),
         ("/services/api/replicas", "replicas", serde_json::json!(1_000_000)),

@@ -26,6 +26,7 @@ fn a_plan_announces_that_records_are_replaced() {
     let settings = toml::settings(&file(VALID)).expect("it is valid");
     assert_eq!(required::settings(&settings).version, ClusterVersion::V3);
 
+    // The changes are described relative to the defaults, which are the types A and AAAA and a TTL of 60 s.
     let without = Settings { public_dns: None, ..settings.clone() };
     let expected = [
         "the address records of *.example.com will be replaced with the nodes' addresses",
@@ -40,6 +41,7 @@ fn a_plan_announces_that_records_are_replaced() {
 
 #[test]
 fn a_bad_value_is_reported_with_its_cause() {
+    // Each case replaces `old` with `new` in `VALID`, and expects exactly one problem.
     for (old, new, cause) in [
         ("Example.com", "example.org", "the zone of `example.org` has no DNS provider"),
         ("Example.com", "example.com.", "not a lowercase host name"),

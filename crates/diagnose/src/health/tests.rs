@@ -1,4 +1,8 @@
 //! Each test starts from a healthy cluster, adds one symptom, and compares the findings.
+//!
+//! A *finding* is a problem that the health evaluation reports. Its key names the kind of problem and its subject, such
+//! as `node-overloaded:n1`. The key `service:shop/db` stands for a problem of that service itself. A *check* is a group
+//! of related conditions, such as "DNS", and is unknown if its measurements are missing.
 
 mod standby;
 
@@ -276,6 +280,8 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
         health.check_names_with_outcome(CheckOutcome::Unknown),
         "DNS, resource limits, calls between projects, proxy connections, proxy rules, requests, certificates"
     );
+
+    // `orca doctor` shows these seven checks as unknown, but not as failed.
     let doctor = present::doctor(&health);
     assert!(doctor.iter().all(|finding| finding.ok));
     assert_eq!(doctor.iter().filter(|finding| finding.unknown).count(), 7);
@@ -292,6 +298,7 @@ fn a_newer_copy_beside_a_serving_volume_is_critical_and_why_names_both() {
     let location = Location::of_named_volume(&volume);
     cluster.state.put_volume(&volume, (N2, location.clone()), VolumeKind::Named, VolumeStatus::Ready, ago(600));
 
+    // The service uses the copy on n2, but n1 has a copy of a later generation.
     let record = cluster.state.volumes.get_mut(&volume).unwrap();
     let epochs = vec![Epoch { generation: 2, since: ago(60), node: "n1".to_owned() }];
     let label = CopyLabel { generation: 2, epochs, ..record.current_label(&volume) };
@@ -329,6 +336,7 @@ fn why_names_the_copies_of_a_service_whose_volumes_are_on_two_nodes() {
 fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
     let mut cluster = TestCluster::new();
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };
+    // Node 99 is not in the cluster, so the status must omit it.
     cluster.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
     cluster.db().address = "10.225.1.2:0".parse().ok();
     cluster.assert_findings(&[]);
@@ -352,8 +360,11 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
 #[test]
 fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_sees() {
     let mut cluster = TestCluster::new();
+
+    // A link that has failed for only 3 s is not reported yet.
     cluster.block_link(N1, 3);
     cluster.assert_findings(&[]);
+
     cluster.block_link(N1, 20);
     cluster.traffic(60, 60);
     cluster.assert_findings(&["link-blocked:n1:n2"]);
@@ -366,6 +377,8 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
     let visible = |project: &str| cluster.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
     assert_eq!(visible("shop").findings.len(), 1);
     assert!(visible("blog").findings.is_empty() && !format!("{:?}", visible("blog")).contains("shop"));
+
+    // If both nodes report the failed link, it is still one finding.
     cluster.block_link(N2, 20);
     cluster.assert_findings(&["link-blocked:n1:n2"]);
 }
@@ -373,6 +386,8 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
 #[test]
 fn a_failing_link_of_a_node_behind_nat_is_fixed_on_the_servers() {
     let mut cluster = TestCluster::new();
+
+    // The cluster knows n2 by another address than n2 has itself, which indicates NAT.
     let agent = cluster.state.nodes.get_mut(&N2).unwrap();
     agent.role = orca_model::state::NodeRole::Agent;
     agent.address = "192.0.2.2".to_owned();
@@ -388,9 +403,13 @@ fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
     let mut cluster = TestCluster::new();
     cluster.unreported_secs = 3;
     cluster.assert_findings(&[]);
+
+    // The leader receives no reports from n2, but the probes of n1 still reach it.
     cluster.unreported_secs = 30;
     cluster.assert_findings(&["node-cut-off:n2"]);
     assert!(cluster.why().cause.starts_with("n2 is running but has no connection to the leader"));
+
+    // The probes of n1 fail too.
     cluster.block_link(N1, 30);
     cluster.assert_findings(&["node-unreachable:n2"]);
 }
@@ -419,6 +438,8 @@ fn missing_reports_of_the_leader_are_not_attributed_to_the_network() {
 #[test]
 fn errors_without_a_known_cause_are_reported_with_evidence() {
     let mut cluster = TestCluster::new();
+
+    // A failure rate of 1.2% is not a finding, but 20% is.
     cluster.traffic(1000, 12);
     cluster.assert_findings(&[]);
     cluster.traffic(100, 20);
@@ -432,6 +453,8 @@ fn errors_without_a_known_cause_are_reported_with_evidence() {
 #[test]
 fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
     let mut cluster = TestCluster::new();
+
+    // The requests failed because there was no replica, and the current one has been ready for only 5 s.
     cluster.traffic(50, 50).rejections.insert(Rejection::NoReplica, count(50));
     cluster.recent.clear();
     cluster.db().since = ago(5);
@@ -508,12 +531,14 @@ fn an_overloaded_node_is_the_cause_of_slowness_and_is_notified_once() {
     cluster.report(N2).facts.load = Some(NodeLoad { io_pressure: Some(pressure), ..NodeLoad::default() });
     assert!(cluster.why().cause.contains("node n2 is overloaded"));
 
+    // The finding of the service refers to that of its node, so only the latter is notified.
     let causes: Vec<_> = cluster.health().findings.into_iter().map(|finding| finding.caused_by).collect();
     assert_eq!(causes, [None, Some("node-overloaded:n2".to_owned())]);
 }
 
 #[test]
 fn a_worker_that_recycles_itself_is_no_finding_unless_it_exits_at_once() {
+    // A worker "recycles" itself by exiting with code 0 after some work. `after_ms` is the time for which it ran.
     for (after_ms, expected) in [(25_000, &[][..]), (500, &["service:shop/db"])] {
         let mut cluster = TestCluster::new();
         let replica = cluster.db();
@@ -607,12 +632,15 @@ fn a_power_failure_is_not_blamed_on_the_application() {
     cluster.db().failures = 1;
     cluster.db().current_error = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
     assert_eq!(cluster.why().code, Code::EndedWithEngine);
+
+    // A second failure in a row cannot be explained by the restart of the machine.
     cluster.db().failures = 2;
     assert_eq!(cluster.why().code, Code::Exited);
 }
 
 #[test]
 fn rejections_throttling_and_denied_calls_are_findings_only_above_their_thresholds() {
+    // `amount` is the number of rejected requests (of 500), of throttled CPU periods (of 600), and of denied calls.
     for (amount, expected) in [(1, &[][..]), (400, &["service:shop/db", "call-denied:shop:blog/web"])] {
         let mut cluster = TestCluster::new();
         cluster.traffic(500, 0).rejections.insert(Rejection::RateLimited, count(amount));
@@ -711,6 +739,7 @@ fn unstable_dns_names_are_reported_if_services_of_a_project_share_a_node() {
 
 #[test]
 fn a_finding_about_a_firewall_prints_its_command() {
+    // The chain's name has shell syntax, which the printed command must replace with `?`.
     let nftables =
         Firewall::Nftables { family: "inet".to_owned(), table: "filter".to_owned(), chain: "x'; y".to_owned() };
 
@@ -793,6 +822,9 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     let mut cluster = TestCluster::new();
     cluster.configure("[backup]\nrepository = \"/backups\"\nschedule = \"0 3 * * *\"\n");
     assert_eq!(cluster.health().check_names_with_outcome(CheckOutcome::Unknown), "backups");
+
+    // The schedule is daily, so a backup of 20 hours ago is recent, and one of 72 hours ago has missed at least two
+    // runs.
     cluster.state.backups.state.last = state_backup_at(NOW - HOUR * 20);
     cluster.assert_findings(&[]);
     cluster.state.backups.state.last = state_backup_at(NOW - HOUR * 72);

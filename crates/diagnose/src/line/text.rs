@@ -1,15 +1,25 @@
 //! Prepares a log line for matching and quoting, and rates how likely it is to state an error.
+//!
+//! Applications log in any format, so the predicates here are heuristics that search for common phrases. Long lists of
+//! phrases are written as one string, separated by `|`. A line that is quoted in a diagnosis is first
+//! [sanitized](sanitize), which masks credentials.
 
 use orca_cluster::excerpt::is_frame;
 use orca_model::collections::StableSort as _;
 
 /// The lowest [`error_score`] of a line that reports an error.
 pub const ERROR_SCORE_MIN: u8 = 2;
-/// Characters of a line that a cause quotes.
+/// The maximum number of characters of a line that a diagnosis quotes.
 const QUOTE_CHARS_MAX: usize = 240;
 const MASK: &str = "***";
 
-/// How likely a line is to state the cause: 0 for a stack frame, 4 for an exception with its message.
+/// Rates how likely a line is to state the cause of a failure:
+///
+/// - 0: an empty line or [noise](is_noise), such as a stack frame
+/// - 1: an ordinary line, a warning, or a report of an exit without its reason
+/// - 2: a line with a word for a failure, such as "refused"
+/// - 3: a line with a word for a fatal failure, such as "panic"
+/// - 4: an exception with its message
 pub fn error_score(line: &str) -> u8 {
     const FATAL: [&str; 8] = ["fatal", "panic", "emerg", "critical", "uncaught", "unhandled", "cannot", "could not"];
     const FAILURE: [&str; 12] = [
@@ -24,22 +34,33 @@ pub fn error_score(line: &str) -> u8 {
         "can't",
         "missing",
         "must be",
+        // The fatal severity in MongoDB's JSON log.
         "\"s\":\"f\"",
     ];
     const EXCEPTION: [&str; 6] = ["Error: ", "Exception: ", "Error)", "Caused by: ", "panic: ", "panicked at "];
 
     let lowercase = line.to_lowercase();
-    match () {
-        () if line.trim().is_empty() || is_noise(line) => 0,
-        () if is_exit_summary(&lowercase) || is_advisory(line) => 1,
-        () if EXCEPTION.iter().any(|marker| line.contains(marker)) || starts_with_class(line) => 4,
-        () if contains_any(&lowercase, &FATAL) => 3,
-        () if contains_any(&lowercase, &FAILURE) => ERROR_SCORE_MIN,
-        () => 1,
+    if line.trim().is_empty() || is_noise(line) {
+        return 0;
+    }
+    // These lines often contain the words below, but do not state the cause.
+    if is_exit_summary(&lowercase) || is_advisory(line) {
+        return 1;
+    }
+
+    if contains_any(line, &EXCEPTION) || starts_with_class(line) {
+        4
+    } else if contains_any(&lowercase, &FATAL) {
+        3
+    } else if contains_any(&lowercase, &FAILURE) {
+        ERROR_SCORE_MIN
+    } else {
+        1
     }
 }
 
-/// Stack frames, quoted source code, empty fields of an error object, and access logs, whose text clients choose.
+/// Whether the line may contain the words of an error without stating one: a stack frame, quoted source code, an empty
+/// field of an error object, or an entry of an access log, whose text clients choose.
 pub fn is_noise(line: &str) -> bool {
     const SOURCE: [&str; 6] = ["throw ", "raise ", "return ", "const ", "Traceback (", "triggerUncaughtException("];
     let line = line.trim();
@@ -49,21 +70,26 @@ pub fn is_noise(line: &str) -> bool {
         || ["HTTP/1.0\" ", "HTTP/1.1\" ", "HTTP/2.0\" "].iter().any(|request| line.contains(request))
 }
 
-/// A warning or an informational message, after which a process usually continues.
+/// Whether the line is a warning or an informational message, after which a process usually continues.
 pub fn is_advisory(line: &str) -> bool {
     advisory_level(&line.to_lowercase()).is_some()
 }
 
+/// The log level of a line, if it is lower than "error".
 fn advisory_level(lowercase: &str) -> Option<&str> {
     const LEVELS: [&str; 7] = ["warn", "warning", "deprecationwarning", "info", "notice", "note", "debug"];
+
+    // The level is among the first four words. Short words, such as "Jan" or "UTC", are not counted.
     let words = lowercase.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
-    let mut levels = words.take(4).filter(|word| LEVELS.contains(word) || matches!(*word, "error" | "fatal"));
+    let level = words.take(4).find(|word| LEVELS.contains(word) || matches!(*word, "error" | "fatal"))?;
+
     // PHP reports a failed call as a warning, and PHP-FPM forwards errors as notices.
-    levels.next().filter(|level| LEVELS.contains(level) && !lowercase.contains("php"))
+    let is_from_php = lowercase.contains("php");
+    (LEVELS.contains(&level) && !is_from_php).then_some(level)
 }
 
-/// A line at level WARN, or one without a level whose words suggest a problem. It may be the only sign of one that does
-/// not end the process.
+/// Whether the line has level WARN, or has no advisory level and words that suggest a problem. Such a line may be the
+/// only sign of a problem that does not end the process.
 pub fn is_warning(line: &str) -> bool {
     const PROBLEMS: &str = "timed out|timeout|deadlock|exceeded|exhausted|forbidden|unauthorized|rejected|too large|\
                             too many|unavailable|expired|killed|segfault|mismatch|not allowed|unsupported|slow query|\
@@ -77,7 +103,7 @@ pub fn is_warning(line: &str) -> bool {
     is_problem && !is_noise(line) && !contains_any(&lowercase, &["deprecat", "development server", "experimental"])
 }
 
-/// Whether the line is about something without which the application does its work.
+/// Whether the line is about something that the application can work without, such as telemetry or a departed client.
 pub fn is_optional(line: &str) -> bool {
     const WORDS: &str = "fallback|fall back|optional|best effort|best-effort|non-critical|telemetry|sentry|otlp|\
                          update check|check for update|checking for update|without cache|serving stale|\
@@ -120,8 +146,8 @@ pub fn is_finished_work(line: &str) -> bool {
         && !is_warning(line)
 }
 
-/// An error that does not affect the application: a failure to send telemetry, a file that only crawlers request, or
-/// one after which the process reports that it continues.
+/// Whether the line is about an error that does not affect the application: a failure to send telemetry, a missing file
+/// that only crawlers request, or an error after which the process reports that it continues.
 pub fn is_harmless(line: &str) -> bool {
     const TELEMETRY: [&str; 9] = [
         "statsd",
@@ -218,7 +244,7 @@ pub fn mentions_startup(line: &str) -> bool {
     contains_any(&line.to_lowercase(), &["start", "initializ", "boot", "creating bean", "giving up", "exiting"])
 }
 
-/// A launcher's or supervisor's report that the process failed, without the reason.
+/// Whether the line is a launcher's or supervisor's report that the process failed, without the reason.
 fn is_exit_summary(lowercase: &str) -> bool {
     const EXIT_SUMMARIES: [&str; 17] = [
         "npm err",
@@ -248,6 +274,7 @@ pub fn sanitize(line: &str) -> String {
     let mut chars = line.trim_end().chars();
     while let Some(c) = chars.next() {
         match c {
+            // An escape sequence such as `ESC[31m` ends with its first letter.
             '\x1b' => _ = chars.find(char::is_ascii_alphabetic),
             '\r' => plain.push_str("\\r"),
             c if c.is_control() && c != '\t' => {}
@@ -259,7 +286,8 @@ pub fn sanitize(line: &str) -> String {
     mask_values(words.join(" "))
 }
 
-/// `scheme://user:password@host`. An unencoded password can contain `/` and `@`.
+/// Masks the password in `scheme://user:password@host`, or the whole login if it has no colon. An unencoded password
+/// can contain `/` and `@`, so the login extends to the last `@`.
 fn mask_url(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
     let Some((login, host)) = rest.rsplit_once('@') else { return word.to_owned() };
@@ -268,24 +296,36 @@ fn mask_url(word: &str) -> String {
     format!("{scheme}://{user}{MASK}@{host}")
 }
 
-/// `password=value`, `"token": "value"`, `Bearer value`.
+/// Masks the value in `password=value`, `"token": "value"` and `Bearer value`.
 fn mask_values(mut line: String) -> String {
     const KEYS: [&str; 9] = ["password", "passwd", "pwd", "secret", "token", "_key", "apikey", "api-key", "cookie"];
     const SEPARATORS: [&str; 9] = ["=\"", "='", "=", "\":\"", "\": \"", "': '", ": '", ": \"", " = "];
 
+    // Only ASCII letters are converted, so the offsets in `lowercase` are also valid in `line`.
     let lowercase = line.to_ascii_lowercase();
-    let key_ends = KEYS.iter().flat_map(|key| lowercase.match_indices(key).map(|(index, key)| index + key.len()));
-    let values = key_ends.filter_map(|end| {
-        let Some(separator) = SEPARATORS.iter().find(|separator| lowercase[end..].starts_with(**separator)) else {
-            return line[end..].strip_prefix(": ").is_some_and(starts_with_credential).then_some((end + 2, false));
-        };
-        Some((end + separator.len(), separator.ends_with(['"', '\''])))
-    });
-    let schemes = lowercase.match_indices("bearer ").chain(lowercase.match_indices("authorization: basic "));
-    let mut values: Vec<(usize, bool)> =
-        values.chain(schemes.map(|(index, word)| (index + word.len(), false))).collect();
+    // The offset at which each value starts, and whether the value is in quotes.
+    let mut values: Vec<(usize, bool)> = Vec::new();
 
-    // From the end, so that a replacement does not move the remaining offsets.
+    for key in KEYS {
+        for (index, _) in lowercase.match_indices(key) {
+            let key_end = index + key.len();
+            let rest = &line[key_end..];
+            if let Some(separator) = SEPARATORS.iter().find(|separator| rest.starts_with(**separator)) {
+                let is_quoted = separator.ends_with(['"', '\'']);
+                values.push((key_end + separator.len(), is_quoted));
+            } else if rest.strip_prefix(": ").is_some_and(starts_with_credential) {
+                values.push((key_end + ": ".len(), false));
+            }
+        }
+    }
+
+    for scheme in ["bearer ", "authorization: basic "] {
+        for (index, _) in lowercase.match_indices(scheme) {
+            values.push((index + scheme.len(), false));
+        }
+    }
+
+    // The values are replaced from the end, so that a replacement does not move the remaining offsets.
     values.stable_sort();
     for (start, is_quoted) in values.into_iter().rev() {
         let end = line[start..].find(|c: char| ends_value(c, is_quoted)).map_or(line.len(), |length| start + length);

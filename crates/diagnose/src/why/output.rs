@@ -1,5 +1,16 @@
 //! Finds the cause of a failure in a service's log lines. [`line`](mod@crate::line) classifies single lines; this
 //! module selects the decisive one and relates it to the cluster's state.
+//!
+//! Each line gets a [`Rank`], and the latest line of the highest rank is the *decisive line*. The ranking differs
+//! between a process that has exited or is not ready ([`find_decisive_line`]) and one that keeps serving
+//! ([`rank_serving_lines`]), for which warnings and repetitions matter too. All lists of lines are oldest first.
+//!
+//! - An error is *recognized* if [`line::classify`] knows it, and so has advice for it.
+//! - A recognized error is *vague* if another line is likely to say more, as with a failed connection without a host.
+//! - A line is *fatal* if it belongs to an exception or has a level such as FATAL.
+//! - A *message* is the text that several lines share if their times, IDs and counters are ignored.
+//! - A *suspicion* is a measurement that is often normal, and is reported only if a log line [confirms](Confirmation)
+//!   it.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +27,7 @@ use orca_model::state::Evidence;
 use super::symptom::Confirmation;
 use crate::line::{self, Advice, Category, ERROR_SCORE_MIN, LineError, Peer, ReachableService};
 
-/// The number of distinct messages that are kept of a replica's log.
+/// The number of distinct messages about errors or successful starts that [`relevant_lines`] keeps of a replica's log.
 const RELEVANT_MESSAGES_MAX: usize = 30;
 /// The number of further messages that are only warnings or report finished work.
 const MINOR_MESSAGES_MAX: usize = 10;
@@ -31,6 +42,7 @@ pub struct DecisiveLine {
     text: String,
     /// `None` for an error that no rule recognizes.
     error: Option<LineError>,
+    /// Whether its message occurs at least [`REPETITIONS_MIN`] times. It is only determined for a serving process.
     is_repeated: bool,
 }
 
@@ -43,11 +55,15 @@ enum Rank {
     Warning,
     /// An error that no rule recognizes, with its [score](line::error_score).
     Unrecognized(u8),
+    /// A recognized error that lacks details.
     Vague,
+    /// A recognized error with its details.
     Specific,
     /// An exception that no rule recognizes. It ended a request or the process, which a recognized line may not have.
     Exception,
+    /// A vague error on a fatal line.
     VagueFatal,
+    /// A specific error on a fatal line.
     SpecificFatal,
 }
 
@@ -56,6 +72,7 @@ pub fn needs_logs(diagnosis: &Diagnosis) -> bool {
     is_serving(diagnosis.code) || is_failed_probe(diagnosis.code)
 }
 
+/// Whether the code describes a problem of replicas that are ready and serve requests.
 fn is_serving(code: Code) -> bool {
     matches!(code, Code::Errors | Code::BadResponse | Code::Slow | Code::ErrorsLogged)
 }
@@ -72,23 +89,26 @@ fn is_failed_probe(code: Code) -> bool {
     )
 }
 
-/// The line that best explains a diagnosis. A failed process or command carries its own output, which comes before
-/// `lines` (oldest first).
+/// The line that best explains a diagnosis. If its evidence has the output of a failed process or command, that
+/// output is searched instead of `lines`.
 pub fn decisive_line_of(diagnosis: &Diagnosis, lines: &[String]) -> Option<DecisiveLine> {
     let printed = printed_lines(diagnosis);
     if !printed.is_empty() {
         return find_decisive_line(&printed);
     }
 
-    // A process that serves also logs successes between its errors.
+    // `find_decisive_line` ignores errors before the last success, but a serving process logs both in any order.
     if is_serving(diagnosis.code) { select_best(rank_serving_lines(lines)) } else { find_decisive_line(lines) }
 }
 
 /// The most notable error or warning of a start, apart from failed attempts to connect that were followed by a success.
 pub fn startup_line(lines: &[String]) -> Option<DecisiveLine> {
-    let connected = lines.iter().rposition(|text| is_success(text) && text.to_lowercase().contains("connect"));
+    let last_connection = lines.iter().rposition(|text| is_success(text) && text.to_lowercase().contains("connect"));
     let mut ranked = rank_serving_lines(lines);
-    ranked.retain(|(_, line)| !line.is_about_server() || Some(line.index) > connected);
+    ranked.retain(|(_, line)| {
+        let has_connected_since = last_connection.is_some_and(|index| index >= line.index);
+        !line.is_about_server() || !has_connected_since
+    });
     select_best(ranked)
 }
 
@@ -103,23 +123,28 @@ pub fn dependency_line(lines: &[String]) -> Option<DecisiveLine> {
     select_best(ranked)
 }
 
-/// The line that confirms a suspicion. `others` are the services that its writer can reach.
+/// The line that confirms a suspicion, which needs the kind of line that `confirmation` names. `others` are the
+/// services that the writer of the log can reach.
 pub fn confirming_line(
     confirmation: Confirmation,
     lines: &[String],
     others: &[ReachableService],
 ) -> Option<DecisiveLine> {
+    // A process that regularly reports finished work is making progress, so fewer of its errors count.
     let finishes_work = lines.iter().filter(|text| line::is_finished_work(text)).count() >= REPETITIONS_MIN;
 
     let mut ranked = rank_serving_lines(lines);
-    ranked.retain(|(_, line)| (line.is_repeated || confirmation == Confirmation::Halt) && !line.is_optional());
+    // A halt, such as the end of a worker thread, is logged only once. Every other kind of line must be repeated.
+    let accepts_single_line = confirmation == Confirmation::Halt;
+    ranked.retain(|(_, line)| (line.is_repeated || accepts_single_line) && !line.is_optional());
 
-    // The cause of a halt follows the line that announces it.
+    // The cause of a halt may follow the line that announces it, so all lines remain candidates if one shows a halt.
     let has_halted = ranked.iter().any(|(_, line)| line.shows_halt());
     ranked.retain(|(_, line)| match confirmation {
         Confirmation::Halt => has_halted,
         Confirmation::Rejection => line.shows_wrong_rejection(),
         Confirmation::AnyFailure if !finishes_work => true,
+        // These kinds are ordered from the strictest, and each includes those before it.
         Confirmation::Limit | Confirmation::Fault | Confirmation::Bug | Confirmation::AnyFailure => {
             line.confirms(others, finishes_work).is_some_and(|confirmed| confirmed <= confirmation)
         }
@@ -127,6 +152,7 @@ pub fn confirming_line(
     select_best(ranked)
 }
 
+/// The output of a failed process or command that the diagnosis already has as evidence.
 fn printed_lines(diagnosis: &Diagnosis) -> Vec<String> {
     let printed = diagnosis.evidence.iter().filter_map(|evidence| match evidence {
         Evidence::LogLine(line) => Some(line.clone()),
@@ -143,7 +169,7 @@ pub fn find_decisive_line(lines: &[String]) -> Option<DecisiveLine> {
     select_best(rank_lines(&messages[started..], lines, rank))
 }
 
-/// The lines of a process that keeps running, of which a warning may be the most informative.
+/// Ranks the lines of a process that keeps running, and marks those that are repeated.
 fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
     let messages: Vec<_> = messages(lines).into_iter().map(|(index, text)| (index, line::simplify(&text))).collect();
     let mut ranked = rank_lines(&messages, lines, serving_rank);
@@ -153,15 +179,20 @@ fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
         line.is_repeated = keys.iter().filter(|other| *other == key).count() >= REPETITIONS_MIN;
     }
 
-    // A vague error that did not recur describes the past, and the one that has been repeated since then the present.
+    // A vague error that is not repeated is dropped if a repeated error follows it, which describes the current
+    // problem.
     let last_repeated = ranked.iter().rfind(|(rank, line)| line.is_repeated && *rank >= Rank::Vague);
     let last_repeated = last_repeated.map(|(_, line)| line.index);
     ranked.retain(|(rank, line)| {
-        line.is_repeated || !matches!(rank, Rank::Vague | Rank::VagueFatal) || Some(line.index) > last_repeated
+        let is_single_vague_error = !line.is_repeated && matches!(rank, Rank::Vague | Rank::VagueFatal);
+        let is_superseded = last_repeated.is_some_and(|index| index >= line.index);
+        !is_single_vague_error || !is_superseded
     });
     ranked
 }
 
+/// Ranks the cleaned `messages` with `rank`, and omits those that explain nothing. The original `lines` show whether a
+/// stack trace follows a message.
 fn rank_lines(
     messages: &[(usize, String)],
     lines: &[String],
@@ -178,16 +209,27 @@ fn rank_lines(
     ranked
 }
 
-/// The latest message of the highest rank, and a repeated one before others.
+/// Selects the line of the highest rank. Among equals, a repeated line is preferred, and then the latest one.
 fn select_best(mut ranked: Vec<(Rank, DecisiveLine)>) -> Option<DecisiveLine> {
-    let best = (0..ranked.len()).max_by_key(|index| (ranked[*index].0, ranked[*index].1.is_repeated))?;
-    // An exception about a server often omits the details that the driver has logged.
-    let specific = ranked.iter().rposition(|(rank, _)| *rank == Rank::Specific);
-    let lacks_details = ranked[best].0 == Rank::VagueFatal && ranked[best].1.peer().is_some();
-    Some(ranked.swap_remove(specific.filter(|_| lacks_details).unwrap_or(best)).1)
+    let mut best = (0..ranked.len()).max_by_key(|index| {
+        let (rank, line) = &ranked[*index];
+        (*rank, line.is_repeated)
+    })?;
+
+    // An exception about a server often omits the details that the driver has logged on another line.
+    let (best_rank, best_line) = &ranked[best];
+    let lacks_details = *best_rank == Rank::VagueFatal && best_line.peer().is_some();
+    if lacks_details && let Some(specific) = ranked.iter().rposition(|(rank, _)| *rank == Rank::Specific) {
+        best = specific;
+    }
+
+    let (_, line) = ranked.swap_remove(best);
+    Some(line)
 }
 
+/// Like [`rank`], but also ranks warnings, which may be the only sign of a problem in a process that keeps running.
 fn serving_rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> {
+    // nginx logs a request for a missing file as an error: `open() "/srv/a" failed (2: No such file or directory)`.
     if text.contains("open() \"") && text.contains("(2: ") {
         return Some(Rank::Hint);
     }
@@ -201,6 +243,8 @@ fn serving_rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Optio
     })
 }
 
+/// Ranks a line, or returns `None` if it explains nothing. `error` is its classification, and `has_trace` is true if a
+/// stack trace follows it.
 fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> {
     let score = line::error_score(text);
     let is_fatal = score >= ERROR_SCORE_MIN && (has_trace || line::is_exception(text));
@@ -225,8 +269,9 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
     })
 }
 
-/// The indexes of the lines that can affect [`decisive_line_of`]: the latest occurrences of each error, warning or success,
-/// and the line after them.
+/// Selects the part of a log that is worth keeping, and returns its indexes. These are the lines that can affect
+/// [`decisive_line_of`]: the latest occurrences of each error, warning or success, and the line after each, which may
+/// continue it or start its stack trace.
 pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
     // The number of occurrences of each message that are still wanted.
     let mut wanted: SortedMap<String, usize> = SortedMap::new();
@@ -235,18 +280,26 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
     let (mut errors, mut minor_messages) = (0, 0);
     let optional = optional_exceptions(lines);
 
-    for index in (0..lines.len()).rev().filter(|index| !is_trace(lines, *index) && !optional.contains(index)) {
+    // The log is read backwards, so that the limits keep the latest lines.
+    for index in (0..lines.len()).rev() {
+        if is_trace(lines, index) || optional.contains(&index) {
+            continue;
+        }
+
         let text = line::simplify(lines[index]);
-        // One harmless error shows that the log was read, and the others must not displace a real one.
+
+        // Only the latest harmless error is kept. It shows that the log was read, and more could displace a real error.
         if line::is_harmless(&text) {
             let is_problem = line::error_score(&text) >= ERROR_SCORE_MIN || line::is_warning(&text);
             last_harmless = last_harmless.or(is_problem.then_some(index));
             continue;
         }
 
+        // When a message is first seen, it counts towards the limit of its kind. Beyond that limit, no occurrence is
+        // kept.
         let remaining = wanted.entry(message_key(&text)).or_insert_with(|| {
-            let is_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
-            let (count, count_max) = if is_setting || is_error_or_start(&text) {
+            let names_missing_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
+            let (count, count_max) = if names_missing_setting || is_error_or_start(&text) {
                 (&mut errors, RELEVANT_MESSAGES_MAX)
             } else if line::is_warning(&text) || line::is_finished_work(&text) {
                 (&mut minor_messages, MINOR_MESSAGES_MAX)
@@ -267,9 +320,12 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
     &relevant - &optional
 }
 
-/// The failed connections and the fields of errors in the stack traces of messages about optional work, such as telemetry.
+/// Finds the lines that belong to a failure of optional work, such as sending telemetry. The stack trace below such a
+/// message may name a failed connection or list the fields of an error. On their own, these lines would look like a
+/// real problem.
 fn optional_exceptions(lines: &[&str]) -> SortedSet<usize> {
     let mut exceptions = SortedSet::new();
+    // The last line that is neither an exception nor part of a stack trace.
     let mut header: Option<&str> = None;
 
     for (index, text) in lines.iter().copied().enumerate() {
@@ -307,13 +363,14 @@ fn is_error_or_start(text: &str) -> bool {
     line::error_score(text) >= ERROR_SCORE_MIN || is_success(text) || line::classify(text).is_some()
 }
 
-/// The words that the occurrences of a message share. Times, IDs and counters have digits.
+/// Identifies the message of a line. Words with digits are omitted, because times, IDs and counters differ between its
+/// occurrences.
 fn message_key(text: &str) -> String {
     let words = text.split(|c: char| !c.is_alphanumeric() && c != '-');
     words.filter(|word| !word.contains(|c: char| c.is_ascii_digit())).collect()
 }
 
-/// Pydantic prints the name of a missing setting on a line of its own, before this one.
+/// Whether this is Pydantic's "Field required". The line before it has the name of the missing setting.
 fn is_required_field(text: &str) -> bool {
     text.trim().to_lowercase().starts_with("field required")
 }
@@ -322,8 +379,9 @@ fn is_required_field(text: &str) -> bool {
 fn messages(lines: &[String]) -> Vec<(usize, String)> {
     let cleaned = lines.iter().map(|text| line::sanitize(text).trim().to_owned()).enumerate();
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
-    let joined = cleaned.iter().enumerate().map(|(index, (line_index, text))| {
-        let text = match cleaned.get(index + 1) {
+
+    let joined = cleaned.iter().enumerate().map(|(position, (line_index, text))| {
+        let text = match cleaned.get(position + 1) {
             Some((_, next)) if is_required_field(next) => {
                 format!("variable {} is required", text.to_uppercase())
             }
@@ -337,11 +395,13 @@ fn messages(lines: &[String]) -> Vec<(usize, String)> {
     joined.collect()
 }
 
+/// Whether the line reports a successful start or connection.
 fn is_success(text: &str) -> bool {
     const SUCCESS: [&str; 5] =
         ["ready to accept connections", "startup complete", "successfully connected", "connected to ", "listening on"];
     let lowercase = text.to_lowercase();
     SUCCESS.iter().any(|words| lowercase.contains(words))
+        // A question, such as "is the server listening on port 5432?", is part of an error message.
         && !lowercase.contains('?')
         && line::error_score(text) < ERROR_SCORE_MIN
 }
@@ -389,8 +449,9 @@ impl DecisiveLine {
         self.error.as_ref().is_some_and(|error| error.category() == Category::Limit)
     }
 
-    /// The strictest kind of confirmation that the line gives.
+    /// The strictest kind of confirmation that the line gives. `finishes_work` is true if the log also shows progress.
     fn confirms(&self, others: &[ReachableService], finishes_work: bool) -> Option<Confirmation> {
+        /// Words which show that the service's own login to another server was refused, and not that of a user.
         const OWN_LOGINS: [&str; 5] =
             ["password authentication", "access denied for user", "wrongpass", "noauth", "smtp"];
 
@@ -398,8 +459,9 @@ impl DecisiveLine {
         let lowercase = self.text.to_lowercase();
         let is_fault = match (self.peer(), self.error.as_ref().map(LineError::category)) {
             (_, Some(Category::Limit)) => return Some(Confirmation::Limit),
-            // Programs that call many servers log the failures of some, and continue with the others.
-            (Some(peer), Some(Category::Fault)) => is_error && !finishes_work || names_service(peer, others),
+            // A program that calls many servers logs the failures of some, and continues with the others. A failed
+            // connection therefore counts only if no work is finished, or if the server is a service of the cluster.
+            (Some(peer), Some(Category::Fault)) => (is_error && !finishes_work) || names_service(peer, others),
             (None, Some(Category::Fault)) => is_error || self.error == Some(LineError::SchemaMismatch),
             (_, Some(Category::Rejection | Category::Ambiguous) | None) => {
                 self.error == Some(LineError::LoginRefused) && OWN_LOGINS.iter().any(|words| lowercase.contains(words))
@@ -423,12 +485,15 @@ impl DecisiveLine {
         let has_ended = has_failed
             || matches!(self.error, Some(LineError::ConnectionClosed(_)))
             || ENDINGS.split('|').any(|words| lowercase.contains(words));
-        has_ended && !["retry", "waiting"].iter().any(|word| lowercase.contains(word))
+        let will_retry = lowercase.contains("retry") || lowercase.contains("waiting");
+        has_ended && !will_retry
     }
 
+    /// Whether the line shows that valid requests are rejected, because of a setting or the permissions of a file.
     fn shows_wrong_rejection(&self) -> bool {
-        matches!(&self.error, Some(LineError::Rule(rule))
-            if rule.category == Category::Rejection || rule.code == Some(Code::PermissionDenied) && self.text.contains('/'))
+        let Some(LineError::Rule(rule)) = &self.error else { return false };
+        let is_denied_path = rule.code == Some(Code::PermissionDenied) && self.text.contains('/');
+        rule.category == Category::Rejection || is_denied_path
     }
 
     /// The server to which a connection has failed.
@@ -449,8 +514,8 @@ impl DecisiveLine {
         self.peer().is_some() || may_wait_for_server && line::mentions_server(&self.text)
     }
 
-    /// Adds the cause that the line shows to a symptom. The code does not change. The diagnosis of an exit already has
-    /// its cause.
+    /// Appends the cause that the line shows to the diagnosis of a symptom, a failed release command or a failed job,
+    /// and keeps its code. Other diagnoses are left unchanged. That of an exit, for example, already has its cause.
     pub fn annotate(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
         let Some(deployed) = view.state.services.get(name) else { return };
         if !needs_logs(diagnosis) && !matches!(diagnosis.code, Code::ReleaseFailed | Code::JobFailed) {
@@ -473,10 +538,11 @@ impl DecisiveLine {
 
     /// Adds the line of the dependency `name` to the diagnosis of its client.
     pub fn annotate_client(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
-        let Some(deployed) = view.state.services.get(name).filter(|_| view.state.outdated_secrets(name).is_empty())
-        else {
+        let Some(deployed) = view.state.services.get(name) else { return };
+        // The line may contain the previous value of a secret. See `may_quote`.
+        if !view.state.outdated_secrets(name).is_empty() {
             return;
-        };
+        }
 
         if self.shows_limit() {
             let advice = self.explain(name, deployed.spec(), &[]);
@@ -497,7 +563,7 @@ impl DecisiveLine {
         self.add_as_evidence(view, name, diagnosis);
     }
 
-    /// Quotes the line, unless the diagnosis has the output already.
+    /// Adds the line to the evidence, unless the diagnosis already has the output or the line may contain a secret.
     pub fn add_as_evidence(&self, view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
         if printed_lines(diagnosis).is_empty() && may_quote(view, name, diagnosis) {
             diagnosis.evidence.push(Evidence::LogLine(self.text.clone()));
@@ -513,6 +579,7 @@ impl DecisiveLine {
         line::error_score(&self.text) >= ERROR_SCORE_MIN
     }
 
+    /// The cause and the fix that the line suggests, adapted to the service's specification.
     pub fn explain(&self, name: &ServiceName, spec: &Service, others: &[ReachableService]) -> Advice {
         let Some(error) = &self.error else {
             let cause = format!("it failed with an error that Orca does not recognize: {}", line::quote(&self.text));
@@ -522,6 +589,9 @@ impl DecisiveLine {
 
         let mut advice = line::advice(name, others, error, &self.text);
         line::adapt_to_settings(&mut advice, error, spec, &self.text);
+
+        // For a failed connection, look for the environment variable that configures the server. If the line names no
+        // host, the server may be localhost, except after a failed DNS lookup.
         if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = error {
             let hosts = match peer.host.as_deref() {
                 Some(host) if !peer.is_own_container() => vec![host],
@@ -534,6 +604,7 @@ impl DecisiveLine {
                     advice.fix =
                         format!("if {variable} refers to that server, use the name of its service as the host");
                 }
+                // Advice without a weight blames the other service, in which case the variable is not the problem.
                 Some(variable) if advice.weight.is_some() => advice.fix += &format!(" (see {variable})"),
                 Some(_) | None => {}
             }
@@ -547,13 +618,15 @@ impl DecisiveLine {
     }
 }
 
+/// Whether the first label of the peer's host is the name of one of these services.
 fn names_service(peer: &Peer, others: &[ReachableService]) -> bool {
     let label = peer.host.as_deref().and_then(|host| host.split('.').next());
     others.iter().any(|other| Some(other.name.service.hyphenated()) == label)
 }
 
-/// The leader cannot redact the previous value of a secret, which a running replica may still have. The output of an
-/// exit is redacted by its node.
+/// Whether a log line may be shown. The leader redacts the current values of secrets, but cannot redact a previous
+/// value, which a running replica may still have. Output in the diagnosis is safe, because the replica's node has
+/// redacted it.
 fn may_quote(view: View<'_>, name: &ServiceName, diagnosis: &Diagnosis) -> bool {
     !printed_lines(diagnosis).is_empty() || view.state.outdated_secrets(name).is_empty()
 }
@@ -561,6 +634,7 @@ fn may_quote(view: View<'_>, name: &ServiceName, diagnosis: &Diagnosis) -> bool 
 /// The name of a variable whose value contains one of the hosts. Values are never shown.
 fn variable_with<'a>(spec: &'a Service, hosts: &[&str]) -> Option<&'a str> {
     let entry = spec.env.iter().find(|(_, value)| {
+        // Secret references are replaced with empty strings, so only the literal text is searched.
         let value = value.resolve(|_| Some(String::new())).unwrap_or_default();
         value.split(['/', '@', ',', ' ', '=', ';', ':']).any(|part| hosts.contains(&part))
     });

@@ -1,5 +1,9 @@
 //! Tests of every user-visible diagnosis text. Each test starts from a healthy service in a [`World`], changes its
 //! state or the report of its node, and compares the diagnosis.
+//!
+//! An expected diagnosis starts with `CODE: CAUSE`. Its evidence and its fix follow on indented lines, and "nothing"
+//! means that the service has no problem. The numbers in these texts come from the helpers: for example, [`exit`]
+//! supplies "12 s ago" and "after 0.3 s", and [`probe`] supplies "14 tries in 10.0 s".
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -33,6 +37,7 @@ use super::{placement_failure, replica_failure, why};
 
 const N1: NodeId = NodeId(1);
 const R7: ReplicaId = ReplicaId(7);
+/// This is 00:16 UTC on 1970-01-01. The unit is milliseconds.
 const NOW: Timestamp = Timestamp(1_000_000);
 
 /// `shop/api` with one replica, r7, on node n1.
@@ -208,7 +213,7 @@ fn render(diagnosis: Option<Diagnosis>) -> String {
     text
 }
 
-/// r7 reports `cause` in `phase`.
+/// Checks the diagnosis of a service whose replica r7 reports `cause` in `phase`.
 #[track_caller]
 fn check_error(extra_toml: &str, phase: Phase, cause: Cause, expect: &Expect) {
     let mut world = World::new(extra_toml);
@@ -239,7 +244,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
     }
 }
 
-/// r7 has exited `failures` times in a row and waits for its next start.
+/// Checks the diagnosis of a service whose replica r7 has exited `failures` times in a row, and starts again in 4 s.
 #[track_caller]
 fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
     let mut world = World::new(extra_toml);
@@ -251,7 +256,8 @@ fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
     world.assert_diagnosis(expect);
 }
 
-/// A readiness probe that has failed for 10 s. `listening` has the sockets of the process, if they are known.
+/// A readiness probe that has failed for 10 s. `listening` has the sockets of the process, if they are known. The
+/// check is always described as `GET /healthz`, also in tests that configure another kind of probe.
 fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
@@ -837,11 +843,10 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
 #[test]
 fn a_current_or_past_engine_outage_is_reported() {
     let mut world = World::new("");
-    let mut unreachable = |reason: &str| {
-        world.node_report.facts.container_engine = Engine::Unreachable { reason: reason.to_owned() };
-        render(world.why())
-    };
-    assert_eq!(unreachable("connection refused"), "nothing", "a module needs no engine");
+    world.node_report.facts.container_engine = Engine::Unreachable { reason: "connection refused".to_owned() };
+
+    // A replica without an address is taken for a module.
+    assert_eq!(render(world.why()), "nothing", "a module needs no engine");
 
     // A replica with an address is a container.
     world.report("api", R7, Phase::Ready).address = Some("172.18.0.2:8080".parse().unwrap());
@@ -888,6 +893,7 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     let report = world.report("api", R7, Phase::Starting);
     report.failures = 2;
     report.last_exit = Some(exit(1, &["no DATABASE_URL"]));
+    // The probe has failed for only 0.1 s, less than the 0.3 s after which the process last exited.
     report.current_error = refused_probe_error(100);
     world.assert_diagnosis(&expect![[r#"
         exited: it exited with code 1 after 0.3 s
@@ -895,6 +901,7 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
 
+    // The process has now run much longer than last time, so the probe is the problem.
     world.replica_report_mut(R7).current_error = refused_probe_error(20_000);
     world.assert_diagnosis(&expect![[r#"
         probe-failing: its readiness probe fails: connect to port 8080 -> connection refused
@@ -924,6 +931,7 @@ fn an_exit_is_reported_for_a_while_after_recovery() {
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
 
+    // An exit is reported for 10 minutes.
     let long_ago = Timestamp(NOW.0 - 601_000);
     world.replica_report_mut(R7).last_exit = Some(Exit { at: long_ago, ..exit(1, &[]) });
     world.assert_diagnosis(&expect!["nothing"]);
@@ -1139,9 +1147,11 @@ fn a_changed_liveness_probe_is_reported_as_a_liveness_probe() {
 #[test]
 fn a_service_of_a_restored_cluster_waits_until_the_proxies_have_its_routes() {
     let mut world = World::new("");
+    // The leader has sent a desired state that n1 has not acknowledged.
     world.sent.count = 1;
     assert_eq!(waiting_in_status(&world), []);
 
+    // This entry marks the cluster as restored from a backup.
     world.state.recovery.incarnations.push("n1+recovered-1-0000000a".to_owned());
     assert_eq!(waiting_in_status(&world), [WaitReason::ForProxies]);
 
@@ -1214,6 +1224,7 @@ fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
     "#]]
     .assert_eq(&render(world.why()));
 
+    // A refusal is reported for 60 s.
     world.node_report.at = world.node_report.at + Duration::from_secs(60);
     assert_eq!(render(world.why()), "nothing");
 }
@@ -1225,6 +1236,8 @@ fn errors_are_reported_if_most_requests_fail() {
         world.recent.insert(name("api"), Window { requests, errors, ..Window::default() });
         render(world.why())
     };
+
+    // At least five requests must fail, and at least half of all.
     assert_eq!(window(4, 4), "nothing");
     assert_eq!(window(1000, 499), "nothing");
     expect![[r#"
@@ -1240,6 +1253,7 @@ fn errors_are_reported_if_most_requests_fail() {
 
 #[test]
 fn invalid_responses_are_reported_with_their_defect() {
+    // Fewer than five lost responses are not reported, and neither is a defect of 11 minutes ago.
     assert_eq!(diagnose_defects("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
     assert_eq!(diagnose_defects("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
     expect![[r#"
@@ -1271,6 +1285,7 @@ fn invalid_responses_are_reported_with_their_defect() {
 
 #[test]
 fn a_present_outage_comes_before_earlier_lost_responses() {
+    // Six defects cannot account for the 70 errors of the last minute.
     for defect in [ResponseDefect::Late, ResponseDefect::NoResponse, ResponseDefect::Length] {
         let mut world = World::new("");
         let defects = ResponseDefects { counts: [(defect, 6)].into(), last: Timestamp(NOW.0 - 30_000) };
@@ -1279,6 +1294,8 @@ fn a_present_outage_comes_before_earlier_lost_responses() {
 
         assert!(render(world.why()).starts_with("errors: "), "{defect}");
     }
+
+    // Lost responses are reported for only 45 s.
     assert_eq!(diagnose_defects("", 60_000, &[(ResponseDefect::NoResponse, 6)]), "nothing");
 }
 
@@ -1719,6 +1736,7 @@ fn a_proxy_that_does_not_apply_new_routes_is_named() {
           fix: read the log of `orca server` on n1
     "#]]);
 
+    // The node acknowledges the generation at which the drain started.
     world.node_report.acknowledged.1 = Generation(5);
     world.assert_diagnosis(&expect!["nothing"]);
 
@@ -1773,6 +1791,8 @@ fn clients_over_a_port_limit_are_reported_while_recent() {
     let drops = SortedMap::from([(DropReason::OverPacketLimit, 1234)]);
     let traffic = PortTraffic { drops, last_limited_at: Some(NOW), ..PortTraffic::default() };
     world.node_report.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
+
+    // A drop is reported for 60 s, measured against the time of the report.
     world.node_report.at = Timestamp(NOW.0 + 59_000);
     world.assert_diagnosis(&expect![[r#"
         port-limited: it serves, but clients of 5432/tcp on node n1 send more than its `packets_per_second` allows
@@ -1829,6 +1849,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     assert!(diagnosis.contains("its newest backup is 01234567"), "{diagnosis}");
     assert!(diagnosis.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{diagnosis}");
 
+    // Only the dead node can read the backup.
     world.state.backups.volumes.get_mut(&"shop/data".parse().unwrap()).unwrap().readers.insert(N1);
     let diagnosis = render(world.why());
     assert!(diagnosis.contains("no other node has the data or can read its backup"), "{diagnosis}");

@@ -1,4 +1,5 @@
-//! Names Orca's equivalent of each key that was not rewritten.
+//! Hints for the keys of [another orchestrator's format](super) that could not be rewritten to Orca's. Such a key is
+//! refused, and its hint tells the user what to write instead.
 
 use ::toml::de::DeValue;
 use orca_rules::check::{KeyPath, KeySegment};
@@ -74,11 +75,12 @@ const HINTS: [(&str, &str); 32] = [
     ("token", "tokens are not stored in files: run `orca token create NAME --role ROLE`"),
 ];
 
+/// The hint for a key that no reader has requested, if it belongs to the other format.
 pub fn find(key_path: &KeyPath, value: &DeValue<'_>) -> Option<&'static str> {
     let keys: Vec<&str> = key_path.steps().iter().filter_map(KeySegment::as_key).collect();
     let path = keys.join(".");
 
-    // Other values are those of Compose's key of the same name.
+    // Compose also has a key `runtime`. Only these two values identify the other format.
     if path == "service.runtime" && matches!(value.as_str(), Some("wasm" | "container")) {
         return Some("remove it: a service with `module` is a Wasm module, and any other is a container");
     }

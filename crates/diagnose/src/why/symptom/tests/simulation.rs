@@ -1,12 +1,30 @@
-//! Runs a script of traffic through the samples and histories of two nodes whose clocks differ from the leader's.
+//! Simulates the traffic of a service, so that tests can check which symptoms it produces.
 //!
-//! A script has steps, separated by `;`:
+//! The service has three replicas on n1, and requests arrive through the proxies of n1 and n2. Every five seconds, each
+//! node adds a sample of its requests and log lines to its history, as a real node does. The clocks of both nodes
+//! differ from the leader's, so a comparison of times from different clocks gives wrong results.
 //!
-//! - `COUNT every MILLIS: REQUEST, REQUEST` sends the listed requests in turn, to the three replicas in turn. A request is
-//!   `PATH STATUS`, with the status `-` if there is none, and any of `24x` (repeated), `POST`, `2000ms`, `poll`, `left`,
-//!   `unserved`, `ws`, `token`, `own` (from its own page), `html`, `empty`, `>/target`, `>nowhere` and `>port`. A `#` in the path is replaced with a different word each time.
+//! A test describes the traffic with a script, such as `100 every 50: /a 200 9x, /b 500; wait 60`. Its steps are
+//! separated by `;`:
+//!
+//! - `COUNT every MILLIS: REQUEST, REQUEST` sends the listed requests in turn, to the three replicas in turn.
 //! - `log COUNT every MILLIS: LINE | LINE` makes the first replica log the lines in turn.
-//! - `wait SECONDS`, `deploy` (replaces the replicas with those of a new revision) and `crash` (restarts them in place).
+//! - `wait SECONDS` lets time pass.
+//! - `deploy` replaces the replicas with those of a new revision, and `crash` restarts them in place.
+//!
+//! A request is `PATH STATUS`, with the status `-` if there is none. A `#` in the path is replaced with a different
+//! word each time. Any of these options may follow:
+//!
+//! | Option | Meaning |
+//! |---|---|
+//! | `24x` | The request is sent 24 times in a row. |
+//! | `2000ms` | The response takes this long. The default is 40 ms. |
+//! | `POST`, `ws`, `poll` | It is a write, a WebSocket upgrade, or a long poll. |
+//! | `token`, `own` | It has credentials, or comes from a page of the same host. |
+//! | `left` | The client disconnects before the response. |
+//! | `unserved` | It reaches no replica. |
+//! | `html`, `empty` | The response is HTML instead of a script or style sheet, or has no body. |
+//! | `>/target`, `>port`, `>nowhere` | It is redirected to that path, to another port, or to an unusable target. |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,9 +59,11 @@ pub struct Simulation {
     state: State,
     nodes: [Node; 2],
     revision: Revision,
+    /// The report that all three replicas share.
     replica_report: ReplicaReport,
     now: Timestamp,
     sample_due: Timestamp,
+    /// The number of requests so far.
     sent: u64,
     /// The first symptom that any sample has shown.
     pub first_alarm: Option<Symptom>,
@@ -53,8 +73,10 @@ pub struct Simulation {
 struct Node {
     id: NodeId,
     clock_ahead: Duration,
+    /// The requests since the last sample, by the replica that received them, if any.
     samples: SortedMap<Option<(ReplicaId, Revision)>, RequestSample>,
     history: RequestHistory,
+    /// The log lines since the last sample.
     lines: LineCounts,
     error_lines: ErrorLineHistory,
     symptoms: Symptoms,
@@ -139,6 +161,7 @@ impl Simulation {
         }
     }
 
+    /// The ID of a replica of the current revision. Revision 2 has the replicas 20, 21 and 22.
     fn replica(&self, index: u64) -> ReplicaId {
         ReplicaId(self.revision.0 * 10 + index)
     }
@@ -178,14 +201,17 @@ impl Simulation {
     fn send(&mut self, request: &str) {
         let replica = (self.replica(self.sent % REPLICAS), self.revision);
         let replica = (!request.contains("unserved")).then_some(replica);
+        // Three of every seven requests arrive through n2, so the choice of the node is independent of the replica.
         let node = &mut self.nodes[usize::from(self.sent % 7 < 3)];
 
+        // The word for `#` is the number of the request, with letters in place of its digits.
         let word: String = self.sent.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect();
         let record = parse_request(&request.replace('#', &word), self.now + node.clock_ahead);
         node.samples.entry(replica).or_default().record(&record);
         self.sent += 1;
     }
 
+    /// Advances the clock, and takes the samples that are due on the way.
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.sample_due <= end {
@@ -204,13 +230,16 @@ impl Simulation {
         self.now = end;
     }
 
+    /// Calls `read` with the view of a leader that has just received the reports of both nodes.
     fn with_view<T>(&self, read: fn(View<'_>, &ServiceName) -> T) -> T {
         let mut inventory = Inventory::new(START);
         for node in &self.nodes {
             let symptoms = Some(Arc::new(node.symptoms.clone()));
             let mut report = NodeReport { at: self.now + node.clock_ahead, symptoms, ..NodeReport::default() };
-            for index in (0..REPLICAS).filter(|_| node.id == NodeId(1)) {
-                report.replicas.insert(self.replica(index), Arc::new(self.replica_report.clone()));
+            if node.id == NodeId(1) {
+                for index in 0..REPLICAS {
+                    report.replicas.insert(self.replica(index), Arc::new(self.replica_report.clone()));
+                }
             }
             inventory.record(node.id, report, self.now);
         }
@@ -228,6 +257,7 @@ impl Simulation {
 }
 
 impl Node {
+    /// Moves the requests and log lines since the last sample into the histories, and updates the reported symptoms.
     fn sample(
         &mut self,
         service: &ServiceName,
@@ -250,6 +280,7 @@ impl Node {
     }
 }
 
+/// The number in a request's `24x` option, or 1.
 fn repetitions(request: &str) -> usize {
     request.split(' ').find_map(|word| word.strip_suffix('x')?.parse().ok()).unwrap_or(1)
 }
