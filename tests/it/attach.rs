@@ -151,6 +151,7 @@ fn output_that_a_restart_of_its_node_interrupts_is_reported_as_incomplete() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
     requires_docker!();
     let node = start_node_with_services();

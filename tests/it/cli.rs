@@ -1000,6 +1000,7 @@ fn logs_of_an_unknown_replica_are_not_found() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_invalid_context_is_not_saved() {
     fn add(node: &Node, name: &str, token: &str, extra: &[&str]) -> CommandOutput {
         let address = node.control_address().to_string();

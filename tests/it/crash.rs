@@ -285,6 +285,7 @@ fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_successor_that_cannot_start_does_not_take_over() {
     let mut node = Node::start();
     node.deploy(&probe_module_toml("web", "")).assert_success();
@@ -520,6 +521,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_full_disk_is_reported_and_no_data_is_lost() {
     let mount_point = scratch_directory("orca-test-disk-");
     let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
@@ -665,6 +667,7 @@ fn assert_write_refused(node: &Node) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_change_does_not_start_until_the_checkpoint_can_be_written() {
     let node = Node::start();
     node.deploy(&web_service(1)).assert_success();
@@ -721,6 +724,7 @@ fn services_are_served_although_the_store_is_corrupt_or_missing() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn services_are_served_although_the_unseal_key_is_missing() {
     let mut node = Node::start();
     let key = node.unseal_key();

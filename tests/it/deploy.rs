@@ -141,6 +141,7 @@ fn an_update_of_a_module_costs_no_request() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_update_of_a_module_that_another_calls_by_name_costs_no_request() {
     let node = Node::start();
     node.deploy(&web_and_stock("1")).assert_success();
@@ -604,6 +605,7 @@ fn replica_identities(status: &Value) -> Vec<[Value; 4]> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_service_rolls_back_to_any_revision() {
     let node = Node::start();
     for number in ["1", "2", "3"] {

@@ -36,6 +36,7 @@ fn running_container_ids(engine: &Engine) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
     requires_machines!();
     let mut engine = Engine::start(true);

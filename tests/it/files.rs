@@ -14,6 +14,7 @@ fn make_unwritable(path: &std::path::Path) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn modules_are_served_although_logs_and_caches_cannot_be_written() {
     let directory = tempfile::tempdir().unwrap();
     // A directory in the place of the log.

@@ -101,6 +101,7 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_rejected_line_costs_only_itself_and_a_rejected_token_costs_no_line() {
     let otlp = Collector::start();
     otlp.reject_text("POISON", 500);

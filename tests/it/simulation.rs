@@ -1,4 +1,4 @@
-//! The seeded simulator in the ordinary test run. The default tier runs about a quarter of each workload's seeds, and the
+//! The seeded simulator in the ordinary test run. The default tier runs a few seeds of each workload, and the
 //! full tier adds the others. `cargo xtask test --seeds N` runs more.
 
 use std::ops::Range;
@@ -9,8 +9,8 @@ use orca_tests::sim::postgres::rule::Rule;
 use orca_tests::sim::{autoscale, failover, floating, gpus, hang, links, operations, rollouts, run_seed, standby};
 
 #[test]
-fn every_invariant_holds_in_seeds_0_to_4() {
-    for seed in 0..5 {
+fn every_invariant_holds_in_seeds_0_and_1() {
+    for seed in 0..2 {
         run_seed(seed);
     }
 }
@@ -18,8 +18,8 @@ fn every_invariant_holds_in_seeds_0_to_4() {
 /// The nightly workflow runs 1,000 new seeds in an optimized build.
 #[test]
 #[ignore = "full tier"]
-fn every_invariant_holds_in_seeds_5_to_19() {
-    for seed in 5..20 {
+fn every_invariant_holds_in_seeds_2_to_19() {
+    for seed in 2..20 {
         run_seed(seed);
     }
 }
@@ -33,7 +33,7 @@ fn rollout_seeds() -> impl Iterator<Item = u64> {
 #[test]
 fn disturbed_rollouts_converge_on_the_requested_configuration() {
     // Rare cases: two rollbacks of a stopped canary, and a node that is lost before it reports its volumes.
-    for seed in rollout_seeds().filter(|seed| seed % 4 == 0).chain([0x67fb, 0xd0b5]) {
+    for seed in rollout_seeds().filter(|seed| seed % 8 == 0).chain([0x67fb, 0xd0b5]) {
         rollouts::run_seed(seed);
     }
 }
@@ -41,14 +41,14 @@ fn disturbed_rollouts_converge_on_the_requested_configuration() {
 #[test]
 #[ignore = "full tier"]
 fn disturbed_rollouts_converge_on_the_requested_configuration_with_more_seeds() {
-    for seed in rollout_seeds().filter(|seed| seed % 4 != 0) {
+    for seed in rollout_seeds().filter(|seed| seed % 8 != 0) {
         rollouts::run_seed(seed);
     }
 }
 
 #[test]
 fn a_cut_link_to_the_leader_takes_no_service_away_from_other_nodes() {
-    for seed in 0..6 {
+    for seed in 0..3 {
         links::run_seed(seed);
     }
 }
@@ -56,7 +56,7 @@ fn a_cut_link_to_the_leader_takes_no_service_away_from_other_nodes() {
 #[test]
 #[ignore = "full tier"]
 fn a_cut_link_to_the_leader_takes_no_service_away_from_other_nodes_with_more_seeds() {
-    for seed in 6..24 {
+    for seed in 3..24 {
         links::run_seed(seed);
     }
 }
@@ -83,7 +83,7 @@ fn the_floating_address_has_one_holder_after_faults_and_leaves_a_lost_node() {
 
 #[test]
 fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device() {
-    for seed in 0..5 {
+    for seed in 0..2 {
         gpus::run_seed(seed);
     }
 }
@@ -91,7 +91,7 @@ fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device() {
 #[test]
 #[ignore = "full tier"]
 fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device_with_more_seeds() {
-    for seed in 5..18 {
+    for seed in 2..18 {
         gpus::run_seed(seed);
     }
 }
@@ -113,7 +113,7 @@ fn a_tenfold_load_is_served_within_30_seconds_and_the_count_does_not_flap_with_m
 
 #[test]
 fn concurrent_operations_end_and_undo_their_changes() {
-    for seed in 0..4 {
+    for seed in 0..2 {
         operations::run_seed(seed);
     }
 }
@@ -121,7 +121,7 @@ fn concurrent_operations_end_and_undo_their_changes() {
 #[test]
 #[ignore = "full tier"]
 fn concurrent_operations_end_and_undo_their_changes_with_more_seeds() {
-    for seed in 4..16 {
+    for seed in 2..16 {
         operations::run_seed(seed);
     }
 }

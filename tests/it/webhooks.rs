@@ -541,6 +541,7 @@ fn publish_with_pgdata(registry: &Registry, tag: &str, pgdata: &str) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     let node = Node::start();
     let origin = Origin::new(&node);

@@ -75,7 +75,7 @@ pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, 
 
 fn report_dropped_key(service: &Entry, key: &DroppedKey, request: &Request, report: &mut Report) {
     let DroppedKey { section, name, path, span, consequence } = key;
-    assert!(section.key(name).is_some_and(|key| key.harmful_uses.is_some()), "{name} is not in the table");
+    debug_assert!(section.key(name).is_some_and(|key| key.harmful_uses.is_some()), "{name} is not in the table");
 
     let message = format!("`{}` cannot keep `{name}`: {consequence}", printable(&service.key));
     let hint = acknowledge::hint(name);

@@ -71,6 +71,7 @@ fn write_while_blocked(bed: &TestBed, address: SocketAddr, count: u64, last: u64
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_stalled_consumer_gets_every_line_that_is_still_in_a_file() {
     requires_docker!();
     let bed = TestBed::new("rotation");

@@ -87,7 +87,7 @@ impl MetricsWriter {
         let name = metric.name;
         // `le` is the upper bound of a histogram's bucket. Metrics do not declare it.
         let label_names = labels.iter().map(|(label, _)| label).filter(|label| **label != "le");
-        assert!(label_names.eq(metric.labels), "the labels {labels:?} differ from the declaration of {name}");
+        debug_assert!(label_names.eq(metric.labels), "the labels {labels:?} differ from the declaration of {name}");
 
         if !self.has_samples {
             return;

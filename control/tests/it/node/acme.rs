@@ -216,6 +216,7 @@ async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_ch
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     socket.set_nonblocking(true).unwrap();

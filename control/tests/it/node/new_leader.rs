@@ -88,6 +88,7 @@ async fn scaling_waits_for_the_first_scan_of_a_restarted_agent() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn scaling_needs_allow_empty_volumes_if_the_scan_does_not_finish() {
     let mut pending = pending_scale().await;
     let agent = pending.node.agent().await;

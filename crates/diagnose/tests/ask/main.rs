@@ -31,6 +31,7 @@ fn render(result: &AskResult) -> String {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_right_cause_of_forty_faults_comes_first() {
     check_first_causes(faults::FAULTS, KNOWN_MISSES);
 }

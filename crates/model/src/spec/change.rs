@@ -115,9 +115,10 @@ impl Change {
     }
 }
 
-/// The change from `old` to `new`, which are versions of one service. Their names are not compared. The differences are
-/// listed in the order of the comparisons here.
+/// The change from `old` to `new`, which must be the same service. The differences are listed in the order of the
+/// comparisons here.
 pub fn change(old: &Service, new: &Service) -> Change {
+    debug_assert_eq!(old.name, new.name, "only versions of the same service can be compared");
     let Service {
         name: _,
         source,

@@ -121,6 +121,7 @@ fn clients_are_relayed_to_a_node_that_has_a_container() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn tcp_is_relayed_through_a_network_with_a_smaller_mtu() {
     let Some(ingress) = Ingress::new() else { return };
     let topology = &ingress.topology;
@@ -144,6 +145,7 @@ fn tcp_is_relayed_through_a_network_with_a_smaller_mtu() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_relayed_connection_survives_changes_at_the_ingress_node() {
     let Some(ingress) = Ingress::new() else { return };
     let topology = &ingress.topology;
@@ -219,6 +221,7 @@ fn relayed_packets(balancer: &EbpfBalancer) -> u64 {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn no_packet_is_relayed_twice_and_the_host_serves_clients_if_no_node_responds() {
     let Some(ingress) = Ingress::new() else { return };
     let topology = &ingress.topology;

@@ -81,6 +81,7 @@ fn has_program(pins: &PathBuf) -> bool {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn xdp_is_detached_from_a_driver_that_loses_packets() {
     let Some(hook) = reported_hook(true) else { return };
     assert!(!hook.is_xdp && hook.reason.ends_with("then received no packets"), "{hook}");
