@@ -112,6 +112,7 @@ fn replica_style(replica: ReplicaId) -> TextStyle {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
+    use orca_model::event::EventKind;
 
     use super::*;
     use crate::output::sample::{screen, seconds_ago, service_name, to_plain_text};
