@@ -14,6 +14,8 @@
 mod container;
 mod image;
 mod network;
+mod output;
+mod spec;
 pub(crate) mod storage;
 
 use std::collections::HashMap;
@@ -39,9 +41,7 @@ pub use self::container::Containers;
 use self::container::ContainersState;
 pub use self::container::attach::{AttachedInput, Attachment, RunState};
 pub use self::container::events::{ContainerEvent, Events};
-pub use self::container::exec::{
-    Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail,
-};
+pub use self::container::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter};
 pub use self::container::listening;
 pub use self::container::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
 pub use self::container::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
@@ -57,6 +57,7 @@ pub use self::image::build::CacheRecord;
 pub(crate) use self::image::{disk_reserve, login};
 use self::network::NetworksState;
 pub use self::network::{DnsMode, NetworkMember, Networks};
+pub use self::output::output_tail;
 pub use self::storage::Storage;
 use self::storage::StorageState;
 pub use self::storage::scan::AnonymousVolumes;

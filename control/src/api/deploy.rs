@@ -13,6 +13,7 @@
 
 mod check;
 mod commit;
+mod configuration;
 pub mod ownership;
 mod parse;
 mod prepare;

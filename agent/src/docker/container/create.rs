@@ -14,7 +14,7 @@ use bollard::models::{
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use orca_cluster::reconciler::ActionResult;
 use orca_model::collections::SortedSet;
-use orca_model::desired::{Container, DesiredReplica, Workload};
+use orca_model::desired::{Container, DesiredReplica};
 use orca_model::id::{Label, ReplicaId};
 use orca_model::input::InputMode;
 use orca_model::report::replica::Cause;
@@ -26,6 +26,7 @@ use super::init::is_init;
 use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
 use crate::docker::network::{egress, ipv6, resolv_conf};
+use crate::docker::spec::{PIDS_MAX, container_spec, saturating_i64};
 use crate::docker::storage::nfs;
 use crate::docker::storage::volume::docker_volume_name;
 use crate::docker::{
@@ -33,9 +34,6 @@ use crate::docker::{
     LABEL_REVISION, LABEL_SERVICE, error,
 };
 
-/// The limit on processes and threads per container. It stops a fork bomb and is far above the needs of normal
-/// services.
-pub(in crate::docker) const PIDS_MAX: i64 = 4096;
 /// This capability would let a container impersonate another on its network.
 const NET_RAW: &str = "NET_RAW";
 
@@ -338,16 +336,6 @@ fn image_missing(container: &Container) -> Cause {
     Cause::ImageMissing { image: container.image.clone(), present: false }
 }
 
-/// The parts of a desired state that concern a container; a module has none.
-pub(in crate::docker) fn container_spec(desired: &DesiredReplica) -> Result<&Container, Cause> {
-    match &desired.workload {
-        Workload::Container(container) => Ok(container),
-        Workload::Module(module) => {
-            Err(Cause::Refused { reason: format!("{} is a module, not a container", module.path) })
-        }
-    }
-}
-
 pub(super) fn container_name(replica: ReplicaId, desired: &DesiredReplica) -> String {
     desired.container_name(replica)
 }
@@ -422,9 +410,4 @@ fn device(text: &str) -> DeviceMapping {
 
 fn ulimit(name: &str, Ulimit { soft, hard }: Ulimit) -> ResourcesUlimits {
     ResourcesUlimits { name: Some(name.to_owned()), soft: Some(saturating_i64(soft)), hard: Some(saturating_i64(hard)) }
-}
-
-/// Converts a limit to the signed type of Docker's API.
-pub(in crate::docker) fn saturating_i64(limit: u64) -> i64 {
-    i64::try_from(limit).unwrap_or(i64::MAX)
 }

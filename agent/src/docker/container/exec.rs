@@ -28,14 +28,13 @@ use tokio_util::codec::{BytesCodec, Decoder, FramedRead};
 
 pub use self::run::RunError;
 use super::logs::Source;
+use crate::docker::output::PROBE_OUTPUT_MAX;
 use crate::docker::{Containers, Docker, Error, RESPONSE_TIMEOUT, error};
 use crate::in_span;
 
 /// The maximum length of an output frame; the engine's frames are 32 KiB.
 const FRAME_LENGTH_MAX: usize = 16 << 20;
 const HEADER_LENGTH: usize = 8;
-/// The number of bytes that are displayed from the end of a probe's output.
-const PROBE_OUTPUT_MAX: usize = 400;
 /// Bytes of probe output retained until secrets are redacted. A truncated secret would not be recognised, and a secret
 /// is at most 64 KiB.
 const PROBE_OUTPUT_RETAINED: usize = PROBE_OUTPUT_MAX + (64 << 10);
@@ -154,19 +153,6 @@ impl Containers<'_> {
         }
         Ok(Exec { control, input, output })
     }
-}
-
-/// The displayed tail of a probe's output.
-pub fn output_tail(output: &str) -> String {
-    let mut start = output.len().saturating_sub(PROBE_OUTPUT_MAX);
-    while !output.is_char_boundary(start) {
-        start += 1;
-    }
-    if start > 0 {
-        // Do not start within a word: the suffix of a secret would not be recognised as a secret.
-        start += output[start..].find(char::is_whitespace).unwrap_or(0);
-    }
-    output[start..].trim().to_owned()
 }
 
 /// Extracts the reason a command failed to start, which the engine prints instead of its output: `OCI runtime exec

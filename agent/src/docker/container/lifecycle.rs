@@ -18,12 +18,13 @@ use orca_model::spec::{SecretsAs, Transport, VolumeSource};
 use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
-use super::create::{container_spec, grace_seconds, volume_name};
+use super::create::{grace_seconds, volume_name};
 use super::listening::port_holder;
 use super::secrets::{Environment, UnsealSecret, redact_secrets};
 use super::{Containers, healthcheck};
 use crate::docker::network::address_owners::Owner;
 use crate::docker::network::{resolv_conf, static_address};
+use crate::docker::spec::container_spec;
 use crate::docker::storage::{Storage, nfs, renames};
 use crate::docker::{
     Error, RESPONSE_TIMEOUT, address, error, ip, is_on_host_network, is_on_project_network, is_running, pid,

@@ -23,9 +23,9 @@ use tracing::warn;
 use super::disk_reserve::Reserve;
 use super::login::PullLogin;
 use super::registry_error::restore_code;
-use crate::docker::container::create::container_spec;
 use crate::docker::container::secrets::UnsealSecret;
 use crate::docker::reference::Reference;
+use crate::docker::spec::container_spec;
 use crate::docker::{Images, cause_message, error};
 use orca_transfer::image::content_id;
 

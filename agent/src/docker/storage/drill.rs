@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::volume::{LABEL_COPY, docker_volume_name};
 use crate::clock::now;
 use crate::docker;
-use crate::docker::container::create::{PIDS_MAX, saturating_i64};
+use crate::docker::spec::{PIDS_MAX, saturating_i64};
 use crate::docker::{LABEL_CLUSTER, Storage, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.

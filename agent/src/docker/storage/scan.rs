@@ -28,8 +28,8 @@ use tracing::warn;
 use super::host_labels::scan_host_copies;
 use super::labels::scan_copy;
 use super::volume::{LABEL_COPY, is_anonymous};
-use crate::docker::container::create::container_spec;
 use crate::docker::network::resolv_conf;
+use crate::docker::spec::container_spec;
 use crate::docker::{LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, Storage, cause_message};
 use crate::write_error;
 

@@ -12,7 +12,7 @@ use orca_model::volume::Location;
 use orca_transfer::docker::docker_name;
 
 use super::volume::{LABEL_COPY, docker_volume_name};
-use crate::docker::container::create::container_spec;
+use crate::docker::spec::container_spec;
 use crate::docker::{Error, LABEL_CLUSTER, Storage};
 
 /// The number of names that are tried for a new copy. Each copy of the volume that the node retains occupies one.

@@ -16,11 +16,12 @@ use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 use orca_wire::message::client::{Deploy, Refused};
 
+use super::configuration::configuration_warnings;
 use super::ownership;
 use super::parse::{Deployment, Mode};
 use super::resolve::Resolved;
 use super::settings::network_refusal;
-use super::warnings::{Topic, configuration_warnings};
+use super::warnings::Topic;
 use crate::api::volume::guard;
 use crate::api::{build, certificate, host_access};
 use crate::auth::Caller;
