@@ -12,6 +12,8 @@
 //! A project that comes from Compose files is called *converted*. The cluster stores a *record* of such a project, with
 //! the options and variables of its last deploy, which the next conversion reuses. The passwords in its Compose files
 //! become secrets, whose values are sent with the deploy.
+//!
+//! Before a deploy, the cluster *plans* it: it reports what would change, without changing anything.
 
 pub mod compose;
 mod foreign;
@@ -60,6 +62,7 @@ pub struct ProjectFiles {
     pub assumed_service_file: Option<String>,
     /// The names of all files that were read.
     pub files_read: Vec<String>,
+    /// The files and options from the command line. It is empty for generated text.
     selection: FileSelection,
     /// Whether problems are shown in colour.
     colour: bool,
@@ -67,6 +70,7 @@ pub struct ProjectFiles {
 
 /// The conversion of a Compose project.
 pub struct Converted {
+    /// The generated service.toml, with the secrets and the record of the project.
     pub imported: ImportResult,
     /// The project as it was deployed before.
     pub deployed: DeployedProject,
@@ -89,7 +93,8 @@ struct SourceDirectory {
 }
 
 impl Converted {
-    /// The value that Compose would use for a secret.
+    /// The value that Compose would use for a secret. If the project defines none, Compose treats an optional secret as
+    /// empty, and any other secret has no value.
     pub fn value(&self, name: &str) -> Option<&str> {
         match self.imported.secrets.get(name)? {
             Some(value) => Some(value.as_str()),
@@ -112,8 +117,9 @@ impl ProjectFiles {
     /// The cluster refuses to plan a project whose secrets are missing, but the secrets of a Compose project are not
     /// stored yet when its deploy is planned. The copy is planned instead. It is never deployed.
     pub fn without_secrets(&self, names: &SortedSet<String>) -> Result<ProjectFiles, Failure> {
-        // A placeholder is not a valid password hash for `basic_auth`. The secrets of the proxy settings therefore stay
-        // in the text, and the users who need them are removed below.
+        // Most references are replaced with a placeholder in the text. Those in `edge`, the proxy settings of a
+        // service, are not, because a placeholder is not a valid password hash for `basic_auth`. The `basic_auth` users
+        // that need them are removed after parsing instead.
         let edge_secrets: SortedSet<&str> = self.services().flat_map(|service| service.edge.secrets()).collect();
 
         let mut sources = self.sources.clone();
@@ -149,8 +155,8 @@ impl ProjectFiles {
     /// The secrets and the record that the deploy of a Compose project sends with its services. The cluster stores the
     /// record, so that a later deploy can reuse the options and variables of this one.
     ///
-    /// `selected` is `None` if all services are deployed. Returns `None` if the project is not a Compose project, or if
-    /// the cluster is too old to store records.
+    /// `selected` is `None` if all services are deployed. `update` chooses the stored secrets that the values in the
+    /// files replace. Returns `None` for other kinds of project, or if the cluster is too old to store records.
     pub fn deploy_inputs(&self, selected: Option<&[Label]>, update: SecretUpdate) -> Option<Box<DeployInputs>> {
         let converted = self.converted.as_ref()?;
         if !converted.deployed.supports_records() {
@@ -176,7 +182,12 @@ impl ProjectFiles {
 
         // Only the cluster can compare a secret with its stored digest, so any value in the files may be a new one.
         let has_secret_values = imported.secrets.values().any(Option::is_some);
-        has_secret_values || deployed.record.updated(&imported.record) != deployed.record
+        if has_secret_values {
+            return true;
+        }
+
+        let record_after_deploy = deployed.record.updated(&imported.record);
+        record_after_deploy != deployed.record
     }
 
     /// The directory to which the paths of a project are relative.
@@ -251,7 +262,8 @@ fn replace_with_placeholder(text: &str, name: &str) -> String {
 /// Lists the variables that a service.toml uses, and their origin: the files after `--env-file`, or else the `.env` in
 /// its directory. `None` if it uses none, or if they cannot be read.
 fn describe_variables(file: &SourceFile, selection: &FileSelection) -> Option<String> {
-    let (paths, text) = match selection.variables().ok()? {
+    let env_files_text = selection.variables().ok()?;
+    let (paths, text) = match env_files_text {
         Some(text) => (selection.env_files.clone(), text),
         None => {
             let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
@@ -342,6 +354,7 @@ pub fn read_selected(
 fn find_compose(selection: &FileSelection) -> Result<Option<ComposePaths>, Failure> {
     let paths = selection.files.as_slice();
     let Some(directory) = single_directory(paths) else {
+        // `paths` is not empty here, because no path means the current directory.
         let are_compose_files = paths.iter().all(|path| is_compose_file(path));
         return Ok(are_compose_files.then(|| ComposePaths { files: paths.to_vec(), settings: None }));
     };
@@ -624,13 +637,13 @@ mod tests {
     fn a_directory_holds_one_service_file_or_one_subdirectory_per_project() {
         let tree = tempfile::tempdir().unwrap();
         write(tree.path(), "lone/My Shop/service.toml", WEB);
-        let read = read(&[tree.path().join("lone/My Shop")], false).unwrap();
-        assert_eq!(read.projects[0].name.as_str(), "my-shop");
+        let lone = read(&[tree.path().join("lone/My Shop")], false).unwrap();
+        assert_eq!(lone.projects[0].name.as_str(), "my-shop");
 
         write(tree.path(), "cluster.toml", "[policy]\nallow_host = [\"network\"]\n");
         write(tree.path(), "services/blog/service.toml", WEB);
         write(tree.path(), "services/shop/service.toml", WEB);
-        let read = super::read(&[tree.path().to_owned()], false).unwrap();
+        let read = read(&[tree.path().to_owned()], false).unwrap();
         let names: Vec<&str> = read.projects.iter().map(|project| project.name.as_str()).collect();
         assert_eq!(names, ["blog", "shop"]);
         assert!(read.settings.is_some());
@@ -646,10 +659,13 @@ mod tests {
         );
         let paths = [tree.path().to_owned()];
         let files = read(&paths, false).unwrap();
+        // The conversion turns the variable API_KEY of the service `api` into the secret API__API_KEY.
         assert_eq!(files.converted.as_ref().unwrap().value("API__API_KEY"), Some("hidden-value"));
         assert!(!format!("{files:?}").contains("hidden-value"));
+
         let planned = files.without_secrets(&["API__API_KEY".to_owned()].into()).unwrap();
         assert!(planned.projects[0].services.values().all(|service| service.secrets().is_empty()));
+
         write(tree.path(), "service.toml", WEB);
         assert!(read(&paths, false).unwrap().converted.is_none());
     }
@@ -660,6 +676,8 @@ mod tests {
         let paths = [tree.path().join("My App")];
         write(&paths[0], "notes.txt", "");
         assert!(read(&paths, false).unwrap_err().message.contains("no service.toml"));
+
+        // The files accumulate, so the Dockerfile takes precedence over package.json. Node.js defaults to port 3000.
         for (file, text, port) in [("package.json", "{}", 3000), ("Dockerfile", "FROM a\nEXPOSE 8080", 8080)] {
             write(&paths[0], file, text);
             let files = read(&paths, false).unwrap();
@@ -669,6 +687,7 @@ mod tests {
             assert!(service.build.is_some() && files.assumed_service_file.as_ref().unwrap().contains(file));
             assert_eq!(files.directory(&project.name), paths[0]);
         }
+
         write(&paths[0], "service.toml", WEB);
         assert!(read(&paths, false).unwrap().assumed_service_file.is_none());
     }
@@ -713,6 +732,7 @@ mod tests {
                     [[service]]\nname = \"db\"\nimage = \"b\"\nregistry = { username = \"u\", password = \"${secrets.KEY}\" }\n";
         let read = read(&[write(tree.path(), "service.toml", text)], false).unwrap();
         let route = orca_model::spec::Route { host: orca_model::spec::Host::Any, path: "/api".to_owned() };
+        // else/where is not in the file, so its missing secret is not among the problems.
         let missing = [("shop/api", "PASSWORD"), ("shop/api", "USER"), ("shop/db", "KEY"), ("else/where", "KEY")];
         let missing = missing.map(|(name, secret)| (service_name(name), secret.to_owned())).to_vec();
 
@@ -749,6 +769,7 @@ mod tests {
     #[test]
     fn a_host_of_another_project_is_underlined_where_it_is_written() {
         let tree = tempfile::tempdir().unwrap();
+        // Each position is the line and column of the conflicting host.
         for (written, position) in
             [("domain = \"WWW.a.test\"", "5:10"), ("domains = [\"b.test\", \"www.a.test\"]", "5:22")]
         {
@@ -781,13 +802,17 @@ mod tests {
         let file = write(tree.path(), "p/service.toml", "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
         let missing = read(std::slice::from_ref(&file), false).unwrap_err();
         assert!(missing.message.contains("web.wasm"), "{}", missing.message);
+
         write(tree.path(), "p/web.wasm", "hello");
         assert!(read(std::slice::from_ref(&file), false).unwrap_err().message.contains("not WebAssembly"));
+
         // This is one byte more than the largest size that a server accepts.
         let large = write(tree.path(), "p/web.wasm", "\0asm");
         fs::File::options().write(true).open(large).unwrap().set_len(64 * 1024 * 1024 + 1).unwrap();
         let refused = read(std::slice::from_ref(&file), false).unwrap_err();
         assert!(refused.message.contains("exceeds the limit of 64 MiB"), "{}", refused.message);
+
+        // The Wasm magic number alone is accepted. `digest` is the SHA-256 of these four bytes.
         write(tree.path(), "p/web.wasm", "\0asm");
         let read = read(&[file], false).unwrap();
         let digest = "cd5d4935a48c0672cb06407bb443bc0087aff947c6b864bac886982c73b3027f";

@@ -4,6 +4,7 @@
 //! Each report has the complete status of the services. The [`Tracker`] compares it with the previous one to find the
 //! changes, and derives a [`Verdict`] for each service: whether the awaited change is in progress, done or has failed.
 //! A replica is *old* if the first report has it with another revision than the awaited one, and otherwise *new*.
+//! A *one-off* replica runs once to completion, and a *leaving* replica no longer receives new requests.
 
 mod result;
 
@@ -31,12 +32,14 @@ struct TrackedRollout {
     awaited: AwaitedChange,
     /// The old replicas, which existed before the rollout.
     old: SortedSet<ReplicaId>,
+    /// Every replica that a report has listed, both old and new, even if it has stopped since.
     replicas: SortedMap<ReplicaId, TrackedReplica>,
+    /// `None` until the first report that has the service.
     latest_status: Option<ServiceStatus>,
     verdict: Verdict,
     /// Whether the rollout's failure has already been printed.
     is_failure_reported: bool,
-    /// The awaited revision was seen serving as a canary.
+    /// Whether a report has shown the service with a canary. This changes the wording of a failure.
     was_canary: bool,
 }
 
@@ -54,6 +57,7 @@ struct TrackedReplica {
 pub struct Tracker {
     started: Timestamp,
     rollouts: SortedMap<ServiceName, TrackedRollout>,
+    /// Orders the failures in the final result, so that a dependency precedes the services that need it.
     dependencies: ServiceDependencies,
     size_units: SizeUnits,
 }
@@ -103,7 +107,8 @@ impl Tracker {
         lines
     }
 
-    /// Follows the revision that continues the rollout of a service.
+    /// Replaces the change that is awaited for a service, because another revision continues its rollout. A rollout
+    /// with a final verdict is not affected.
     pub fn redirect(&mut self, name: &ServiceName, awaited: AwaitedChange) {
         if let Some(rollout) = self.rollouts.get_mut(name).filter(|rollout| !rollout.is_final()) {
             rollout.awaited = awaited;
@@ -144,7 +149,8 @@ impl TrackedRollout {
         }
     }
 
-    /// Later changes of the service, made while the command waits for other services, do not alter a final verdict.
+    /// Whether the verdict can no longer change. The command may still wait for other services, but it then ignores
+    /// later reports about this one.
     fn is_final(&self) -> bool {
         match self.verdict {
             Verdict::InProgress | Verdict::Canary => false,
@@ -154,7 +160,7 @@ impl TrackedRollout {
         }
     }
 
-    /// Describes why the rollout has not finished.
+    /// Describes why the rollout has not finished. The text follows the word "waiting".
     fn reasons(&self, screen: &Screen) -> String {
         let Some(service) = &self.latest_status else { return "for the first report".to_owned() };
         let reasons = status::wait_reasons(screen, &[], service);
@@ -181,7 +187,8 @@ impl TrackedRollout {
 
         if let Some(service) = service {
             for replica in &service.replicas {
-                for (style, text) in self.apply_replica(service, replica, at, units) {
+                let changes = self.apply_replica(service, replica, at, units);
+                for (style, text) in changes {
                     emit(Some(replica), style, text);
                 }
             }
@@ -243,7 +250,7 @@ impl TrackedRollout {
             changes.extend(describe_new_error(service, before, replica));
         }
 
-        // A drain that is already in the first report started before the command watched, so it gets no line.
+        // The start of a drain gets a line, except in the first report: that drain began before the command watched.
         let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
         let connections = open_connections(replica);
         if starts_leaving && !is_first_report {
@@ -285,24 +292,8 @@ impl TrackedRollout {
             );
         }
 
-        // Each row pairs a new replica with an old one that is leaving or has stopped. They are paired by position
-        // only: the new ones in the order of their appearance, and the old ones with the stopped ones first.
-        let mut new: Vec<&TrackedReplica> =
-            self.replicas.values().filter(|tracked| !self.old.contains(&tracked.status.id)).collect();
-        let mut old: Vec<&TrackedReplica> = self
-            .replicas
-            .values()
-            .filter(|tracked| {
-                self.old.contains(&tracked.status.id) && (tracked.status.leaving || tracked.stopped_at.is_some())
-            })
-            .collect();
-        new.stable_sort_by_key(|tracked| (tracked.first_seen, tracked.status.id));
-        old.stable_sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
-
-        let rows = (0..new.len().max(old.len()))
-            .map(|index| replica_row(screen, service, new.get(index).copied(), old.get(index).copied()));
         let alignments = [Align::Left, Align::Left, Align::Right];
-        lines.extend(table(indent, &alignments, rows.collect()));
+        lines.extend(table(indent, &alignments, self.replica_rows(screen, service)));
 
         let prefix = " ".repeat(indent);
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_rollback) {
@@ -320,6 +311,28 @@ impl TrackedRollout {
         }
 
         lines.into_iter().map(|line| line.truncate(screen.width)).collect()
+    }
+
+    /// Each row pairs a new replica with an old one that is leaving or has stopped. They are paired by position only.
+    /// An old replica that still serves has no row.
+    fn replica_rows(&self, screen: &Screen, service: &ServiceStatus) -> Vec<Vec<Text>> {
+        let mut new: Vec<&TrackedReplica> = Vec::new();
+        let mut old: Vec<&TrackedReplica> = Vec::new();
+        for tracked in self.replicas.values() {
+            if !self.old.contains(&tracked.status.id) {
+                new.push(tracked);
+            } else if tracked.status.leaving || tracked.stopped_at.is_some() {
+                old.push(tracked);
+            }
+        }
+
+        // The new replicas are in the order of their appearance. Among the old ones, those that have stopped are first.
+        new.stable_sort_by_key(|tracked| (tracked.first_seen, tracked.status.id));
+        old.stable_sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
+
+        (0..new.len().max(old.len()))
+            .map(|index| replica_row(screen, service, new.get(index).copied(), old.get(index).copied()))
+            .collect()
     }
 }
 
@@ -346,10 +359,11 @@ fn report_new_replica(
         emit(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
 
-    // The phase `Pulling` includes the preparation before the download, so the start of the download gets its own line.
-    let previous_phase = before.map(|before| before.phase);
-    if previous_phase == Some(current.phase) {
-        if is_transferring(current) && !before.is_some_and(is_transferring) {
+    let is_same_phase = before.is_some_and(|before| before.phase == current.phase);
+    if is_same_phase {
+        // `Pulling` includes the preparation before the download, so the download can start without a change of phase.
+        let was_transferring = before.is_some_and(is_transferring);
+        if is_transferring(current) && !was_transferring {
             emit(TextStyle::Plain, phase_label(Phase::Pulling).to_owned());
         }
         return;
@@ -363,8 +377,10 @@ fn report_new_replica(
         Phase::Pulling | Phase::Starting => {
             let is_preparing = current.phase == Phase::Pulling && !is_transferring(current);
             let word = if is_preparing { PREPARING } else { phase_label(current.phase) };
-            let failed = before.filter(|before| before.phase == Phase::BackOff);
-            match failed.and_then(|before| before.current_error.as_ref()) {
+
+            // A replica that was backing off is retrying, so the line includes the error of its previous attempt.
+            let backing_off = before.filter(|before| before.phase == Phase::BackOff);
+            match backing_off.and_then(|before| before.current_error.as_ref()) {
                 Some(error) => {
                     emit(TextStyle::Plain, format!("{word} again: {}", status::describe_cause(&error.cause)))
                 }
@@ -416,7 +432,7 @@ fn describe_new_error(
     }
 
     match error.cause {
-        // An exit is reported separately, and the first probe of every start is too early.
+        // `describe_new_exit` reports an exit. A failing probe is normal while the application is still starting.
         Cause::Exited | Cause::ProbeFailing { .. } => None,
         _ => Some((TextStyle::Red, error_text(service, current, &error.cause))),
     }
@@ -427,6 +443,7 @@ fn open_connections(replica: &ReplicaStatus) -> u64 {
     u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded)
 }
 
+/// Whether a download is in progress. `pulling` also has the progress of compiling a Wasm module, which is excluded.
 fn is_transferring(replica: &ReplicaStatus) -> bool {
     replica.pulling.is_some_and(|progress| !progress.compiling)
 }
@@ -437,7 +454,8 @@ fn has_same_error(before: &ReplicaStatus, current: &ReplicaStatus) -> bool {
     kind(before) == kind(current)
 }
 
-/// The time of an exit is converted with the leader's clock, so it shifts when that clock drifts or the leader changes.
+/// Whether two reports describe the same exit. Its time is converted with the leader's clock, so it may shift slightly
+/// between reports when that clock drifts or the leader changes. All other fields must be equal.
 fn is_same_exit(known: &replica::Exit, exit: &replica::Exit) -> bool {
     const SHIFT_MAX_MS: u64 = 100;
     known.at.0.abs_diff(exit.at.0) <= SHIFT_MAX_MS && *exit == replica::Exit { at: exit.at, ..known.clone() }
@@ -466,7 +484,7 @@ fn ready_text(replica: &ReplicaStatus) -> String {
     }
 }
 
-/// The row of a new replica and the one that it replaces.
+/// The row of a new replica and the one that it replaces. Its cells are the node, the steps so far and their duration.
 fn replica_row(
     screen: &Screen,
     service: &ServiceStatus,
@@ -597,6 +615,7 @@ mod tests {
             seconds_ago(200),
         );
         let mut service = sample::worker();
+        // The rollout started 200 s ago and placed the replica 190 s ago. After a pull of 180 s, only 10 s count.
         service.diagnosis = None;
         service.rollout = Some(RolloutStatus { started: seconds_ago(200), ..rollout(2, 1) });
         service.waiting =
@@ -656,6 +675,7 @@ mod tests {
             seconds_ago(41),
         );
         let mut service = sample::worker();
+        // The sample replica was placed 41 s ago and exited 12 s ago. The displayed wait counts from the placement.
         service.rollout = Some(RolloutStatus { started: seconds_ago(41), ..rollout(2, 1) });
         service.waiting =
             vec![WaitReason::ForReady { replica: ReplicaId(9), since: seconds_ago(12), current_error: None }];
@@ -683,6 +703,7 @@ mod tests {
         shifted.services[0].replicas[0].last_exit.as_mut().unwrap().at.0 += 1;
         assert_eq!(to_plain_text(&tracker.apply(&shifted)), "");
 
+        // If the command times out, its failure includes the wait and the diagnosis.
         let stopped = tracker.explain(Failure::new(Exit::TimedOut, "not settled after 41s"), &screen());
         expect![[r#"
             error: not settled after 41s

@@ -6,6 +6,7 @@
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. A witness
 //! is a server that votes in Raft but runs no services. A finding is a problem that the cluster's health checks have
 //! detected, and a diagnosis explains the state of one service. A rehearsal is a restored, isolated copy of a cluster.
+//! The `facts` of a node are what it reports about its machine, such as its memory and its Docker version.
 
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         lines.push(Text::styled(TextStyle::Yellow, notice));
     }
 
-    // The load column stays empty in this view.
+    // Unlike `orca top`, this view leaves the load column empty.
     lines.extend(render_node_resources(screen, &status.nodes, |_| Text::new()));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(status.public_dns.iter().map(public_name_line));
@@ -84,6 +85,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     lines
 }
 
+/// A public DNS name and the addresses that are published for it.
 fn public_name_line(name: &PublicName) -> Text {
     let mut addresses = Vec::new();
     for PublishedAddress { address, node } in &name.addresses {
@@ -175,6 +177,7 @@ fn write_failure_lines(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
 
     let mut files = Vec::new();
+    // `error_message` concerns only the state file. The other files are in `write_errors`.
     if let Some(error) = &facts.error_message {
         files.push(format!("its local state file, so no new replicas start on it: {error}"));
     }
@@ -200,6 +203,7 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
         left("URL"),
         right("AGE"),
     ];
+    // Indexes into `COLUMNS`.
     const SOURCE: usize = 3;
     const RATE: usize = 4;
     const P99: usize = 5;
@@ -211,6 +215,7 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
     let mut rows: Vec<Vec<Text>> = services.iter().map(|service| service_row(screen, nodes, service)).collect();
     let notes = services.iter().map(|service| service_notes(service));
 
+    // The last argument of `Table::fitted` lists the columns that it may omit, in that order.
     let with_url_column = Table::fitted(screen, 2, &COLUMNS, rows.clone(), &[AGE, P99]);
     if with_url_column.width() <= screen.width {
         return with_url_column.with_notes(notes);
@@ -353,6 +358,7 @@ pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String
 pub fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let node = public_address::select_node(nodes);
     let http_listener = node.and_then(|node| node.facts.as_ref()?.http_addresses.first());
+    // If no node listens for HTTPS, an HTTPS route is shown with its HTTP URL.
     let https_listener = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first());
 
     let (scheme, default_port, listener) =
@@ -365,6 +371,7 @@ pub fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
     let host = match (host, node.zip(http_listener)) {
         ("", Some((node, listener))) => public_address::url_host(node, Some(listener.ip())),
+        // No node is known to listen for HTTP, so there is no address to show.
         ("", None) => "*".to_owned(),
         (name, _) => name.to_owned(),
     };
@@ -712,7 +719,10 @@ pub fn schedule_text(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Te
 
 /// `sha256:` and the first 12 digits, as Docker abbreviates an image ID.
 fn digest_text(digest: Option<&str>) -> String {
-    digest.map(|digest| format!("  {}", digest.chars().take(19).collect::<String>())).unwrap_or_default()
+    const SHORT_LENGTH: usize = "sha256:".len() + 12;
+
+    let Some(digest) = digest else { return String::new() };
+    format!("  {}", digest.chars().take(SHORT_LENGTH).collect::<String>())
 }
 
 pub fn describe_strategy(strategy: Strategy) -> String {
@@ -728,6 +738,7 @@ pub fn describe_strategy(strategy: Strategy) -> String {
 pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
     let mut rows = Vec::new();
     for service in services {
+        // A table omits a column whose cells are all empty.
         let name = if with_service { service.name.to_string() } else { String::new() };
         rows.extend(service.replicas.iter().map(|replica| replica_row(screen, &name, replica)));
     }
@@ -783,6 +794,7 @@ pub fn phase_appearance(screen: &Screen, replica: &ReplicaStatus) -> (TextStyle,
     (style, label)
 }
 
+/// The progress of a running pull, in decimal units for piped output and in binary units for a terminal.
 fn describe_transfer(screen: &Screen, replica: &ReplicaStatus) -> Option<String> {
     replica.pulling.map(|progress| if screen.is_piped { progress.to_string() } else { pull_progress(progress) })
 }
@@ -793,6 +805,7 @@ pub fn describe_pull(screen: &Screen, replica: &ReplicaStatus) -> String {
     format!("{word}, {}", screen.age_of(replica.since))
 }
 
+/// `0.12 CPU, 48Mi`, or empty without any usage. `usage.cpu` is in thousandths of a core.
 pub fn describe_usage(replica: &ReplicaStatus) -> String {
     let usage = replica.usage;
     if usage.memory.0 == 0 && usage.cpu.0 == 0 {
@@ -838,6 +851,7 @@ pub fn wait_reasons(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStat
 fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &WaitReason) -> String {
     let describe = |reason: &WaitReason| describe_wait_reason(screen, nodes, &service.replicas, reason);
 
+    // Only a replica that the current rollout has placed, and that is not ready yet, gets the extra details.
     let WaitReason::ForReady { replica: id, current_error, .. } = reason else { return describe(reason) };
     let Some(rollout) = &service.rollout else { return describe(reason) };
     let Some(replica) = service.replicas.iter().find(|replica| replica.id == *id) else { return describe(reason) };
@@ -858,6 +872,8 @@ fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus,
     let pull_duration = Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
     let since = replica.placed + pull_duration;
     let text = describe(&WaitReason::ForReady { replica: replica.id, since, current_error: current_error.clone() });
+
+    // A replica that is still pulling has an error here. Its timeout has not started, so it is not shown.
     if is_pulling || rollout.ready_timeout_secs == 0 {
         return text;
     }
@@ -865,13 +881,14 @@ fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus,
     format!("{text}; times out after {}", age(Duration::from_secs(rollout.ready_timeout_secs)))
 }
 
+/// The basic text of a reason. `nodes` and `replicas` only provide the names of nodes, and either may be empty.
 fn describe_wait_reason(
     screen: &Screen,
     nodes: &[NodeStatus],
     replicas: &[ReplicaStatus],
     waiting: &WaitReason,
 ) -> String {
-    // An id would be mistaken for the name of another node, so a node whose name is unknown is not identified.
+    // If the name of a node is unknown, its id is not shown instead, because it could be mistaken for another name.
     let node_name = |id: NodeId| {
         let listed = nodes.iter().find(|node| node.id == id).map(|node| &node.name);
         listed.or_else(|| replicas.iter().find(|replica| replica.node == id).map(|replica| &replica.node_name))
@@ -939,6 +956,7 @@ fn describe_wait_reason(
         WaitReason::ForPromotion { revision, weight } => {
             format!("for your decision: {revision} gets {weight}% of the requests; `orca promote` or `orca rollback`")
         }
+        // The evaluation of a canary is due, but the canary has served too few requests for it.
         WaitReason::ForMeasurement { revision, weight, until, requests, requests_min }
             if *until <= screen.now && requests < requests_min =>
         {
@@ -1047,6 +1065,8 @@ fn total_cpu(service: &ServiceStatus) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    // `screen()` is piped output and `terminal()` is a terminal. `sample::status()` has one node and the services
+    // blog/web, shop/api and the crashing shop/worker, in this order.
 
     use expect_test::expect;
     use orca_model::collections::SortedMap;
@@ -1140,6 +1160,7 @@ mod tests {
     #[test]
     fn a_problem_is_shown_below_the_row_of_its_service() {
         let mut status = sample::status();
+        // With the worker first, its problem must appear before the next row, and not at the end of the table.
         status.services.reverse();
 
         let shown = to_plain_text(&render_cluster(&screen(), &status));
@@ -1231,6 +1252,7 @@ mod tests {
     #[test]
     fn failing_backups_are_summarized_in_one_line() {
         let mut status = sample::status();
+        // Two services report shop/data, but it counts as one volume.
         let shared = sample::failing_backup("shop/data");
         status.services[0].backups = vec![shared.clone()];
         status.services[1].backups = vec![shared, sample::failing_backup("shop/files")];
@@ -1278,6 +1300,8 @@ mod tests {
               n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas  seen 5s ago
         "#]]
         .assert_eq(&format!("nodes\n{}", to_plain_text(&render_members(&Screen { width: 130, ..screen() }, &nodes))));
+
+        // A narrower screen omits the optional columns.
         expect![[r#"
             nodes
               n1  alive               server, leads    127.0.0.1:6880  4 replicas
@@ -1368,6 +1392,7 @@ mod tests {
             assert!(text.contains("CPU  87%  memory  43%  pressure 62/0/-%"), "{text}");
         }
 
+        // The line of the node in `top`, which follows the title, and in `nodes`.
         let first_rows = |width, status: &_| {
             let screen = Screen { width, ..screen.clone() };
             let top = render_usage_table(&screen, status);
@@ -1379,6 +1404,7 @@ mod tests {
             assert_eq!(first_rows(width, &status), expected, "the load changes no other column of piped output");
         }
 
+        // The last load that a dead node reported is not shown.
         status.nodes[0].condition = NodeCondition::Dead;
         assert_eq!(load_text(&status.nodes[0]).render(false), "");
     }

@@ -1,7 +1,10 @@
 //! Tests with an engine that becomes unavailable and returns, refuses a request, or stops mid-response.
 //!
-//! A [`Relay`] between the client and the real engine simulates these faults. After each connection, the client first
-//! reports a `ReplicaList` of the existing containers, and then their events. Exit code 137 means SIGKILL.
+//! A [`Relay`] between the client and the real engine simulates these faults. The closure of `with_relay` returns a raw
+//! HTTP response for a request, or `None` to forward it to the engine.
+//!
+//! After each connection, the client first reports a `ReplicaList` of the existing containers, and then their events.
+//! `Exiting` announces an exit before `Exited` provides its details. Exit code 137 means SIGKILL.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -112,7 +115,10 @@ async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
     let relay_fail_next = Arc::clone(&fail_next);
     // Each failure occurs once; the next request succeeds.
     let (docker, _relay) = bed.with_relay(move |request| {
-        let fails = request.contains(&path) && relay_fail_next.swap(false, Ordering::SeqCst);
+        if !request.contains(&path) {
+            return None;
+        }
+        let fails = relay_fail_next.swap(false, Ordering::SeqCst);
         fails.then(|| response.clone())
     });
 
@@ -132,12 +138,12 @@ async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
     };
     wait_for_runtime_event(&mut events, is_running).await;
 
-    // A start by another client is not missed either.
+    // A start by another client is reported too, although the next inspection fails.
     run("docker", &["stop", "--time", "0", &bed.container(replica)]).unwrap();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     fail_next.store(true, Ordering::SeqCst);
     run("docker", &["start", &bed.container(replica)]).unwrap();
-    // The failed inspection may have been for the network join that accompanies a start.
+    // A start also joins a network. The inspection for either event may be the one that fails.
     wait_for_runtime_event(&mut events, is_running).await;
 }
 
@@ -153,6 +159,8 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     let (docker, _relay) = bed.with_relay(move |request| request.contains("/events?").then(|| empty_stream.to_owned()));
     let mut events = docker.containers().events();
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
+
+    // `confirm_probe` runs a probe, and accepts its success only if the container's process still exists afterwards.
     assert_eq!(docker.containers().confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
 
     // The probe succeeds although the container exits during it, as if another container had taken its address.
@@ -193,23 +201,27 @@ async fn an_oom_kill_is_detected_when_the_engine_has_missed_it() {
         if request.contains(&format!("/containers/{id}/json")) {
             return inspection.get().map(|body| format!("{head}content-length: {}\r\n\r\n{body}", body.len()));
         }
-        request.contains("/events?").then(|| {
-            let mut connection = std::net::TcpStream::connect(address).unwrap();
-            connection.write_all(b"GET /eat HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-            let code = run("docker", &["wait", &id]).unwrap();
+        if !request.contains("/events?") {
+            return None;
+        }
 
-            let inspected: serde_json::Value =
-                serde_json::from_str(&run("docker", &["inspect", &id]).unwrap()).unwrap();
-            let mut inspected = inspected[0].clone();
-            inspected["State"]["OOMKilled"] = false.into();
-            let mut attributes = inspected["Config"]["Labels"].clone();
-            attributes["exitCode"] = code.trim().into();
-            inspection.set(inspected.to_string()).unwrap();
+        // `/eat` makes the application allocate memory until it is killed.
+        let mut connection = std::net::TcpStream::connect(address).unwrap();
+        connection.write_all(b"GET /eat HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        let code = run("docker", &["wait", &id]).unwrap();
 
-            let event = serde_json::json!({ "Action": "die", "Actor": { "ID": id, "Attributes": attributes } });
-            let line = format!("{event}\n");
-            format!("{head}transfer-encoding: chunked\r\n\r\n{:x}\r\n{line}\r\n", line.len())
-        })
+        // Store the response to later inspections. Until now, they were forwarded to the engine.
+        let listed: serde_json::Value = serde_json::from_str(&run("docker", &["inspect", &id]).unwrap()).unwrap();
+        let mut inspected = listed[0].clone();
+        inspected["State"]["OOMKilled"] = false.into();
+        inspection.set(inspected.to_string()).unwrap();
+
+        // Respond with the `die` event, as one chunk of a stream that stays open.
+        let mut attributes = inspected["Config"]["Labels"].clone();
+        attributes["exitCode"] = code.trim().into();
+        let event = serde_json::json!({ "Action": "die", "Actor": { "ID": id, "Attributes": attributes } });
+        let line = format!("{event}\n");
+        Some(format!("{head}transfer-encoding: chunked\r\n\r\n{:x}\r\n{line}\r\n", line.len()))
     });
 
     let mut events = docker.containers().events();
@@ -235,7 +247,7 @@ fn engine_status(event: ContainerEvent) -> Option<Engine> {
     }
 }
 
-/// The exit of a container that was killed by SIGKILL and wrote no output.
+/// An exit by SIGKILL that is reported without log lines or other details.
 fn killed() -> Exited {
     Exited { code: 137, ..Exited::default() }
 }
@@ -257,6 +269,7 @@ async fn an_exit_is_reported_even_if_the_log_response_never_finishes() {
     let replica = ReplicaId(1);
     bed.create_and_start(replica, &bed.desired()).await;
 
+    // After an exit, the client requests the last log lines. The relay sends only the head of that response.
     let (logs_requested, mut logs_requested_receiver) = tokio::sync::watch::channel(false);
     let (docker, _relay) = bed.with_relay(move |request| {
         request.contains("/logs?").then(|| {

@@ -1,4 +1,7 @@
 //! A replica's logs, exec commands and resource usage.
+//!
+//! The containers run the test application. It logs `told to be unready` for a request to `/unready`, and likewise for
+//! `/ready`. Its subcommands, such as `echo` and `cat`, are the exec commands.
 
 use std::time::Duration;
 
@@ -14,6 +17,8 @@ use tokio::io::AsyncWriteExt as _;
 use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get};
 
 const R1: ReplicaId = ReplicaId(1);
+/// A replica that has no container.
+const UNKNOWN: ReplicaId = ReplicaId(9);
 
 fn argv(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
@@ -59,6 +64,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let line = tokio::time::timeout(WAIT_TIMEOUT, follow.next()).await.unwrap();
     assert_eq!(text_of(line), "told to be ready");
 
+    // `tail` and `since` select from the three lines so far.
     let all = read_logs(&bed, request).await;
     assert_eq!(texts(&all).len(), 3);
     assert_eq!(read_logs(&bed, LogRequest { tail: Some(2), ..request }).await, all[1..]);
@@ -82,6 +88,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let second_logs = Logs::open(directory.path());
     let second_collector = Collector::new(bed.docker.clone(), second_logs.clone());
     second_collector.notify(&desired.service, R1);
+    // The first collector is stopped right after a burst of output, so it may have stored only a part of it.
     get(address, "/say?500").await.unwrap();
     drop(first_process);
 
@@ -95,7 +102,7 @@ async fn logs_can_be_read_since_a_time_tailed_and_followed() {
     let rest =
         tokio::time::timeout(WAIT_TIMEOUT, follow.map(|line| line.unwrap().text).collect::<Vec<_>>()).await.unwrap();
     assert_eq!(rest.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
-    assert!(matches!(bed.docker.containers().logs(ReplicaId(9), request).await.err(), Some(Error::NoReplica(_))));
+    assert!(matches!(bed.docker.containers().logs(UNKNOWN, request).await.err(), Some(Error::NoReplica(_))));
 }
 
 #[tokio::test]
@@ -138,7 +145,7 @@ async fn a_command_has_its_streams_and_its_exit_code() {
     assert!(exec.output.next().await.is_none(), "the command exits at the end of its input");
     assert_eq!(exec.control.exit_code().await, Ok(0));
 
-    assert!(matches!(bed.docker.containers().exec(ReplicaId(9), exec_request(&["x"])).await, Err(Error::NoReplica(_))));
+    assert!(matches!(bed.docker.containers().exec(UNKNOWN, exec_request(&["x"])).await, Err(Error::NoReplica(_))));
     bed.docker.containers().stop(R1, Duration::from_secs(10)).await;
     assert!(matches!(bed.docker.containers().exec(R1, exec_request(&["x"])).await, Err(Error::NotRunning(_))));
 }

@@ -1,4 +1,7 @@
 //! Obtaining an image: locally, from a registry, or failing to.
+//!
+//! An image's *ID* identifies it in the local engine, and its *digest* in a registry. A replica with a digest is
+//! *pinned* to that image, wherever its tag points. `TestBed::fetch` returns the ID, the digest and whether it pulled.
 
 use std::time::Duration;
 
@@ -12,7 +15,8 @@ use tokio::time::Instant;
 
 use super::bed::{Registry, TestBed, run, unseal};
 
-/// The hash of `p?>~~~???w`. In standard base64 the credentials contain `+` and `/`, which the engine cannot decode.
+/// The hash of `p?>~~~???w`, the value of the test secret `REGISTRY_PASSWORD`. This password checks the encoding of the
+/// credentials: in standard base64 they would contain `+` and `/`, which the engine cannot decode.
 const PASSWORD_HASH: &str = "$2b$05$abcdefghijklmnopqrstuufNWTq9mSgOPNieerXLd5jRtarfgMCU2";
 
 fn replica_with_image(bed: &TestBed, image: &str, digest: Option<&str>) -> DesiredReplica {
@@ -35,9 +39,10 @@ async fn a_local_image_is_used_and_identified_by_its_id() {
     let bed = TestBed::new("local");
     let id = run("docker", &["image", "inspect", "--format", "{{.Id}}", "orca-test/app:1"]).unwrap();
     let id = id.trim();
+    // An image that comes from no registry has its ID as its digest.
     let expected = Ok((id.to_owned(), Some(id.to_owned()), false));
     assert_eq!(bed.fetch(&replica_with_image(&bed, "orca-test/app:1", None)).await, expected);
-    // The tag's current target no longer matters.
+    // A replica that is pinned to this image gets it even if its tag names another one.
     assert_eq!(bed.fetch(&replica_with_image(&bed, "orca-test/app:2", Some(id))).await, expected);
 }
 
@@ -67,7 +72,7 @@ async fn a_missing_pinned_image_is_reported_instead_of_using_its_tag() {
     requires_docker!();
     let bed = TestBed::new("gone");
     let name = format!("orca-test/{}:1", bed.config.cluster);
-    // Use a private image, because images that other tests push get a name in a registry.
+    // The image must be in no registry. Other tests push the shared images, so this test commits its own.
     let container = run("docker", &["create", "orca-test/app:2"]).unwrap().trim().to_owned();
     run("docker", &["commit", "--change", "LABEL test=gone", &container, &name]).unwrap();
     run("docker", &["rm", &container]).unwrap();
@@ -108,7 +113,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     let (_, second_digest, pulled) = bed.fetch(&replica_with_image(&bed, &tag, None)).await.unwrap();
     assert_eq!((second_digest.as_ref(), pulled), (Some(&digest), false));
 
-    // The tag moves; the digest does not.
+    // Another image is pushed under the same tag. A replica that is pinned to the first digest keeps the first image.
     run("docker", &["rmi", &tag]).unwrap();
     run("docker", &["tag", "orca-test/app:2", &tag]).unwrap();
     run("docker", &["push", &tag]).unwrap();
@@ -125,7 +130,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     }
     let (newer, newer_digest, pulled) = bed.fetch(&desired).await.unwrap();
     assert!(pulled && newer != id && newer_digest.is_some_and(|newer| newer != digest));
-    let by_name = run("docker", &["image", "inspect", "--format", "{{.Id}}", &tag]).unwrap();
+    let newer_id = run("docker", &["image", "inspect", "--format", "{{.Id}}", &tag]).unwrap();
     let _ = run("docker", &["rmi", &format!("{name}@{digest}")]);
 
     let address = registry.address.clone();
@@ -133,7 +138,9 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     // A newer image may exist, but the registry is unreachable, so the local image is used and reported as a fallback.
     let kept = bed.docker.images().fetch(&desired, &unseal, |_| {}).await;
     let ActionResult::UsedCachedImage { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
-    assert!(image == by_name.trim() && reason.contains("refused"), "{image}: {reason}");
+    assert!(image == newer_id.trim() && reason.contains("refused"), "{image}: {reason}");
+
+    // Without a local image, the unreachable registry is a failure.
     let _ = run("docker", &["rmi", &tag]);
     let unreachable = bed.fetch(&replica_with_image(&bed, &format!("{address}/org/other:1"), None)).await;
     assert!(
@@ -146,9 +153,8 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
 async fn a_stalled_pull_fails_and_reports_the_cause() {
     requires_docker!();
     let bed = TestBed::new("silent");
-    let step = "{\"status\":\"Downloading\",\"id\":\"a\",\"progressDetail\":{\"current\":5,\"total\":10}}\r\n";
-    let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
-    let response = format!("{head}{:x}\r\n{step}\r\n", step.len());
+    let response =
+        pull_response("{\"status\":\"Downloading\",\"id\":\"a\",\"progressDetail\":{\"current\":5,\"total\":10}}");
     let (docker, _relay) = bed.with_relay(move |request| request.contains("/images/create?").then(|| response.clone()));
 
     let desired = replica_with_image(&bed, "127.0.0.1:1/silent:1", None);
@@ -209,7 +215,7 @@ async fn a_private_registry_requires_the_correct_password() {
     let _ = run("docker", &["rmi", &image]);
 }
 
-/// A response that reports one step of a pull and never finishes.
+/// A response that reports one step of a pull and never finishes. The size of its chunk includes the step's `\r\n`.
 fn pull_response(step: &str) -> String {
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     format!("{head}{:x}\r\n{step}\r\n\r\n", step.len() + 2)
@@ -236,6 +242,7 @@ async fn a_pull_that_is_queued_behind_another_does_not_count_as_stalled() {
         started_at.elapsed().as_secs()
     };
 
+    // The active pull starts 60 s after the queued one.
     let active_pull = async {
         queued.notified().await;
         tokio::time::pause();

@@ -4,6 +4,9 @@
 //! allocates memory without limit, `/env?NAME` returns a variable, and `/file?PATH` returns a file. Exit code 137 means
 //! SIGKILL. An event stream starts with a `ReplicaList` of the existing containers, so a test that waits for the list
 //! gets every later change as an event.
+//!
+//! The value of a test secret is `ORCA-CANARY-` followed by its name. `unseal` provides it, but fails for the
+//! names ABSENT and DAMAGED.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -74,6 +77,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
         .await;
     assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::ReplicaList(vec![]));
 
+    // Each operation is performed twice, and must have the same result both times.
     for _ in 0..2 {
         assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     }
@@ -185,6 +189,8 @@ async fn a_new_client_discovers_all_existing_replicas() {
     let bed = TestBed::new("adopt");
     let desired = bed.desired();
     let exiting = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "4")]));
+
+    // R1 is running, r2 has exited, and r3 was created but never started.
     let r2 = ReplicaId(2);
     let r3 = ReplicaId(3);
     let address = bed.create_and_start(R1, &desired).await;
@@ -213,7 +219,7 @@ async fn a_new_client_discovers_all_existing_replicas() {
     assert_eq!(exited.condition, Condition::Exited(Exited { code: 4, last_lines, ..Exited::default() }));
     assert_eq!(created.condition, Condition::Created);
 
-    // The exit was in the list, so the replayed events do not report it again.
+    // The exit of r2 was in the list, so it is not reported again as an event. The next exit is that of R1.
     run("docker", &["kill", &bed.container(R1)]).unwrap();
     let next = wait_for_runtime_event(&mut events, |event| {
         !matches!(event, RuntimeEvent::Running { .. } | RuntimeEvent::Exiting { .. })
@@ -236,8 +242,10 @@ async fn a_container_has_the_desired_limits_and_the_default_confinement() {
 
     let inspected = bed.inspect(R1).replace(char::is_whitespace, "");
     for expected in [
+        // The limits above: 64 MiB, and 500 thousandths of a CPU.
         "\"Memory\":67108864",
         "\"NanoCpus\":500000000",
+        // The defaults.
         "\"PidsLimit\":4096",
         "\"CapDrop\":[\"NET_RAW\"]",
         "\"SecurityOpt\":[\"no-new-privileges:true\"]",
@@ -246,6 +254,7 @@ async fn a_container_has_the_desired_limits_and_the_default_confinement() {
         "\"Init\":true",
         "\"StopTimeout\":10",
         "\"Privileged\":false",
+        // The entry of `hosts`.
         "\"ExtraHosts\":[\"db:10.1.2.3\"]",
     ] {
         assert!(inspected.contains(expected), "{expected} is not in {inspected}");
@@ -261,7 +270,7 @@ async fn services_of_a_project_find_each_other_by_name() {
     let other = bed.desired_with(|desired, _| desired.service.service = Label::new("other").unwrap());
     bed.create_and_start(ReplicaId(2), &other).await;
 
-    // Docker's resolver serves aliases, and the test app's lookup uses it.
+    // `other` requests the version of `web`, whose name Docker's resolver serves as a network alias.
     let argv = ["/orca-test-app", "fetch", "web:8080", "/version"].map(str::to_owned);
     let lookup = eventually(async || {
         let result = bed.docker.containers().run(ReplicaId(2), &argv, PROBE_TIMEOUT).await.unwrap();
@@ -398,41 +407,41 @@ async fn secret_files_use_a_fallback_directory_if_the_preferred_one_is_unusable(
 async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     requires_docker!();
     let bed = TestBed::new("pause");
-    let volume = Label::new("data").unwrap();
     let desired = with_data_volume(&bed);
     bed.create_and_start(R1, &desired).await;
-    let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume };
+    let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume: Label::new("data").unwrap() };
+    let locations = [orca_model::volume::Location::of_named_volume(&volume)];
     let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
 
     // The pause races with the start of a command, so the test makes several attempts.
-    let mut pauses = 0;
+    let mut has_paused = false;
     for _ in 0..6 {
-        // The second command of `probes` is starting when the command of `pause` has finished.
-        let probes = async {
+        let run_two_commands = async {
             for _ in 0..2 {
                 // A command that is created during the pause is refused.
                 let _ = bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await;
             }
         };
-        let pause = async {
+        let pause_and_resume = async {
+            // Running one command first delays the pause until about when the second command above is starting.
             bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await.unwrap();
-            // A busy engine may be too slow to pause, which is not a failure.
-            let Ok(paused) = bed
-                .docker
-                .containers()
-                .pause_writers(&[orca_model::volume::Location::of_named_volume(&volume)], WAIT_TIMEOUT)
-                .await
-            else {
-                return 0;
+
+            // This pauses every container that can write to the volume. A busy engine may be too slow to pause, which
+            // is not a failure.
+            let Ok(paused) = bed.docker.containers().pause_writers(&locations, WAIT_TIMEOUT).await else {
+                return false;
             };
             assert!(bed.inspect(R1).contains("\"Paused\": true"));
             paused.resume().await.unwrap();
-            1
+            true
         };
-        pauses += tokio::time::timeout(WAIT_TIMEOUT, async { tokio::join!(probes, pause).1 }).await.unwrap();
+
+        let attempt = async { tokio::join!(run_two_commands, pause_and_resume) };
+        let ((), was_paused) = tokio::time::timeout(WAIT_TIMEOUT, attempt).await.unwrap();
+        has_paused |= was_paused;
     }
 
-    assert!(pauses > 0);
+    assert!(has_paused);
     assert_eq!(bed.docker.containers().run(R1, &probe, WAIT_TIMEOUT).await.unwrap().code, 0);
 }
 
@@ -479,18 +488,23 @@ async fn sensitive_host_paths_are_not_mounted_under_any_name() {
     bed.config.state_directories.push(path("state").into());
     bed.docker = Docker::new(bed.config.clone());
 
+    // Besides system paths, these are a link to Docker's socket, a state directory of Orca, and its parent.
     for forbidden in
         ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")]
     {
-        // The `monitoring` allowance permits some of these paths if they are read-only, so those are mounted writable.
+        // Some of these paths may be mounted read-only for monitoring, so those are mounted writable to be refused.
+        let read_only = true;
+        let is_allowed_read_only = orca_model::spec::host::is_monitoring_mount(forbidden, read_only);
         let mut desired = with_host_mount(&bed, forbidden);
-        container(&mut desired).volumes[0].read_only = !orca_model::spec::host::is_monitoring_mount(forbidden, true);
+        container(&mut desired).volumes[0].read_only = !is_allowed_read_only;
         let refused = bed.create(R1, &desired).await;
         assert!(
             matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(forbidden)),
             "{forbidden}: {refused:?}"
         );
     }
+
+    // An ordinary directory is mounted.
     let address = bed.create_and_start(R1, &with_host_mount(&bed, &path("ok"))).await;
     assert_eq!(eventually(async || get(address, "/file?/mnt/file").await).await, "from the host");
 
@@ -569,6 +583,8 @@ async fn a_listener_on_loopback_is_reported_for_a_failing_probe() {
     .await;
     let result = probe(&http_probe("/healthz"), Some(address), PROBE_TIMEOUT).await;
     assert_eq!(result, Err(ProbeFailure::Refused));
+
+    // A replica without a container has no addresses.
     assert_eq!(bed.docker.containers().listening_addresses(ReplicaId(99)).await, None);
 }
 
@@ -590,6 +606,7 @@ async fn probes_check_a_real_replica() {
     assert_eq!(run_probe(http_probe("/healthz"), PROBE_TIMEOUT).await, Err(ProbeFailure::Status(503)));
 }
 
+/// Matches the event that reports this address for a running replica. `None` means that it has no address.
 fn has_address(replica: ReplicaId, address: Option<SocketAddr>) -> impl Fn(&RuntimeEvent) -> bool {
     move |event: &RuntimeEvent| *event == RuntimeEvent::Running { replica, address, has_healthcheck: false }
 }

@@ -14,7 +14,7 @@ use super::bed::{Relay, TestBed, WAIT_TIMEOUT, eventually, get, run};
 const R1: ReplicaId = ReplicaId(1);
 const FOLLOW: LogRequest = LogRequest { since: None, tail: None, follow: true };
 
-/// Starts the test application with small log files. `/say?N` makes it print N numbered lines.
+/// Starts the test application with small log files, and makes it print line 1. `/say?N` prints the next N lines.
 async fn start(bed: &TestBed, max_files: u32) -> SocketAddr {
     let mut desired = bed.desired();
     let Workload::Container(container) = &mut desired.workload else { unreachable!() };
@@ -42,7 +42,9 @@ fn client_without_log_files(bed: &TestBed) -> (Docker, Relay) {
 async fn read_line_numbers(entries: &mut (impl Stream<Item = Result<LogEntry, Error>> + Unpin), last: u64) -> Vec<u64> {
     let mut numbers = Vec::new();
     while numbers.last() != Some(&last) {
-        match tokio::time::timeout(WAIT_TIMEOUT, entries.next()).await.unwrap().unwrap().unwrap() {
+        let next = tokio::time::timeout(WAIT_TIMEOUT, entries.next()).await.expect("an entry arrives in time");
+        let entry = next.expect("the stream is still open");
+        match entry.unwrap() {
             LogEntry::Line(line) if line.text.starts_with("line ") => {
                 numbers.push(line.text.split(' ').nth(1).unwrap().parse().unwrap());
             }

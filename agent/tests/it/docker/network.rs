@@ -21,6 +21,8 @@ use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run};
 /// Reserved for benchmarks, so that it overlaps neither the routes of the host nor the clusters of other tests.
 const BLOCK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
 const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
+/// The value of the `erase` argument of `remove`.
+const KEEP_VOLUMES: bool = false;
 
 /// Enables the overlay and returns the project's subnet, which is `198.19.INDEX.0/24`. Each test has its own index,
 /// because all share one engine. The routing tables have the test service, without a port and without ready replicas.
@@ -72,6 +74,7 @@ async fn addresses_are_assigned_round_robin_and_survive_restarts() {
     let desired = bed.desired();
     enable_overlay(&bed, 201);
 
+    // The network's gateway has the first address, so the containers start at 2.
     let address = |octet: u8| SocketAddr::from(([198, 19, 201, octet], 8080));
     let (first, second) =
         tokio::join!(bed.create_and_start(ReplicaId(1), &desired), bed.create_and_start(ReplicaId(2), &desired));
@@ -80,9 +83,9 @@ async fn addresses_are_assigned_round_robin_and_survive_restarts() {
     assert!(options.contains(&format!("mtu:{}", bed.docker.networks().container_mtu())), "{options}");
 
     // The address of a removed container is not reused immediately.
-    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     assert_eq!(bed.create_and_start(ReplicaId(3), &desired).await, address(4));
-    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &desired, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &desired, KEEP_VOLUMES).await, ActionResult::Removed);
 
     // A new agent process respects the address of a stopped container, even if its network was pruned.
     assert_eq!(bed.docker.containers().stop(ReplicaId(3), WAIT_TIMEOUT).await, ActionResult::Stopped);
@@ -103,6 +106,7 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     let old = bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 202);
 
+    // The new replica joins the overlay's subnet, while the old one keeps serving in the old network.
     // A start is announced to this receiver, and completes only when the announcement's `done` is dropped.
     let mut started = bed.docker.containers().started_containers();
     let acknowledge = async {
@@ -117,9 +121,10 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     assert_eq!(bed.docker.networks().project_subnets().await.unwrap().len(), 2);
     assert_eq!(eventually(async || get(old, "/version").await).await, "1\n");
 
-    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
+    // Each network is removed with its last replica.
+    assert_eq!(bed.docker.containers().remove(ReplicaId(1), &desired, KEEP_VOLUMES).await, ActionResult::Removed);
     assert_eq!(bed.docker.networks().project_subnets().await.unwrap(), [(bed.project.clone(), subnet)]);
-    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
+    assert_eq!(bed.docker.containers().remove(ReplicaId(2), &portless, KEEP_VOLUMES).await, ActionResult::Removed);
     assert!(bed.docker.networks().project_subnets().await.unwrap().is_empty());
 }
 
@@ -132,6 +137,7 @@ async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
     bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 204);
 
+    // A migration is worthwhile only while the overlay's tunnel reaches another node, and is postponed otherwise.
     bed.docker.networks().postpone_migration(true);
     assert!(!is_in_subnet(subnet, bed.create_and_start(ReplicaId(2), &desired).await));
     assert_eq!(bed.docker.networks().project_subnets().await.unwrap().len(), 1);

@@ -1,7 +1,8 @@
 //! Sends the changes that the user has confirmed, and reports their results. No change is repeated after a lost
 //! connection, because the first attempt may have succeeded.
 //!
-//! A drill is a test restore of the latest backup.
+//! Results reach the dashboard as [`ModelUpdate`]s. A *notice* is a one-line result, and a [`Report`] has a title and
+//! several lines. A *drill* is a test restore of the latest backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +112,8 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
         WebhookAction::Deploy => (Request::TestWebhook { webhook, deploy: true }, "triggered"),
     };
 
-    // Of these requests, only a test without a deploy changes nothing.
+    // Of these requests, only `WebhookAction::Test` changes nothing. Its response may take longer than the session's
+    // timeout.
     let is_test = !request.may_change();
     let response = if is_test { session.request_slow(&request).await } else { session.request(&request).await };
     let success_message = format!("webhook {name} was {verb}");
@@ -122,6 +124,7 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
         Ok(Response::WebhookTested { commit, planned_changes }) => {
             let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
             let lines = commit.into_iter().chain(planned_changes).collect();
+            // A test and a deploy get the same response, but only a test shows it.
             let report = is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines });
             (Ok(success_message), report)
         }
@@ -166,6 +169,7 @@ fn created_report(name: &str, url: &str, secret: Option<String>) -> Report {
     Report { title: format!("Created webhook {name}"), lines }
 }
 
+/// Starts a backup, a drill or a restore, and forwards its steps to the dashboard until it ends.
 pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, action: BackupAction) {
     let request = match action {
         BackupAction::Create(service) => Request::CreateBackup { service, exclude: Vec::new() },
@@ -180,8 +184,8 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
         Ok(mut stream) => loop {
             match stream.next::<BackupStep>().await {
                 Ok(Some(step)) => {
-                    for step in operation_steps(step) {
-                        send(&sender, ModelUpdate::OperationStep(step)).await;
+                    for shown in operation_steps(step) {
+                        send(&sender, ModelUpdate::OperationStep(shown)).await;
                     }
                 }
                 Ok(None) => break Ok(()),
@@ -206,6 +210,7 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
     send(&sender, ModelUpdate::OperationEnded(interruption)).await;
 }
 
+/// The lines that the dashboard shows for a step. The `State` steps concern the backup of the cluster's own state.
 fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
     match step {
         BackupStep::Note(text) => vec![OperationStep::Note(text)],

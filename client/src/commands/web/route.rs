@@ -46,7 +46,7 @@ pub struct Asset {
 #[derive(Debug)]
 pub enum Route {
     Asset(&'static Asset),
-    /// Exchanges the code of the link for a session key.
+    /// Exchanges the code in the dashboard's sign-in link for a session key.
     SignIn,
     Identity,
     Read(Resource),
@@ -218,6 +218,8 @@ mod tests {
         for path in paths.iter().map(String::as_str).chain(others) {
             let route = Route::parse(&Method::POST, path);
             assert!(matches!(route, Some(Route::Change(request)) if request.may_change()), "{path}");
+
+            // Other methods have no route, except that a GET of a rollback is its dry run.
             for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
                 let route = Route::parse(&method, path);
                 assert!(matches!(route, None | Some(Route::Read(Resource::Rollback(..)))), "{method} {path}");

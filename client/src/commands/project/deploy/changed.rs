@@ -1,6 +1,8 @@
-//! Reduces a deploy to the services that its plan does not show as settled. Every server decodes, validates and stores
-//! the services of a deploy, which is most of the cost of changing one service in a large project. A service is
-//! settled if it is unchanged, has become ready, and has no rollout in progress.
+//! Reduces a deploy to the services that need it. Every server decodes, validates and stores the services of a deploy,
+//! which is most of the cost of changing one service in a large project.
+//!
+//! The *plan* is the cluster's dry run of the deploy, with an outcome for each service. A service is *settled*, and
+//! needs no deploy, if it is unchanged, has become ready, and has no rollout in progress.
 //!
 //! The reduced request sorts the services into three groups. Those in `only` are deployed. Others stay in the project
 //! only so that the server can validate it, such as a dependency. Of the rest, just the names are sent, in `omitted`.
@@ -16,17 +18,20 @@ pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Opt
     let project = &mut deploy.project;
     let mut outcomes = planned.services.iter().filter(|(name, _)| name.project == project.name);
     let prunes_service = outcomes.any(|(_, outcome)| *outcome == ServiceOutcome::Removed);
-    // Pruning needs the complete list, and new settings are checked against every service.
+    // Pruning removes the services that a deploy does not list, so it needs the complete list. New settings are checked
+    // against every service.
     if !planned.settings.is_empty() || prunes_service {
         return Some(deploy);
     }
 
-    let needed = project.services.iter().filter(|(label, service)| {
-        let outcome = planned.services.get(&project.service_name(label));
-        // A build may produce another image than the plan assumed.
-        outcome.is_some_and(|outcome| !outcome.is_settled() || service.build.is_some())
-    });
-    let mut only: Vec<Label> = needed.map(|(label, _)| label.clone()).collect();
+    let mut only: Vec<Label> = Vec::new();
+    for (label, service) in &project.services {
+        let Some(outcome) = planned.services.get(&project.service_name(label)) else { continue };
+        // A build may produce another image than the plan assumed, so its service is deployed even if it is settled.
+        if !outcome.is_settled() || service.build.is_some() {
+            only.push(label.clone());
+        }
+    }
     if only.is_empty() {
         return None;
     }
@@ -111,6 +116,8 @@ mod tests {
             );
             assert!(!reduced.prune && check::project(&reduced.project).is_empty());
         }
+
+        // A change in another project leaves all services of this one settled.
         assert!(without_settled_services(deploy(), &plan("blog/web", created)).is_none());
     }
 

@@ -1,4 +1,8 @@
 //! The table of nodes with their network links to other nodes, and the page of one node.
+//!
+//! A *path* is the way in which container traffic reaches another node: a WireGuard or VXLAN tunnel, or else the
+//! *mesh*, which forwards it in userspace over QUIC. The "Links" column shows the paths;
+//! `Row::links` are hyperlinks, by column index.
 
 use orca_model::collections::SortedMap;
 use orca_model::human::format_thousands;
@@ -36,7 +40,7 @@ fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
     Row { cells, notes, links: [(0, node_link(&node.name))].into(), ..Row::default() }
 }
 
-/// The resources and versions that a node has reported. `None` unless it is alive, because its report is then outdated.
+/// The resources and versions that a node has reported. `None` if it is not alive, because the report is then outdated.
 fn current_facts(node: &NodeStatus) -> Option<&HostFacts> {
     if node.condition == NodeCondition::Alive { node.facts.as_ref() } else { None }
 }
@@ -92,7 +96,7 @@ pub fn page(screen: &Screen, rights: Rights, cluster: &Status, node: &NodeStatus
             .append(TextStyle::Plain, " · ")
             .concat(Text::plain(labels::role(node))),
         actions: actions::for_node(rights, node, &cluster.nodes).into_iter().collect(),
-        current: Vec::from_iter((!blocks.is_empty()).then_some(Section { title: "Findings", blocks })),
+        current: if blocks.is_empty() { Vec::new() } else { vec![Section { title: "Findings", blocks }] },
         sections: vec![Section { title: "Replicas", blocks: vec![replicas] }, details_section(node)],
         has_charts: true,
         ..Details::default()

@@ -27,7 +27,8 @@ pub struct Overview {
 
 pub fn page(screen: &Screen, cluster: &Status) -> Overview {
     let mut services: Vec<&ServiceStatus> = cluster.services.iter().collect();
-    // The most severe come first, because the page initially shows only the first rows.
+    // The page initially shows only the first rows, so the order is critical, warning, healthy. `false` sorts before
+    // `true`, and `Critical` before `Warning`.
     services.stable_sort_by_key(|service| (!service.is_unhealthy(), severity(service)));
 
     let mut sections = vec![nodes::table_section(screen, &cluster.nodes)];
@@ -131,6 +132,7 @@ mod tests {
     #[test]
     fn the_finding_of_a_running_service_decides_its_colour_its_position_and_the_counts() {
         let mut cluster = sample::status();
+        // These two services are running. The third is crash-looping, so it counts as critical too.
         cluster.services[0].severity = Some(HealthSeverity::Warning);
         cluster.services[1].severity = Some(HealthSeverity::Critical);
         let overview = page(&screen(), &cluster);

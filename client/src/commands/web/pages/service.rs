@@ -3,6 +3,9 @@
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. Its
 //! "Interrupted" column counts the connections that closed before their response ended.
+//!
+//! A diagnosis explains the state of a service. A job is a service that runs to completion; each attempt of it is shown
+//! as a *run*.
 
 use std::time::Duration;
 
@@ -76,6 +79,7 @@ fn summary(service: &ServiceStatus) -> Text {
     state_label(service).append(TextStyle::Plain, ready + &protection).append(TextStyle::Dim, source + &requests)
 }
 
+/// `None` without a diagnosis, or if it only says that the service is starting.
 fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
     let diagnosis = service.diagnosis.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
     let block = match severity(service) {
@@ -101,7 +105,8 @@ fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatu
     // Every revision that has replicas gets an entry, even if none of them is ready.
     let mut ready: SortedMap<Revision, usize> = SortedMap::new();
     for replica in service.replicas.iter().filter(|replica| !replica.is_one_off && !replica.is_standby()) {
-        *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);
+        let is_serving = replica.phase == Phase::Ready && !replica.leaving;
+        *ready.entry(replica.revision).or_default() += usize::from(is_serving);
     }
 
     let verb = if rollout.is_rollback { "Rolling back to" } else { "Rolling out" };
@@ -115,8 +120,10 @@ fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatu
     );
 
     let mut blocks = vec![Block::Lines(lines)];
-    // A revision that only scales or reroutes has no replicas of its own.
-    blocks.extend(ready.get(&rollout.to).map(|done| Block::Progress { done: *done, total: service.desired_replicas }));
+    // The progress bar needs replicas of the new revision. A revision that only scales or reroutes has none.
+    if let Some(&done) = ready.get(&rollout.to) {
+        blocks.push(Block::Progress { done, total: service.desired_replicas });
+    }
     Some(Section { title: "Rollout", blocks })
 }
 
@@ -132,6 +139,7 @@ fn replica_row(screen: &Screen, service: &ServiceStatus, replica: &ReplicaStatus
         dim(screen.age_of(replica.since)),
     ];
 
+    // The replica, in column 0, links to its logs, and the node, in column 2, to its page.
     let logs = format!("{}/logs?replica={}&follow=on", service_link(&service.name), replica.id);
     Row { cells, links: [(0, logs), (2, node_link(&replica.node_name))].into(), ..Row::default() }
 }
@@ -158,6 +166,7 @@ fn receipt_section(screen: &Screen, receipt: &Receipt) -> Section {
     Section { title: "Last rollout", blocks }
 }
 
+/// The traffic of one period of a receipt. `window` is `None` until it has been counted, and may have no duration.
 fn window_row(period: &str, window: Option<&Window>) -> Row {
     let mut cells = vec![Text::plain(period)];
     match window {
@@ -226,6 +235,7 @@ mod tests {
 
     #[test]
     fn a_rollout_counts_only_the_new_replicas_as_progress_and_ends_with_its_receipt() {
+        // In the second report, one replica of v4 is leaving and one of v5 is ready. In the last, the rollout is done.
         let mut steps = sample::update_reports().into_iter().map(|step| details(&step.services[0]));
         expect![[r#"
             Rolling out v5 for 4s
