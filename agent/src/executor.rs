@@ -168,10 +168,11 @@ impl Executor {
         name: &str,
         template: &Template,
     ) -> Result<(HeaderName, HeaderValue), HeaderError> {
-        let secrets = &desired.log_destinations.secrets;
+        let scoped_names = &desired.log_destinations.secrets;
         let value = template
-            .resolve(|name: &str| {
-                let scoped_name = secrets.get(name)?;
+            .resolve(|secret_name: &str| {
+                // The template has a secret's plain name, but the sealed values are listed by name and scope.
+                let scoped_name = scoped_names.get(secret_name)?;
                 let text = self.unseal_text(&desired.secrets, scoped_name).ok()?;
                 Some(text.to_string())
             })
@@ -212,12 +213,12 @@ impl Executor {
     pub fn start(self: &Arc<Executor>, action: Action) {
         let Action { id, task } = action;
         let executor = Arc::clone(self);
-        let worker = Arc::clone(self);
         let panic_result = result_after_panic(&task);
 
         let _entered = action_span(&task).entered();
         in_span::spawn(async move {
             // A panic ends only the inner task, so this one can still send a result.
+            let worker = Arc::clone(&executor);
             let execution = in_span::spawn(async move { worker.execute(id, task).await });
             let result = match execution.await {
                 Ok(result) => result,
@@ -228,7 +229,7 @@ impl Executor {
             };
 
             executor.pulls.lock().remove(&id);
-            // Sending fails only if the driver has exited, so the result is no longer needed.
+            // Sending fails only if the receiver is gone, so the result is no longer needed.
             let _ = executor.results.send((id, result));
         });
     }
@@ -273,6 +274,7 @@ impl Executor {
             }
             Task::Probe { replica, purpose: _, probe, startup_response_wait, address, desired, secrets } => {
                 let probing = Box::pin(self.probe(replica, &probe, startup_response_wait, address, &desired, &secrets));
+                // A container's result counts only if its process still exists after the probe.
                 let result = match &desired.workload {
                     Workload::Container(_) => {
                         self.config.docker.containers().confirm_probe(replica, address, probing).await
@@ -333,7 +335,8 @@ impl Executor {
 
         let created = self.create_container(replica, desired, image, secrets).await;
         if is_first_attempt && matches!(created, ActionResult::Failed(_)) {
-            // The container never started, so it may be retried. If it exists, it is found by its name.
+            // The container never started, so the marker must not prevent a retry. If Docker has created the container
+            // despite the error, the retry finds it by its name.
             self.config.run_once.remove(replica);
         }
 
@@ -352,8 +355,8 @@ impl Executor {
         let ExecutorConfig { docker, secret_sets, .. } = &self.config;
         let stored = secret_sets.read(replica, desired);
         // If an earlier attempt has stored a set, this attempt uses that one.
-        let stores_secrets = stored.is_empty();
-        if stores_secrets {
+        let is_new_set = stored.is_empty();
+        if is_new_set {
             let written = write_error::retry(|| secret_sets.write(replica, desired, secrets)).await;
             if let Err(cause) = written {
                 return ActionResult::Failed(cause);
@@ -361,12 +364,13 @@ impl Executor {
         }
 
         let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
-        let created = docker.containers().create(replica, desired, image, &[], &unseal).await;
+        let extra_hosts = &[];
+        let created = docker.containers().create(replica, desired, image, extra_hosts, &unseal).await;
 
         // A secret's value may have caused a failure. If no container uses the values that were just stored, they are
         // removed, so that the next attempt uses the current ones.
         let has_failed = matches!(created, ActionResult::Failed(_));
-        if stores_secrets && has_failed && matches!(docker.containers().has_container(replica).await, Ok(false)) {
+        if is_new_set && has_failed && matches!(docker.containers().has_container(replica).await, Ok(false)) {
             secret_sets.remove(replica);
         }
 
@@ -387,7 +391,11 @@ impl Executor {
         started
     }
 
-    /// Runs a probe with its secrets resolved, and removes their values from its output. `None` if it has no result.
+    /// Runs a probe with its secrets resolved, and removes their values from its output. Returns `None` if
+    /// the probe has no result, for example because Docker is unavailable.
+    ///
+    /// With `startup_response_wait`, a TCP probe also sends the replica's start-up HTTP request, and passes at the
+    /// response or after that time.
     async fn probe(
         &self,
         replica: ReplicaId,
@@ -403,6 +411,7 @@ impl Executor {
 
         // Build the request or the command, with the values of its secrets inserted.
         let resolved = match &spec.check {
+            // The image defines this check, so it has no secrets to insert or to redact.
             Check::ImageHealthcheck => return self.config.docker.containers().health_check_result(replica).await,
             Check::Tcp => {
                 let request = match (&desired.startup_request, startup_response_wait) {
@@ -432,7 +441,7 @@ impl Executor {
 
         let mut pauses = self.config.docker.containers().pause_watcher();
         let result = loop {
-            let was_paused = pauses.begin();
+            let was_paused_at_start = pauses.begin();
             let result = match &resolved {
                 ContainerProbe::Network(request) => probe(request, address, spec.timeout).await,
                 ContainerProbe::Command(argv) => {
@@ -443,14 +452,16 @@ impl Executor {
 
             // A backup may have paused the container during the probe. A failure then says nothing about the replica's
             // health, so the probe is repeated after the pause.
-            if result.is_ok() || !pauses.was_paused_since_begin(was_paused).await {
-                break result;
+            if result.is_err() && pauses.was_paused_since_begin(was_paused_at_start).await {
+                continue;
             }
+            break result;
         };
 
         // An error quotes the command, and a command may print its arguments, so a failure may contain secrets.
         let mut secret_values = Vec::new();
         for name in spec.secrets() {
+            // The probe has a secret's plain name, which `desired.secrets` maps to a project's or a global secret.
             let Some(scoped_name) = desired.secrets.get(name) else { continue };
             let Ok(value) = unseal(scoped_name) else { continue };
             secret_values.push((name.to_owned(), value));
@@ -495,8 +506,8 @@ impl Executor {
         Ok(Zeroizing::new(text.to_owned()))
     }
 
-    /// Decrypts the secrets that the tables refer to. Those that cannot be decrypted are omitted: the proxy runs
-    /// without the certificate or refuses the request, and reports that.
+    /// Decrypts the private keys, and the secrets that the tables refer to. Values that cannot be decrypted are
+    /// omitted. The proxy then lacks that key's certificate or refuses requests that need the secret, and reports that.
     fn unseal_for_tables(&self, tables: &Tables, secrets: &Arc<Secrets>, keys: Arc<Keys>) -> Arc<DecryptedSecrets> {
         let names = tables.services.values().flat_map(|upstream| upstream.secrets.values()).cloned().collect();
         let sealed = SealedValues { names, secrets: Arc::clone(secrets), keys };
@@ -713,6 +724,7 @@ mod tests {
         async fn fetch(&self, replica: u64, digest: &str) -> ActionResult {
             let limits = orca_model::spec::ModuleLimits::default();
             let module = DesiredModule { path: String::new(), digest: digest.to_owned(), files_digest: None, limits };
+            // Each replica has one action, so its number also serves as the action's ID.
             self.executor.fetch_module(ActionId(replica), ReplicaId(replica), &module).await
         }
 
@@ -732,6 +744,7 @@ mod tests {
         let fixture = start_fixture(task_module()).await;
         let digest = orca_wasm::module_digest(&module);
         let mut corrupt = module.to_vec();
+        // A change of any byte changes the digest.
         corrupt[100] ^= 1;
         std::fs::write(fixture.file(&digest), corrupt).unwrap();
 
@@ -748,7 +761,7 @@ mod tests {
         let _subscriber = tracing::subscriber::set_default(subscriber);
         let mut fixture = start_fixture(Bytes::new()).await;
 
-        // The fixture has no engine, so the removal warns that it cannot save the log.
+        // The fixture has no Docker daemon, so the removal warns that it cannot save the log.
         let replica = ReplicaId(4);
         let task = Task::Remove { replica, service: "shop/web".parse().unwrap(), desired: None, erase: false };
         fixture.executor.start(Action { id: ActionId(1), task });

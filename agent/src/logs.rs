@@ -5,6 +5,8 @@
 //! A line is *settled* for a collector when the collector has acknowledged it or it was counted as lost. A collector's
 //! *position* in a replica's log is the point up to which all lines are settled.
 //!
+//! A *loss* describes lines that a collector will never receive. It is reported to the collector as a log line.
+//!
 //! Each collector's position is stored on disk. After a restart, the export resumes from Docker's logs or Orca's own
 //! files, so the last second may be delivered twice.
 
@@ -84,6 +86,7 @@ impl Default for ExportConfig {
     }
 }
 
+/// The replica that writes a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     service: ServiceName,
@@ -116,9 +119,12 @@ struct Queue {
 #[derive(Debug)]
 struct QueueState {
     outbox: Outbox,
-    /// The position that an earlier process reached for each replica, kept until a newer line arrives.
+    /// The collector's stored position in each replica's log when this queue was opened. Lines up to it are skipped.
+    /// An entry is removed when the first newer line arrives.
     resume_positions: SortedMap<ReplicaId, ExportPosition>,
+    /// Why the last delivery failed, or why the collector rejected some of its lines.
     error: Option<String>,
+    /// The node's name.
     node: String,
     headers: Result<HeaderMap, HeaderError>,
 }
@@ -127,12 +133,14 @@ struct QueueState {
 #[derive(Debug)]
 struct Transfer {
     export_batch: ExportBatch,
+    /// Which of the batch's requests have succeeded. It is unrelated to the [`Progress`] that is stored on disk.
     progress: collector::Progress,
 }
 
 impl LogExporter {
     /// Applies the desired state's export settings. `headers` are the collectors' headers, with secrets resolved.
     pub fn apply(&self, desired: &DesiredState, headers: Result<HeaderMap, HeaderError>) {
+        // This is the empty default. Its lack of collectors would disable the export and delete the stored positions.
         if desired.number == DesiredStateVersion::default() {
             return;
         }
@@ -197,6 +205,7 @@ impl LogExporter {
                     store.remove().await;
                     self.0.queues.lock().clear();
                 }
+                // `export` returns when the last collector is removed, which the next iteration handles.
                 Some(_) => {
                     Box::pin(self.export(&docker, &logs, &store)).await;
                     continue;
@@ -208,18 +217,20 @@ impl LogExporter {
         }
     }
 
-    /// Runs while any collector is configured.
+    /// Runs while any collector is configured. It opens queues and starts followers whenever the configuration
+    /// changes, and stores the positions every [`SAVE_INTERVAL`].
     async fn export(&self, docker: &Docker, logs: &Logs, store: &Store) {
         let mut config_updates = self.0.config.subscribe();
 
+        // The progress as it is on disk. `since` is when the export was enabled; earlier lines are not exported.
         let mut progress = store.read().await;
         let since = progress.since;
 
         let mut followers = JoinSet::new();
-        // The replicas whose positions are saved.
-        let mut followed = SortedMap::new();
         let mut senders = JoinSet::new();
-        // The last line read of each removed replica. The replica stays in `followed` until that line is settled.
+        // A replica enters `followed` when its follower starts. When the replica is removed, its follower returns the
+        // position of the last line, which enters `finished`. The replica leaves both maps once that line is settled.
+        let mut followed = SortedMap::new();
         let mut finished: SortedMap<ReplicaId, ExportPosition> = SortedMap::new();
 
         let mut save_interval = interval(SAVE_INTERVAL);
@@ -235,7 +246,8 @@ impl LogExporter {
                 self.open_queues(&config, &progress, &mut senders);
 
                 // The saved progress also lists removed replicas, which may still have lines that no collector has
-                // received. A replica that is in both lists is started from the first, and skipped in the second.
+                // received. Those are followed as containers: Docker does not find them, so their lines are read from
+                // the log store. A desired replica comes first in the chain, so its saved entry is skipped.
                 let saved = progress.services.clone().into_iter();
                 let saved = saved.map(|(id, service)| (id, Source { service, is_module: false }));
                 for (replica, source) in config.replicas.into_iter().chain(saved) {
@@ -243,6 +255,7 @@ impl LogExporter {
                         continue;
                     }
                     followed.insert(replica, source.service.clone());
+                    // Start at the position of the slowest collector.
                     let position =
                         progress.earliest_position(replica).unwrap_or(ExportPosition { at: since, lines: 0 });
                     let docker = docker.clone();
@@ -289,11 +302,13 @@ impl LogExporter {
             is_configured
         });
 
+        // Open the missing queues, and update the settings of all.
         for collector in &config.collectors {
+            let bytes_max = QUEUED_BYTES_MAX / config.collectors.len();
             let existing = queues.iter().find(|queue| queue.is_for(collector)).cloned();
             let queue = existing.unwrap_or_else(|| {
                 let resume_positions = progress.positions_of(collector).cloned().unwrap_or_default();
-                let bytes_max = QUEUED_BYTES_MAX / config.collectors.len();
+                // Only the outbox advances its copy of the positions.
                 let state = QueueState {
                     outbox: Outbox::new(bytes_max, resume_positions.clone(), progress.loss_for_collector(collector)),
                     resume_positions,
@@ -309,7 +324,7 @@ impl LogExporter {
             });
 
             let mut state = queue.state.lock();
-            state.outbox.set_bytes_max(QUEUED_BYTES_MAX / config.collectors.len());
+            state.outbox.set_bytes_max(bytes_max);
             state.node = config.node.clone();
             state.headers = config.headers.clone();
         }
@@ -365,9 +380,10 @@ impl LogExporter {
             }
             state.resume_positions.remove(&line.replica);
 
-            let due = state.outbox.poll_timeout();
+            // The sender task sleeps until the next batch is due, so it is woken only if that time changes.
+            let previously_due = state.outbox.poll_timeout();
             state.outbox.put(line, monotonic_now());
-            if state.outbox.poll_timeout() != due {
+            if state.outbox.poll_timeout() != previously_due {
                 queue.wakeup.notify_one();
             }
         }
@@ -390,6 +406,7 @@ impl Queue {
             Err(error) => return warn!(%error, "cannot export logs"),
         };
 
+        // The transfer that failed last and will be retried.
         let mut postponed: Option<Transfer> = None;
         while Arc::strong_count(&self) > 1 {
             let (export_batch, due, node, headers) = {
@@ -416,27 +433,32 @@ impl Queue {
                 postponed = Some(transfer);
             }
 
-            let (result, error) = match delivery {
-                Delivery::Accepted { rejected, reason } => {
-                    let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-                    (
-                        ExportResult::Accepted { rejected },
-                        (rejected > 0).then(|| format!("the collector rejected some lines: {reason}")),
-                    )
-                }
-                Delivery::Refused { reason } => (ExportResult::Refused, Some(reason)),
-                Delivery::Retryable { after, reason } => (ExportResult::RetryLater { after }, Some(reason)),
-            };
-
-            let mut state = self.state.lock();
-            state.outbox.handle_result(result, monotonic_now());
-            match (&state.error, &error) {
-                (None, Some(reason)) => warn!(to = self.address, why = reason, "cannot export logs"),
-                (Some(_), None) => info!(to = self.address, "log export has resumed"),
-                (None, None) | (Some(_), Some(_)) => {}
-            }
-            state.error = error;
+            self.record_delivery(delivery);
         }
+    }
+
+    /// Passes the result of a delivery to the outbox, and logs when the export starts or stops failing.
+    fn record_delivery(&self, delivery: Delivery) {
+        let (result, error) = match delivery {
+            Delivery::Accepted { rejected, reason } => {
+                let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
+                (
+                    ExportResult::Accepted { rejected },
+                    (rejected > 0).then(|| format!("the collector rejected some lines: {reason}")),
+                )
+            }
+            Delivery::Refused { reason } => (ExportResult::Refused, Some(reason)),
+            Delivery::Retryable { after, reason } => (ExportResult::RetryLater { after }, Some(reason)),
+        };
+
+        let mut state = self.state.lock();
+        state.outbox.handle_result(result, monotonic_now());
+        match (&state.error, &error) {
+            (None, Some(reason)) => warn!(to = self.address, why = reason, "cannot export logs"),
+            (Some(_), None) => info!(to = self.address, "log export has resumed"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        state.error = error;
     }
 
     /// Sends a batch to the collector, with its lines grouped by replica and stream.
@@ -468,7 +490,7 @@ impl Queue {
                 Group { labels, records: Vec::new() }
             });
             // Loki deduplicates lines with the same time and text. Collectors expect nanoseconds and `at` has
-            // milliseconds, so the six remaining digits hold the line number, which also preserves order.
+            // milliseconds, so the six remaining digits hold the line's sequence number, which also preserves order.
             group.records.push((line.at.0 * 1_000_000 + number % 1_000_000, line.text));
         }
 
@@ -496,6 +518,7 @@ impl Transfer {
 
 /// Whether every collector is finished with the replica's log up to `last_read`.
 fn is_settled(queues: &[Arc<Queue>], replica: ReplicaId, last_read: ExportPosition) -> bool {
+    // `lines` counts the lines read in the position's millisecond, so it is zero only before the first line.
     let has_read_nothing = last_read.lines == 0;
     queues.iter().all(|queue| {
         let state = queue.state.lock();

@@ -35,8 +35,9 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const COPIES_MAX: usize = 2;
 /// The number of reads, of 64 KiB each, after which a copy releases its permit to other containers.
 const READS_PER_STEP: usize = 16;
-/// The entries from the API that are written together. Each can have 1 MiB.
+/// The maximum number of entries from the API that are written together. Each can have 1 MiB.
 const API_BATCH_ENTRIES: usize = 16;
+/// The explanation that is stored with a gap in a container's log.
 const GAP_CAUSE: &str = "Docker's log is corrupt, as after a power failure, or was rotated; to keep more output, raise \
                          `log.max_size` or `log.max_files`";
 
@@ -48,9 +49,11 @@ pub struct Inputs {
     /// The store's collector lock, which is released when no copy has it. It holds `None` if the lock cannot be
     /// created.
     lock: Mutex<Weak<Option<File>>>,
+    /// Has [`COPIES_MAX`] permits for work on the blocking pool.
     copies: Semaphore,
 }
 
+/// The copy of one container's log.
 #[derive(Debug)]
 pub struct ContainerLog {
     inputs: Arc<Inputs>,
@@ -88,6 +91,7 @@ enum Rescan {
 #[derive(Debug)]
 struct Sink {
     writer: Writer,
+    /// Recognizes the lines that are already stored, because a reopened log repeats some of them.
     resume: Resume,
     /// The collector lock. A write on the blocking pool can outlast its task, and must finish before another process
     /// starts to write.
@@ -124,7 +128,7 @@ impl Inputs {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, docker::Error> {
         let _permit = self.copies.acquire().await;
-        let result = spawn_blocking(work).await.map_err(io::Error::other).and_then(|result| result);
+        let result = spawn_blocking(work).await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
         result.map_err(|error| docker::Error::LogUnreadable(error.to_string()))
     }
 }
@@ -198,6 +202,7 @@ impl ContainerLog {
             State::Absent | State::NotStarted | State::Failed => {}
         }
 
+        // The log is not open. Open it at the point up to which it is already stored.
         let sink = self.open_sink().await?;
         match self.inputs.docker.containers().open_log(self.replica, sink.resume.since()).await? {
             LogAccess::NotStarted => {
@@ -215,6 +220,7 @@ impl ContainerLog {
         }
     }
 
+    /// Takes the collector lock, and finds the point up to which the store already has this log.
     async fn open_sink(&mut self) -> Result<Sink, docker::Error> {
         let lock = self.inputs.lock().await;
         self.lock = Some(Arc::clone(&lock));
@@ -233,9 +239,11 @@ impl ContainerLog {
     }
 
     /// Reads the open files, if any, to their end. It then closes them if the rescan found the container removed.
+    ///
+    /// The files are read in steps of [`READS_PER_STEP`] reads, so that other containers can proceed in between.
     async fn copy_files(&mut self, rescan: Rescan) -> Result<(), docker::Error> {
         let mut should_rescan = rescan == Rescan::Yes;
-        let mut exists = true;
+        let mut container_exists = true;
         loop {
             // The tailer and the sink move to the blocking pool for one step, and are put back afterwards.
             let (mut tailer, mut sink) = match std::mem::replace(&mut self.state, State::Absent) {
@@ -246,23 +254,26 @@ impl ContainerLog {
                 }
             };
 
-            // Only the first step rescans.
-            let rescans = std::mem::take(&mut should_rescan);
             let step = self.inputs.run_blocking(move || {
-                let exists = if rescans { tailer.rescan()? } else { exists };
+                let still_exists = if should_rescan { tailer.rescan()? } else { container_exists };
                 let is_at_end = sink.copy_step(&mut tailer)?;
-                if is_at_end && !exists {
+                if is_at_end && !still_exists {
+                    // No more output can follow, so a line without a final newline is stored too.
                     sink.store(tailer.finish());
                 }
-                Ok((tailer, sink, exists, is_at_end))
+                Ok((tailer, sink, still_exists, is_at_end))
             });
             let (tailer, sink, still_exists, is_at_end) = step.await?;
 
-            exists = still_exists;
-            let is_complete = is_at_end && !exists;
-            if !is_complete {
-                self.state = State::Files(tailer, sink);
+            // Only the first step rescans. Later steps use its result.
+            should_rescan = false;
+            container_exists = still_exists;
+
+            if is_at_end && !container_exists {
+                // The state stays `Absent`, and dropping the tailer closes the files.
+                return Ok(());
             }
+            self.state = State::Files(tailer, sink);
             if is_at_end {
                 return Ok(());
             }
@@ -315,6 +326,8 @@ impl Sink {
         Ok(false)
     }
 
+    /// Treats all further lines as new. If the clock was set back, new lines may have been mistaken for stored ones,
+    /// which is recorded as a loss.
     fn finish_resume(&mut self) {
         let Some(loss) = self.resume.finish() else { return };
         let mut batch = Batch::default();

@@ -103,6 +103,7 @@ impl Follower {
         EndOfLog::Idle
     }
 
+    /// A module has no container whose removal could be observed, so it is absent as soon as it is not desired.
     async fn follow_module(&mut self, is_desired: bool) -> EndOfLog {
         if !is_desired {
             return EndOfLog::Absent;
@@ -138,8 +139,8 @@ impl Follower {
         let mut rest = text;
         loop {
             // Collectors refuse longer records.
-            let text;
-            (text, rest) = rest.split_at(rest.floor_char_boundary(BATCH_BYTES));
+            let (text, remainder) = rest.split_at(rest.floor_char_boundary(BATCH_BYTES));
+            rest = remainder;
             if let Some(position) = resume.advance(at) {
                 self.position = self.position.max(position);
                 let Source { service, .. } = &self.source;
@@ -161,9 +162,10 @@ fn log_stream(source: orca_logs::Source) -> LogStream {
 
 /// The position at which a reopened log resumes. Lines of the same millisecond are read again and must be skipped.
 struct ResumePosition {
+    /// The position of the latest line since the log was reopened, whether it was skipped or not.
     current: ExportPosition,
-    /// Cleared by the first newer line. All later lines count as new, because a container's two streams may be slightly
-    /// out of order.
+    /// The position at which the previous read ended. The first newer line clears it. All later lines count as new,
+    /// because a container's two streams may be slightly out of order.
     last_read: Option<ExportPosition>,
 }
 

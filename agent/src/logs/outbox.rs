@@ -2,7 +2,8 @@
 //! collector is unreachable or too slow, and schedules retries. Memory is bounded, so lines may be lost. Lost lines are
 //! counted, and the count is sent to the collector as soon as it responds.
 //!
-//! Every enqueued line is always in exactly one state: acknowledged, lost or queued.
+//! Every enqueued line is always in exactly one state: acknowledged, lost or queued. An acknowledged or lost line is
+//! *settled*. A [`Loss`] is the number and time range of lost lines.
 //!
 //! Lines are stored in batches, which are sent or dropped whole. A batch keeps its text in one allocation, so allocator
 //! overhead does not distort the memory accounting.
@@ -101,14 +102,17 @@ pub struct Outbox {
     open_batch: Batch,
     /// When the first line of `open_batch` arrived.
     opened_at: Timestamp,
+    /// The size of all batches, including the open one.
     bytes: usize,
+    /// Whether the first of `full_batches` is in flight.
     is_sending: bool,
+    /// The number of consecutive failed requests.
     failures: u32,
     /// The earliest time of the next retry.
     retry_at: Option<Timestamp>,
-    /// The loss that is being reported to the collector.
+    /// The loss that was sent with a request. It is sent again with each request until one is accepted.
     loss_in_flight: Option<Loss>,
-    /// The loss that is still to be reported.
+    /// The loss that has not been sent yet. The next request merges it into `loss_in_flight`.
     pending_loss: Option<Loss>,
     counts: Counts,
     /// The position of each replica up to which its lines are acknowledged or lost.
@@ -145,7 +149,8 @@ impl Outbox {
 
     /// The loss that the collector is not known to have been notified of.
     pub fn unreported_loss(&self) -> Option<Loss> {
-        self.pending_loss.map(|pending_loss| pending_loss.with(self.loss_in_flight)).or(self.loss_in_flight)
+        let Some(pending_loss) = self.pending_loss else { return self.loss_in_flight };
+        Some(pending_loss.with(self.loss_in_flight))
     }
 
     /// Drops the positions of replicas that no longer exist.
@@ -180,7 +185,7 @@ impl Outbox {
 
         while self.bytes > self.bytes_max {
             // The batch in flight is not dropped, because it may have arrived.
-            let oldest_index = usize::from(self.is_sending);
+            let oldest_index = if self.is_sending { 1 } else { 0 };
             let Some(oldest) = self.full_batches.remove(oldest_index) else { break };
             self.settle(&oldest);
             self.record_loss(&oldest, oldest.count());
@@ -201,7 +206,8 @@ impl Outbox {
         }
 
         if self.full_batches.is_empty() {
-            // The batch is empty if there is only a loss to report.
+            // Either the open batch has waited for `LINGER`, or there is a loss to report. In the second case, the
+            // batch may be empty.
             self.seal();
         }
 
@@ -247,6 +253,7 @@ impl Outbox {
                 self.retry_at = None;
                 return;
             }
+            // A refusal is permanent, so the batch is dropped. The next batch is delayed as after any other failure.
             ExportResult::Refused => {
                 let Some(batch) = self.full_batches.pop_front() else { return };
                 self.settle(&batch);
@@ -268,7 +275,7 @@ impl Outbox {
         self.full_batches.push_back(Arc::new(batch));
     }
 
-    /// Accounts for a batch that has left the queue.
+    /// Releases the bytes of a batch that has left the queue, and advances its replicas' positions past its lines.
     fn settle(&mut self, batch: &Batch) {
         self.bytes -= batch.bytes();
         for entry in &batch.entries {
@@ -313,6 +320,7 @@ mod tests {
                 .prop_map(|after| ExportResult::RetryLater { after: after.map(Duration::from_secs) }),
         ];
         prop_oneof![
+            // Lines have up to a third of a batch's size, so that a few steps fill the outbox.
             12 => (0..4u64, 0..90_000usize, 0..3u64)
                 .prop_map(|(replica, length, delay_ms)| Step::Put { replica, length, delay_ms }),
             2 => (0..40_000u64).prop_map(Step::Wait),
@@ -328,9 +336,11 @@ mod tests {
             let service: ServiceName = "shop/web".parse().unwrap();
             let mut outbox = Outbox::new(MAX, SortedMap::new(), None);
             let mut now = Timestamp(1_000);
+            // The request in flight, and what the simulated collector has accepted so far.
             let mut sent = None::<ExportBatch>;
             let mut reported_lost = 0;
             let mut delivered = SortedSet::new();
+            // The position of each replica's last enqueued line.
             let mut positions: SortedMap<ReplicaId, ExportPosition> = SortedMap::new();
 
             for step in steps {
@@ -366,6 +376,7 @@ mod tests {
                 let losses = [outbox.loss_in_flight, outbox.pending_loss].into_iter().flatten();
                 let unreported_lost = losses.map(|loss| loss.lines).sum::<u64>();
                 prop_assert_eq!(lost, reported_lost + unreported_lost, "each lost line is reported once");
+                // The batch in flight and the open batch are never dropped, so they may exceed the limit.
                 prop_assert!(outbox.bytes <= MAX + 2 * BATCH_BYTES);
                 let queued: u64 =
                     outbox.full_batches.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open_batch.count();

@@ -6,7 +6,10 @@
 //! node.
 //!
 //! Queries wait during a restart, because systemd [keeps the sockets](socket_store). The next process serves them from
-//! its checkpoint, without waiting for its first tables.
+//! the routing tables in its checkpoint on disk, without waiting for its first tables.
+//!
+//! Normally an eBPF program *steers* the traffic for every virtual address and port to Orca's sockets. Without it,
+//! [nftables rules](tproxy) do that. As a last resort, one listener is bound to each service's declared port.
 //!
 //! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
 //! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
@@ -68,12 +71,14 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default)]
 pub struct Discovery {
     tables: watch::Sender<Arc<Tables>>,
+    /// See [`Discovery::announce`].
     announced_version: watch::Sender<DesiredStateVersion>,
     status: Arc<Mutex<Status>>,
     /// Cancelled when the first tables have been applied.
     opened: CancellationToken,
     /// The containers that resolve only this node's services.
     local_dns_replicas: Arc<Mutex<SortedSet<ReplicaId>>>,
+    /// See [`Discovery::resolver_checks`].
     checks: watch::Sender<check::Checks>,
     direct: DirectConnections,
 }
@@ -90,7 +95,7 @@ pub struct PreviousProcess {
 
 #[derive(Debug, Default)]
 struct Status {
-    /// Why containers do not find services of other nodes.
+    /// Why the resolver is not running, so that containers do not find services of other nodes.
     error: Option<String>,
     /// Why eBPF does not steer the traffic for the virtual addresses to Orca's sockets. Port 53 is then bound on the
     /// host.
@@ -113,6 +118,7 @@ struct DiscoveryState {
     forwarded: ForwardedConnections,
     callers: Arc<Callers>,
     direct: DirectConnections,
+    /// The setting of `orca dataplane on` and `off`.
     switch: EbpfSwitch,
     /// The node's previous process is still serving and is about to hand over.
     is_successor: bool,
@@ -201,6 +207,7 @@ impl Discovery {
         discovery
     }
 
+    /// The part of [`start`](Discovery::start) that tests use too, with a fixed set of networks in `callers`.
     fn start_with_callers(
         mut callers: Callers,
         direct: DirectConnections,
@@ -308,6 +315,7 @@ async fn follow_tables(
     has_opened: CancellationToken,
 ) {
     let mut tables = state.tables.clone();
+    // The range whose route and resolver are in place, if any.
     let mut open: Option<ServiceRange> = None;
 
     // Until the first tables arrive, queries are served from the checkpoint, on the sockets of the previous process.
@@ -321,8 +329,9 @@ async fn follow_tables(
     loop {
         let current = Arc::clone(&tables.borrow_and_update());
         let is_ebpf_disabled = state.switch.is_ebpf_disabled();
-        let mut retry = None;
+        let mut retry_delay = None;
 
+        // Open the range again only if its addresses or the eBPF setting have changed, or the last attempt failed.
         let is_up_to_date = open
             .as_ref()
             .is_some_and(|open| Some(open.range) == current.service_cidr && open.is_ebpf_disabled == is_ebpf_disabled);
@@ -338,22 +347,17 @@ async fn follow_tables(
                 let (opened, steering_failure) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
 
-                // New containers use Orca's resolver if it is running, and otherwise only Docker's aliases.
-                docker.networks().set_nameserver(network::direct_resolver(range));
-                docker.networks().set_service_range(range);
-                docker.networks().set_dns_mode(match &opened {
-                    Ok(_) => DnsMode::Resolver(network::resolver(range)),
-                    Err(_) => DnsMode::Aliases,
-                });
+                configure_container_dns(&docker, range, &opened);
 
                 let virtual_address_error = match &opened {
                     Ok(opened) => opened.listeners.limitation(),
-                    // Several servers on one machine are a development setup, for which `orca doctor` has a note.
+                    // Another process has the range, probably a second Orca server on this machine. That is a
+                    // development setup, for which `orca doctor` has a separate note.
                     Err(DiscoveryError::Taken(_)) if steering_failure.is_none() => None,
                     Err(_) => problem.clone(),
                 };
                 open = opened.ok();
-                retry = problem.is_some().then_some(OPEN_RETRY_DELAY);
+                retry_delay = problem.is_some().then_some(OPEN_RETRY_DELAY);
 
                 let steering_failure = steering_failure.map(|reason| orca_wire::cause::error_chain(&reason));
                 status.lock().update(range, Status { error: problem, steering_failure, virtual_address_error });
@@ -369,23 +373,42 @@ async fn follow_tables(
         }
 
         if let Some(open) = &mut open {
-            let occupied_addresses = open.listeners.apply(open.range, &current, &state);
-            retry = (!occupied_addresses.is_empty()).then_some(OPEN_RETRY_DELAY);
-            let coverage =
-                ListenerCoverage { only_declared_ports: open.listeners.limitation().is_some(), occupied_addresses };
-            *state.coverage.write() = Arc::new(coverage);
+            retry_delay = update_listeners(open, &current, &state);
         }
 
         // This completes `Discovery::wait_until_listening`.
         has_opened.cancel();
 
+        // An open range has read the setting itself, possibly later than this loop, so its value is preferred.
         let was_ebpf_disabled = open.as_ref().map_or(is_ebpf_disabled, |open| open.is_ebpf_disabled);
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
-            () = sleep_or_pend(retry) => {}
+            () = sleep_or_pend(retry_delay) => {}
             () = wait_for_switch(&state.switch, was_ebpf_disabled) => {}
         }
     }
+}
+
+/// Makes new containers use Orca's resolver if it is running, and otherwise only Docker's aliases. The resolver has
+/// [two addresses](server): containers query the first themselves, and Docker forwards queries to the second.
+fn configure_container_dns(docker: &Docker, range: Ipv4Net, opened: &Result<ServiceRange, DiscoveryError>) {
+    docker.networks().set_nameserver(network::direct_resolver(range));
+    docker.networks().set_service_range(range);
+    docker.networks().set_dns_mode(match opened {
+        Ok(_) => DnsMode::Resolver(network::resolver(range)),
+        Err(_) => DnsMode::Aliases,
+    });
+}
+
+/// Listens for the services in `tables`, and tells the resolver which addresses and ports lack a listener. Returns the
+/// delay before a retry if a listener could not be opened.
+fn update_listeners(open: &mut ServiceRange, tables: &Tables, state: &DiscoveryState) -> Option<Duration> {
+    let occupied_addresses = open.listeners.apply(open.range, tables, state);
+    let retry_delay = (!occupied_addresses.is_empty()).then_some(OPEN_RETRY_DELAY);
+
+    let only_declared_ports = open.listeners.limitation().is_some();
+    *state.coverage.write() = Arc::new(ListenerCoverage { only_declared_ports, occupied_addresses });
+    retry_delay
 }
 
 /// Returns when eBPF has been enabled or disabled.

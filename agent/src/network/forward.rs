@@ -100,13 +100,14 @@ pub enum Ingress {
     Port(ExposedPort, Arc<PortLimiter>),
 }
 
-/// Tracks forwarded connections other than proxy requests, so that a handover can wait for them.
+/// Tracks forwarded connections other than proxy requests, so that a handover to a new Orca process, the *successor*,
+/// can wait for them.
 #[derive(Debug, Clone, Default)]
 pub struct ForwardedConnections {
     connections: TaskTracker,
     /// Has one token for each listener, and one for each connection that has no replica yet.
     unassigned: TaskTracker,
-    /// Whether the remaining connections are no longer awaited.
+    /// Whether [`drain`](ForwardedConnections::drain) has finished, even if some connections outlasted it.
     has_drained: Arc<AtomicBool>,
     /// If this is `None`, every connection ends with this process.
     persistent: Option<PersistentConnections>,
@@ -123,8 +124,8 @@ pub struct Forwarder {
     pub assigned_count: Arc<AtomicU64>,
 }
 
-/// A listener that accepts its pending connections when dropped. Another process may serve the port, but cannot accept
-/// those.
+/// A listener that accepts and forwards the connections in its backlog when dropped. Closing it would reset them, even
+/// if another process listens on the same port.
 struct ListenerGuard<'a> {
     listener: Option<TcpListener>,
     forwarder: &'a Forwarder,
@@ -192,7 +193,8 @@ impl ForwardedConnections {
         self.has_drained.store(true, Ordering::Relaxed);
     }
 
-    /// Adds the unfinished connections to the counters sent to a successor.
+    /// Records in the counters for the successor whether this process may still select a replica for a connection
+    /// (`is_routing`), and whether it has finished draining (`is_final`).
     pub fn add_to(&self, counters: &mut HandoverCounters) {
         counters.is_routing |= !self.unassigned.is_empty();
         counters.is_final &= self.has_drained.load(Ordering::Relaxed);
@@ -279,15 +281,20 @@ impl Forwarder {
             return;
         }
 
+        // Whether the connection will have to wait because no replica is ready. If so, a persistent connection is
+        // stored for the next process immediately.
         let is_held =
             self.tables.borrow().services.get(&target.service).is_none_or(|upstream| upstream.backends.is_empty());
         let mut tunnel = TunnelWatch::start(self.tables.clone(), &target);
         let Some(next_hop) = self.connect_to_replica(&target, Channel::Stream).await else { return reset(&caller) };
-        // If this is a PostgreSQL standby's connection and the tunnel to its primary has returned meanwhile, it is
-        // reset. The standby then reconnects without this process, so that commits do not depend on it.
+
+        // A PostgreSQL standby reaches its primary through this process while the tunnel is down. If the tunnel has
+        // returned meanwhile, the connection is reset. The standby then reconnects without this process, so that
+        // commits do not depend on it. For other connections, `tunnel` never reports a return.
         if matches!(next_hop, NextHop::Tunnel(..)) && tunnel.has_returned().await {
             return reset(&caller);
         }
+
         self.observe(&target.service, Channel::Stream, ConnectResult::Connected);
         // The connection now counts as in flight at its replica.
         drop(unassigned);
@@ -298,7 +305,8 @@ impl Forwarder {
             false => Vec::new(),
         };
 
-        // With a reservation, the connection is copied so that it outlives this process.
+        // A reservation is a place among the connections that outlive this process. With one, a separate task copies
+        // the data; without one, this task does.
         let result = match next_hop {
             NextHop::Local(replica, selected) => match self.reserve(&caller, &replica) {
                 Some(reservation) => {
@@ -325,7 +333,7 @@ impl Forwarder {
                 }
             },
             NextHop::Module => module::serve(caller, target.service.clone(), self.services).await,
-            // An unconnected next hop is used only for datagrams.
+            // `connect_to_replica` returns this variant only for `Channel::Datagrams`.
             NextHop::Datagram(..) => return reset(&caller),
         };
 
@@ -368,6 +376,7 @@ impl Forwarder {
                 // The target has no port if the exposed port leads to the declared one. Each replica is then reached at
                 // the port in its own address, because an earlier revision may have declared a different one.
                 let declared_port = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
+                let replica_port = Some(exposure.to.get()).filter(|to| Some(*to) != declared_port);
 
                 let is_allowed = exposure.admits(from.ip());
                 if !is_allowed && port.transport == Transport::Tcp {
@@ -375,7 +384,7 @@ impl Forwarder {
                 }
                 is_allowed.then(|| ForwardTarget {
                     service: service.clone(),
-                    port: Some(exposure.to.get()).filter(|to| Some(*to) != declared_port),
+                    port: replica_port,
                     eligible: Eligible::Ready,
                     expects_proxy_header: exposure.proxy_protocol,
                     is_relayed: is_relayed(&tables, from),
@@ -414,45 +423,49 @@ impl Forwarder {
     /// Each iteration selects one replica and connects to it. While there is none, the connection is held until the
     /// tables change. After a failure, another replica is tried, up to [`REPLICAS_TRIED_MAX`] in total.
     async fn connect_to_replica(&self, target: &ForwardTarget, channel: Channel) -> Option<NextHop> {
-        let ForwardTarget { service, port, .. } = target;
+        let service = &target.service;
         // Whether a client by name has chosen the port itself, instead of using the service's declared port.
-        let is_undeclared = matches!(self.ingress, Ingress::Name(_)) && port.is_some();
+        let is_undeclared_port = matches!(self.ingress, Ingress::Name(_)) && target.port.is_some();
         let started_at = Instant::now();
-        // The replicas to which a connection has failed.
-        let mut refused = Vec::new();
+        let mut failed_replicas = Vec::new();
         let mut was_held = false;
 
         loop {
             // Subscribe before reading the tables, so that no later change is missed.
             let changed = self.services.changed();
             let deadline = started_at + self.hold_timeout(service, channel);
-            // A connection that another node has sent here tries the local replicas first.
-            let avoid = match target.is_relayed && refused.is_empty() {
+
+            // `select` returns a replica in `avoid` only if there is no other. A connection that another node has
+            // relayed here tries the local replicas first.
+            let avoid = match target.is_relayed && failed_replicas.is_empty() {
                 true => self.remote_replicas(service),
-                false => refused.clone(),
+                false => failed_replicas.clone(),
             };
             let Some((selected, port)) = self.select(target, &avoid, channel) else {
+                // No replica is available. Hold the connection until the tables change, and then start afresh.
                 if timeout_at(deadline, changed).await.is_err() {
                     self.observe(service, channel, ConnectResult::NoReplica);
                     return None;
                 }
-                refused.clear();
+                failed_replicas.clear();
                 was_held = true;
                 continue;
             };
 
-            // A Wasm module has no address. A replica on another node has one only for datagrams, through the tunnel.
+            // A local container always has an address, and a Wasm module never has one. A replica on another node has
+            // one only for datagrams, through the tunnel.
             let address = match channel {
                 Channel::Stream => selected.address(),
                 Channel::Datagrams => selected.datagram_address(),
             };
             let port_address = address.map(|address| SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
             let connected = match (port_address, channel) {
-                (None, Channel::Stream) if selected.is_module() && !is_undeclared => return Some(NextHop::Module),
+                (None, Channel::Stream) if selected.is_module() && !is_undeclared_port => return Some(NextHop::Module),
                 // Modules serve only HTTP, on one port, and receive no datagrams.
                 (None, _) if selected.is_module() => return None,
                 (Some(address), Channel::Datagrams) => return Some(NextHop::Datagram(address, selected)),
                 (Some(address), Channel::Stream) => connect(address).await.map(ReplicaConnection::Local),
+                // The replica is on another node.
                 (None, _) => {
                     let grace = self.tunnel_grace(&selected, was_held);
                     let connecting = timeout(REMOTE_CONNECT_TIMEOUT + grace, selected.open(channel, port, grace)).await;
@@ -460,7 +473,7 @@ impl Forwarder {
                 }
             };
 
-            // The replica has been removed meanwhile, and another container may have its address.
+            // If the replica was removed during the attempt, another container may have its address. Select again.
             if !selected.is_still_current() {
                 continue;
             }
@@ -485,24 +498,24 @@ impl Forwarder {
                     tokio::time::sleep(STARTING_RETRY_DELAY).await;
                     continue;
                 }
-                // Nodes apply tables at different moments: the replica's node has removed it already, or not added it
-                // yet.
+                // `NotFound` means that the replica is missing from its own node's tables. Nodes apply tables at
+                // different moments, so this is retried until the deadline, without a limit on the attempts.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < deadline => {
                     // The other replicas are tried first. When the same one is selected again, none is left, and all
                     // are tried again after a delay.
-                    if refused.contains(&selected.replica()) {
+                    if failed_replicas.contains(&selected.replica()) {
                         drop(selected);
-                        refused.clear();
+                        failed_replicas.clear();
                         tokio::time::sleep(MISMATCH_RETRY_DELAY).await;
                     } else {
-                        refused.push(selected.replica());
+                        failed_replicas.push(selected.replica());
                     }
                     continue;
                 }
                 Err(error) => {
                     debug!(%service, replica = %selected.replica(), %error, "cannot connect to a replica");
                     // A client may try any port, and a closed one does not indicate a faulty replica.
-                    if !is_undeclared {
+                    if !is_undeclared_port {
                         selected.record_connect_failure(&error);
                     }
                     match error.kind() {
@@ -513,17 +526,17 @@ impl Forwarder {
                 }
             };
 
-            // A replica is selected again only if there is no other.
-            let has_tried_all = refused.contains(&selected.replica());
-            let tried_count = refused.len() + 1;
+            // Give up if this replica had failed before, which means that there is no other, or if enough were tried.
+            let has_tried_all = failed_replicas.contains(&selected.replica());
+            let tried_count = failed_replicas.len() + 1;
             if has_tried_all || tried_count >= REPLICAS_TRIED_MAX {
-                let is_closed_undeclared_port = is_undeclared && failure == ConnectResult::Refused;
+                let is_closed_undeclared_port = is_undeclared_port && failure == ConnectResult::Refused;
                 if !is_closed_undeclared_port {
                     self.observe(service, channel, failure);
                 }
                 return None;
             }
-            refused.push(selected.replica());
+            failed_replicas.push(selected.replica());
         }
     }
 

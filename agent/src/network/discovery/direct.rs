@@ -58,7 +58,7 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTACH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The delay before an address that matched no Orca container is looked up again.
 const UNKNOWN_CALLER_TTL: Duration = Duration::from_secs(10);
-/// The interval between checks of whether eBPF is enabled, and of the withdrawn replicas.
+/// The interval between checks of whether eBPF is enabled, and for connections to dead nodes that must be reset.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle that applies routing tables to the eBPF program.
@@ -198,16 +198,20 @@ struct DirectTask {
     /// The directory in which the programs and their maps are pinned, so that they outlive this process.
     pins: PathBuf,
     switch: EbpfSwitch,
+    /// The setting of `switch` when it was last read.
     was_ebpf_disabled: bool,
     docker: Docker,
     services: Services,
+    /// The tunnel, and the reachability of the other nodes.
     paths: PeerPaths,
+    /// The containers that are attached to the tunnel, and can therefore reach those of other nodes directly.
     attached: watch::Receiver<AttachedContainers>,
     status: Arc<RwLock<DirectStatus>>,
     /// `None` while the programs are not loaded, and while a blocking call has taken them.
     connect_hooks: Option<ConnectHooks>,
     /// eBPF was tried and is unavailable.
     is_unavailable: bool,
+    /// Whether the first tables have arrived. Until then, `tables` is empty.
     has_tables: bool,
     tables: Arc<Tables>,
     /// The networks that have callers.
@@ -251,21 +255,29 @@ impl DirectTask {
             DirectRequest::Apply(tables, done) => {
                 self.withdrawals.handle_tables(Arc::clone(&tables), monotonic_now());
                 self.tables = tables;
+
+                // An earlier Orca process may have left hooks or a tunnel, through which connections still exist.
                 let is_first = !std::mem::replace(&mut self.has_tables, true);
                 if is_first && (ConnectHooks::is_pinned(&self.pins) || self.paths.tunnel.is_open()) {
                     self.resume().await;
                 }
+
                 let has_legacy_changed = self.legacy.update(&self.tables).await;
                 self.apply().await;
-                // Clients reconnect immediately, so the hooks must already select the new primary.
-                let replaced = self.primaries.handle_tables(&self.tables);
-                self.reset_connections(replaced);
+
+                // Reset the connections to replaced PostgreSQL primaries only now. Clients reconnect immediately, so
+                // the hooks must already select the new primary.
+                let replaced_primaries = self.primaries.handle_tables(&self.tables);
+                self.reset_connections(replaced_primaries);
+
                 if has_legacy_changed {
                     self.admit_legacy_clients().await;
                 }
                 done
             }
             DirectRequest::Admit { address, project, network, done } => {
+                // While the request was queued, its sender may have given up, or another one may have been handled for
+                // the same address.
                 let is_awaited = !done.is_closed();
                 if is_awaited && caller_state(&self.status, address) == CallerState::Unknown {
                     self.admit_caller(address, project, network).await;
@@ -280,10 +292,12 @@ impl DirectTask {
     /// Removes or restores the hooks if `orca dataplane off` or `on` has changed the setting.
     async fn check_switch(&mut self) {
         let is_ebpf_disabled = self.switch.is_ebpf_disabled();
-        if std::mem::replace(&mut self.was_ebpf_disabled, is_ebpf_disabled) == is_ebpf_disabled {
+        if is_ebpf_disabled == self.was_ebpf_disabled {
             return;
         }
+        self.was_ebpf_disabled = is_ebpf_disabled;
 
+        // A change of the setting allows another attempt to load the hooks.
         self.is_unavailable = false;
         if is_ebpf_disabled {
             self.remove().await;
@@ -293,6 +307,7 @@ impl DirectTask {
         }
     }
 
+    /// Admits the containers that may use a legacy address. They may never send the query that would admit them.
     async fn admit_legacy_clients(&mut self) {
         for (address, project, network) in self.legacy.clients() {
             if caller_state(&self.status, address) != CallerState::Admitted {
@@ -307,7 +322,9 @@ impl DirectTask {
         self.networks = local_replicas::routed_networks(&self.tables);
         let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.networks().project_subnets()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
-        // Any replica that is missing from the tables may be draining.
+
+        // All running replicas count as serving, so that the next `apply` drains those that are missing from the
+        // tables. Port 0 means that a replica has no declared port.
         let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.networks().network_members()).await else { return };
         self.drains.serving_replicas =
             members.into_iter().map(|member| (member.replica, (member.service, member.port.unwrap_or(0)))).collect();
@@ -318,28 +335,20 @@ impl DirectTask {
         let tables = Arc::clone(&self.tables);
         // The addresses of containers on other nodes are usable only while the tunnel is open.
         let overlay = if self.paths.tunnel.is_open() { tables.overlay.as_deref() } else { None };
-        let attached = self.attached.borrow_and_update().clone();
+        let mut candidates = self.record_attached_containers(&tables);
 
-        // Each attached container is a caller, so its network needs entries in the hooks.
-        let mut candidates = Vec::new();
-        for (address, container) in attached {
-            let subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&container.project));
-            let Some(network) = subnet.filter(|subnet| subnet.contains(&address)) else { continue };
-            self.networks.insert(network, container.project);
-            let candidate = Candidate { address, network, pid: container.namespace.pid, is_attached: true };
-            candidates.push((candidate, Admission::Admitted { namespace: container.namespace, is_attached: true }));
-        }
-
+        // Keep a network while its project has services or attached containers. A project that has only jobs has no
+        // services, but still calls the internal services of others.
         let projects: SortedSet<&Label> = tables.services.keys().map(|name| &name.project).collect();
-        // A project that has only jobs still calls the internal services of others.
         let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
 
         // Write the services that each network may use, with their replicas, to the hooks.
         let mut entries = local_replicas::connect_hook_entries(&tables, &self.networks, overlay);
         entries.extend(self.legacy.entries(&tables));
-        let mut remote = local_replicas::remote_replica_ids(&tables, &entries);
-        let replicas = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
+        let mut remote_replicas = local_replicas::remote_replica_ids(&tables, &entries);
+        let replica_addresses =
+            entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
         if self.networks.is_empty() {
             self.remove().await;
         } else {
@@ -349,14 +358,14 @@ impl DirectTask {
 
         // Drain the replicas that the hooks no longer select. Without hooks, this node's containers connect directly to
         // no replica, but those of other nodes still arrive through the tunnel.
-        let local = match self.connect_hooks {
+        let reachable_replicas = match self.connect_hooks {
             Some(_) => local_replicas::directly_reachable_replicas(&tables, &self.networks, overlay),
             None => {
-                remote.clear();
+                remote_replicas.clear();
                 local_replicas::directly_reachable_replicas(&tables, &Networks::new(), overlay)
             }
         };
-        self.drains.update(&tables, local, remote, &self.docker, &self.services).await;
+        self.drains.update(&tables, reachable_replicas, remote_replicas, &self.docker, &self.services).await;
 
         // Admit the attached containers that are new, or whose admission is out of date.
         let unadmitted: Vec<Candidate> = {
@@ -365,9 +374,27 @@ impl DirectTask {
             candidates.into_iter().map(|(candidate, _)| candidate).collect()
         };
         self.admit(unadmitted).await;
-        self.publish_destinations(replicas);
+        self.publish_destinations(replica_addresses);
     }
 
+    /// Adds the network of each attached container to `networks`, because such a container is a caller. Returns each
+    /// container with the [`Admission`] that it has if its admission is up to date.
+    fn record_attached_containers(&mut self, tables: &Tables) -> Vec<(Candidate, Admission)> {
+        let attached = self.attached.borrow_and_update().clone();
+
+        let mut candidates = Vec::new();
+        for (address, container) in attached {
+            let subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&container.project));
+            let Some(network) = subnet.filter(|subnet| subnet.contains(&address)) else { continue };
+            self.networks.insert(network, container.project);
+            let candidate = Candidate { address, network, pid: container.namespace.pid, is_attached: true };
+            candidates.push((candidate, Admission::Admitted { namespace: container.namespace, is_attached: true }));
+        }
+
+        candidates
+    }
+
+    /// Tells the task that repairs [stale] sockets which callers to inspect and which replica addresses are current.
     fn publish_destinations(&self, replicas: SortedSet<Ipv4Addr>) {
         let status = self.status.read();
         let callers = status.callers.values().filter_map(|admission| match admission {
@@ -387,6 +414,7 @@ impl DirectTask {
         });
     }
 
+    /// Resets the connections of this node's containers to these addresses.
     fn reset_connections(&self, addresses: SortedSet<IpAddr>) {
         if addresses.is_empty() {
             return;
@@ -394,7 +422,7 @@ impl DirectTask {
 
         let mut callers = self.destinations.borrow().callers.clone();
         callers.extend(self.attached.borrow().values().map(|container| container.namespace));
-        // New tables must not wait for it.
+        // The task is not awaited, because it would delay new tables.
         spawn_blocking(move || stale::reset_outgoing(&callers, &addresses));
     }
 
@@ -415,6 +443,7 @@ impl DirectTask {
         }
     }
 
+    /// Replaces the hooks' service table, if they are loaded. A failure disables direct connections.
     async fn write(&mut self, entries: Vec<Service>) {
         let Some(mut connect_hooks) = self.connect_hooks.take() else { return };
         let written = spawn_blocking(move || {
@@ -473,6 +502,7 @@ impl DirectTask {
             self.admit(vec![Candidate { address, network, pid, is_attached }]).await;
         }
 
+        // If the admission did not succeed, record that, so that not every query causes another lookup.
         if caller_state(&self.status, address) == CallerState::Unknown {
             let mut status = self.status.write();
             status.callers.insert(address, Admission::Failed { at: Instant::now() });
@@ -518,7 +548,8 @@ impl DirectTask {
         self.connect_hooks = Some(connect_hooks);
 
         for (Candidate { address, pid, is_attached, .. }, result) in results {
-            // The kernel also denies access to a process that has just exited.
+            // The kernel also denies access to a process that has just exited, so a denial indicates missing privileges
+            // only if the process is still running.
             let is_running = || Path::new("/proc").join(pid.to_string()).exists();
             match result {
                 Ok(namespace) => {

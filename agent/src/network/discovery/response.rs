@@ -39,9 +39,11 @@ pub(super) struct AddressQuery<'a> {
 }
 
 impl AddressQuery<'_> {
-    /// A response that exceeds the client's limit is truncated, so that the client repeats the query over TCP.
+    /// Encodes the response. One that exceeds the client's limit is truncated, so that the client repeats the query
+    /// over TCP.
     pub fn respond(&self, mut addresses: Vec<Ipv4Addr>, transport: Transport) -> Option<Vec<u8>> {
-        // A service from an older version may have no address yet and no local replica.
+        // An empty list is a valid answer only for `tasks.NAME`, which lists the replicas. Any other name lacks an
+        // address if an older Orca version created the service without a virtual address, and no replica is local.
         if addresses.is_empty() && !self.service.lists_replicas {
             return empty_response(&self.query, ResponseCode::ServFail).to_vec().ok();
         }
@@ -110,8 +112,9 @@ pub(super) fn is_name_error(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| flags & 0x0f == ResponseCode::NXDomain.low())
 }
 
-/// Classifies a query that did not resolve. Returns `None` unless a container queried `service` or `service.project`
-/// with an existing project: other names are mostly the result of search lists.
+/// Classifies a container's query for `service` or `service.project` as a denied or an unknown service, for the node's
+/// report. Returns `None` if the name resolves. It also returns `None` for other callers, other names and unknown
+/// projects, because such names are mostly the result of DNS search lists.
 pub(super) fn classify_unresolved(
     packet: &[u8],
     tables: &Tables,
@@ -221,6 +224,7 @@ pub(super) mod tests {
         Tables { services, aliases, service_cidr: Some(SERVICE_CIDR), ..Tables::default() }
     }
 
+    /// The endpoint at 10.212.0.`last`. With `internal`, other projects may use the service too.
     fn virtual_endpoint(last: u8, internal: bool) -> Endpoint {
         Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal }
     }
@@ -237,7 +241,8 @@ pub(super) mod tests {
         query.to_vec().unwrap()
     }
 
-    /// Formats the response code and the addresses.
+    /// Formats the response code and each address with its TTL, as in `NoError 10.212.0.16 1s`. A query that this
+    /// module does not answer gives `local`, `outside` or `nothing`.
     fn resolve_and_format(caller: &Caller, name: &str, kind: RecordType) -> String {
         let tables = tables();
 
@@ -377,6 +382,7 @@ pub(super) mod tests {
         let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &ListenerCoverage::default());
         assert_eq!(listed, "[10.212.255.252, 172.18.0.5, 172.18.0.9]");
 
+        // `peers.` omits the caller, which is now the local replica.
         let caller = Some([172, 18, 0, 5].into());
         let peers = addresses("peers.tasks.cache.", caller, &tables, &ListenerCoverage::default());
         assert_eq!(peers, "[10.212.255.252]");
@@ -404,6 +410,7 @@ pub(super) mod tests {
         query.query.metadata.id = 107;
 
         let datagram = query.respond(all.clone(), Transport::Udp).unwrap();
+        // The limit is 512 bytes for a query without EDNS.
         assert!(datagram.len() <= 512 && Message::from_vec(&datagram).unwrap().metadata.truncation);
 
         let complete = Message::from_vec(&query.respond(all, Transport::Tcp).unwrap()).unwrap();
@@ -438,11 +445,13 @@ pub(super) mod tests {
                 Reply::Local | Reply::External | Reply::Ignore => None,
             };
             if let Some(response) = response {
+                // The response has the query's ID and the QR bit, and would not be answered in turn.
                 prop_assert_eq!(&response[..2], &mutated[..2]);
                 prop_assert_eq!(response[2] & 0x80, 0x80);
                 prop_assert!(matches!(reply(&response, &tables, &container("shop")), Reply::Ignore));
             }
 
+            // This only has to return without a panic.
             error_response(&mutated, ResponseCode::ServFail);
         }
     }

@@ -1,4 +1,4 @@
-//! The resolver's sockets. Local queries are served immediately, and forwarded queries do not block them.
+//! The resolver's sockets. Queries for services are answered immediately, and forwarded ones do not block them.
 //!
 //! The resolver has two addresses, because some names, such as those of containers, are known only to Docker:
 //!
@@ -150,7 +150,8 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             let caller_address = own_address(origin.client, service, state).await;
 
             // The client is about to connect, so it is registered with eBPF first. A replica that looks up its own name
-            // receives its own address, and needs no redirection.
+            // receives its own address, and needs no redirection. The exception is `peers.tasks.NAME` (`omits_caller`),
+            // which lists only the other replicas.
             let resolves_to_itself = caller_address.is_some() && !service.omits_caller;
             if !resolves_to_itself {
                 admission::admit(origin.client, &caller, state).await;
@@ -160,11 +161,12 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             let addresses = records::addresses(service, &caller, caller_address, &tables, &coverage);
             address_query.respond(addresses, origin.transport)
         }
+        // Step 1 in the module's header: the refusal makes the container ask Docker's DNS server.
         Reply::Local if origin.server == network::direct_resolver(range) => {
             error_response(query, ResponseCode::Refused)
         }
         Reply::Local | Reply::External => {
-            // A forwarded query would let the container send data to any name server.
+            // A container without Internet access could use forwarded queries to send data to any name server.
             if state.docker.networks().is_internet_blocked(origin.client).await? {
                 observe_unresolved(query, &tables, &caller, state);
                 return error_response(query, ResponseCode::NXDomain);
@@ -190,6 +192,7 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
 /// The current tables. If newer ones are about to be applied and the query may be for a service that they add, this
 /// waits for those, up to [`TABLES_TIMEOUT`].
 async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
+    // `classify_unresolved` returns `None` if the name resolves already or does not have the form of a service's name.
     let announced_version = *state.announced_version.borrow();
     let current = Arc::clone(&state.tables.borrow());
     if current.number >= announced_version || classify_unresolved(query, &current, caller).is_none() {

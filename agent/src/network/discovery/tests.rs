@@ -68,6 +68,10 @@ fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 }
 
 /// Runs service discovery for a node with the given tables, and a container beside it that the test controls.
+///
+/// Each is a thread in its own network namespace. The container sends its thread ID, with which the node moves one end
+/// of a veth pair into the container's namespace. The node then starts discovery and signals `attached`, and only then
+/// does `container` run. `tables` runs in the node's namespace, so that the replicas that it starts listen there.
 fn with_node_and_container(
     is_ebpf_enabled: bool,
     tables: impl FnOnce() -> Tables + Send + 'static,
@@ -78,8 +82,8 @@ fn with_node_and_container(
     let container = in_namespace(move || {
         thread_id_sender.send(gettid().as_raw_nonzero()).unwrap();
         is_attached.recv_timeout(TIMEOUT).expect("the node has started");
-        for (address, length) in [(IN_SHOP, 24), (IN_BLOG, 24), (IN_NO_PROJECT, 24)] {
-            ip(&format!("address add {address}/{length} dev c0"));
+        for address in [IN_SHOP, IN_BLOG, IN_NO_PROJECT] {
+            ip(&format!("address add {address}/24 dev c0"));
         }
         ip("link set c0 up");
         ip(&format!("route add default via {NODE}"));
@@ -137,6 +141,7 @@ fn with_node_and_container(
             );
 
             attached.send(()).unwrap();
+            // The join must not block this thread, whose runtime serves the container's requests.
             let joined = tokio::task::spawn_blocking(move || container.join());
             if let Err(panicked) = joined.await.unwrap() {
                 std::panic::resume_unwind(panicked);
@@ -159,6 +164,7 @@ impl MeshConnector for EchoingPeer {
         tokio::spawn(async move {
             let port = port.map(|port| format!(":{port}")).unwrap_or_default();
             let greeting = format!("{node} {replica}{port}\n");
+            // On a datagram channel, each message is preceded by its length.
             let length = u16::try_from(greeting.len()).unwrap().to_be_bytes();
             let framing = if channel == Channel::Datagrams { &length[..] } else { &[] };
             replica_end.write_all(&[framing, greeting.as_bytes()].concat()).await.unwrap();
@@ -268,6 +274,7 @@ fn reach_services(is_ebpf_enabled: bool) {
 
         assert_eq!(container.request(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
         assert_eq!(container.request(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
+        // These services are reached although other sockets listen on their ports on all addresses.
         assert_eq!(container.request(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
         assert_eq!(container.request(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d");
 
@@ -279,6 +286,7 @@ fn reach_services(is_ebpf_enabled: bool) {
         assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), io::ErrorKind::ConnectionReset);
         assert!(container.request(IN_SHOP, "10.212.0.99:82", "get a").is_err());
 
+        // UDP reaches the local replica, and then the remote one, which sends its greeting before the echo.
         let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut response = [0; 512];
@@ -298,10 +306,13 @@ fn reach_services(is_ebpf_enabled: bool) {
     });
 }
 
+/// The services `near` (.16), `cache` (.17), `far` (.18), `web` (.19) and `shadowed` (.20). Nothing listens at the
+/// replica of `near`, which is only resolved. This also occupies the ports of `web` and `shadowed` in the node.
 fn cache_and_remote_services() -> Tables {
     let local = upstream(endpoint(16, false), &[BackendLocation::Local("172.30.0.9:6379".parse().unwrap())]);
     let remote = upstream(endpoint(18, true), &[BackendLocation::Remote(NodeId(2))]);
-    // The proxy and an unrelated process listen on service ports on all addresses.
+    // These sockets simulate the proxy, which shares port 80, and an unrelated process, which does not share port 81.
+    // Both listen on all addresses, and are leaked so that they stay open during the test.
     for (port, is_shared) in [(80, true), (81, false)] {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.set_reuse_port(is_shared).unwrap();
@@ -352,6 +363,7 @@ fn reach_every_port(is_ebpf_enabled: bool) {
             assert_eq!(from.to_string(), to);
         }
 
+        // 4000 bytes exceed the MTU, so this datagram is fragmented.
         let fragmented = UdpSocket::bind((IN_SHOP, 0)).unwrap();
         fragmented.set_read_timeout(Some(TIMEOUT)).unwrap();
         fragmented.send_to(&[b'x'; 4000], "10.212.0.17:9000").unwrap();
@@ -359,6 +371,7 @@ fn reach_every_port(is_ebpf_enabled: bool) {
     });
 }
 
+/// The services `cache` (.16), which declares a port, and `worker` (.17) and `far` (.18), which declare none.
 fn services_with_undeclared_ports() -> Tables {
     // All local replicas have the loopback address, so this listener is the undeclared port 9000 of each.
     replica_at(9000, "admin");
@@ -375,6 +388,7 @@ fn portless_endpoint(last_octet: u8) -> Endpoint {
 
 /// Services whose only replicas are unready. A connection to them fails without waiting for a ready one.
 fn unready_services() -> Tables {
+    // This listener is the undeclared port 9000 of the local replica of `db`.
     replica_at(9000, "peer");
     let mut tables = tables([
         ("shop/db", upstream(endpoint(16, true), &[replica("db")])),
@@ -382,6 +396,7 @@ fn unready_services() -> Tables {
         ("shop/self", upstream(endpoint(18, false), &[BackendLocation::Local((IN_SHOP, 6379).into())])),
     ]);
 
+    // The replicas are numbered in the order of the services' names, so that of `far` is `r2`.
     for (id, upstream) in (1..).zip(tables.services.values_mut()) {
         let upstream = Arc::make_mut(upstream);
         upstream.unready = std::mem::take(&mut upstream.backends);
@@ -400,6 +415,7 @@ fn only_its_own_project_reaches_an_unready_replica() {
 
     for is_ebpf_enabled in [true, false] {
         with_node_and_container(is_ebpf_enabled, unready_services, |container| {
+            // The container is the replica of `self`, so it receives its own address.
             assert_eq!(container.resolve(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
             // `tasks.` lists the replicas. One on another node has a virtual address of its own.
             assert_eq!(container.resolve(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");

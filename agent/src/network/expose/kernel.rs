@@ -2,7 +2,7 @@
 //!
 //! Packets go directly to a local container, which sees the client's address, and forwarding continues while this
 //! process is not running. Without a local container they go to a node that has one, and the container sees this node's
-//! address. The userspace sockets stay open for the remaining traffic; [`Forwarding`] decides which that is.
+//! address. The remaining traffic, which [`Forwarding`] defines, reaches the sockets of the userspace forwarder.
 //!
 //! A connection that is sent on to another node is *relayed*. It is neither relayed again nor limited again: rate
 //! limits apply on the node where the client arrives. The kernel's counters outlive the process, so a new Orca process
@@ -27,7 +27,7 @@ use orca_model::network::xdp::DeviceHook;
 use orca_model::report::host_network::RepairSubject;
 use orca_model::report::network::{PortPath, PortPathKind};
 use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
-use orca_model::route::Tables;
+use orca_model::route::{Exposed, Tables};
 use orca_model::spec::{ExposedPort, PortLimits, Transport};
 use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
@@ -46,6 +46,7 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The eBPF forwarding state of this node's exposed ports.
 #[derive(Debug)]
 pub struct KernelForwarder {
+    /// The directory in which the programs and their maps are pinned, so that they outlive this process.
     pins: PathBuf,
     docker: Docker,
     services: Services,
@@ -64,6 +65,7 @@ pub struct KernelForwarder {
     devices: Vec<String>,
     /// The plan of each open port.
     plans: SortedMap<ExposedPort, Forwarding>,
+    /// The weighted plans that the kernel could not achieve. `plans` has a substitute for each.
     failed_plans: SortedMap<ExposedPort, FailedPlan>,
     /// The ports in the kernel's tables, including those that it only limits.
     paths: SortedMap<ExposedPort, l4::PortPath>,
@@ -140,9 +142,10 @@ impl KernelForwarder {
 
     /// The path of an open port's new clients.
     pub fn path(&self, port: ExposedPort) -> PortPath {
-        let planned = self.plans.get(&port).and_then(Forwarding::reason);
+        // The reason explains why a faster path is not used. It comes from the plan or from the kernel.
+        let planned_reason = self.plans.get(&port).and_then(Forwarding::reason);
         let Some(path) = self.paths.get(&port) else {
-            let reason = self.failure.as_deref().or(planned).map(str::to_owned);
+            let reason = self.failure.as_deref().or(planned_reason).map(str::to_owned);
             return PortPath { kind: PortPathKind::Userspace, reason };
         };
         let reason = path.reason.as_deref();
@@ -150,25 +153,30 @@ impl KernelForwarder {
             l4::PathKind::Xdp => (PortPathKind::Xdp, reason),
             l4::PathKind::Kernel => (PortPathKind::Kernel, reason),
             l4::PathKind::Relay => (PortPathKind::Relay, reason),
-            l4::PathKind::Userspace => {
-                (PortPathKind::Userspace, planned.or(reason).or(Some("no node that has the port has a ready replica")))
-            }
+            l4::PathKind::Userspace => (
+                PortPathKind::Userspace,
+                planned_reason.or(reason).or(Some("no node that has the port has a ready replica")),
+            ),
         };
         PortPath { kind, reason: reason.map(str::to_owned) }
     }
 
     /// The traffic that eBPF has handled for the ports.
     pub fn traffic(&self) -> PortsTraffic {
-        let counters = self.programs.as_ref().map(EbpfBalancer::counters);
-        let counters = counters
-            .and_then(|read| read.map_err(|error| debug!(%error, "cannot read the eBPF traffic counters")).ok());
-        counters
-            .into_iter()
-            .flatten()
-            .filter_map(|port_counters| {
-                Some((exposed_port(port_counters.port, port_counters.protocol)?, port_traffic(&port_counters)))
-            })
-            .collect()
+        let Some(programs) = &self.programs else { return PortsTraffic::default() };
+        let counters = match programs.counters() {
+            Ok(counters) => counters,
+            Err(error) => {
+                debug!(%error, "cannot read the eBPF traffic counters");
+                return PortsTraffic::default();
+            }
+        };
+
+        let by_port = counters.into_iter().filter_map(|port_counters| {
+            let port = exposed_port(port_counters.port, port_counters.protocol)?;
+            Some((port, port_traffic(&port_counters)))
+        });
+        by_port.collect()
     }
 
     /// Leaves all traffic to the userspace sockets at the operator's request. Connections forwarded by eBPF are broken.
@@ -192,7 +200,7 @@ impl KernelForwarder {
         // If the kernel reaches only some replicas of a weighted plan, the others would not receive their share, and
         // the userspace forwarder cannot make up exactly that share. The plan is therefore recorded as failed, and a
         // second write leaves all new clients of the port to the forwarder.
-        let before = self.failed_plans.len();
+        let previous_failure_count = self.failed_plans.len();
         for (port, plan) in self.plans.iter().filter(|(_, plan)| matches!(plan, Forwarding::Weighted { .. })) {
             if let Some(path) = self.paths.get(port).filter(|path| path.is_partial) {
                 let cause = path.reason.clone().unwrap_or_else(|| "it cannot reach every replica".to_owned());
@@ -201,7 +209,7 @@ impl KernelForwarder {
             }
         }
 
-        if self.failed_plans.len() > before {
+        if self.failed_plans.len() > previous_failure_count {
             self.write(tables, open, proxy_ports).await;
         }
     }
@@ -210,7 +218,7 @@ impl KernelForwarder {
     /// should be reapplied.
     pub async fn maintain(&mut self) -> bool {
         let Some(mut programs) = self.programs.take() else {
-            // Loading fails without a default route. Other causes do not depend on the network.
+            // Loading fails without a default route, so it is tried again when the devices that have one change.
             return self.failure.is_some() && routes::default_route_devices() != self.devices;
         };
 
@@ -242,9 +250,7 @@ impl KernelForwarder {
         self.plan(tables, open, &ephemeral_ports);
 
         // The kernel never forwards a port in the ephemeral range, because responses to outgoing connections arrive
-        // there too. Such a port, like those of the HTTP proxy, is written only if it has limits to enforce.
-        let proxy_limits =
-            PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
+        // there too. Such a port is written only if it has limits to enforce.
         let is_needed =
             |port: &ExposedPort, limits: PortLimits| !ephemeral_ports.contains(&port.number.get()) || !limits.is_none();
         let ports: Vec<_> = tables
@@ -252,6 +258,10 @@ impl KernelForwarder {
             .iter()
             .filter(|(port, exposed)| open.contains(*port) && is_needed(port, exposed.exposure.limits))
             .collect();
+
+        // The same applies to the ports of the HTTP proxy.
+        let proxy_limits =
+            PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
         let proxy_ports: Vec<&ExposedPort> =
             if proxy_limits.is_none() { Vec::new() } else { proxy_ports.difference(open).collect() };
 
@@ -267,34 +277,14 @@ impl KernelForwarder {
         }
 
         self.update_containers(tables).await;
-        let mut exposed: Vec<ExposedPortConfig> =
+        let mut configs: Vec<ExposedPortConfig> =
             proxy_ports.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
         for (port, target) in ports {
-            let mut entry = limits_only(*port, target.exposure.limits);
-            // At an ephemeral port, the allowed sources (`from`) would also drop responses to outgoing connections, so
-            // only the userspace forwarder checks them.
-            if !ephemeral_ports.contains(&entry.port) {
-                entry.from = target.exposure.from.iter().copied().collect();
-            }
-            let local_backends = || self.backends(tables, &target.service, target.exposure.to.get());
-            exposed.push(match &self.plans[port] {
-                Forwarding::LocalFirst { nodes } => {
-                    ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), ..entry }
-                }
-                Forwarding::LocalOnly { .. } => ExposedPortConfig { backends: local_backends(), ..entry },
-                Forwarding::Weighted { nodes } => {
-                    ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), spread: true, ..entry }
-                }
-                Forwarding::OpenConnectionsOnly { .. } => {
-                    let draining =
-                        local_backends().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
-                    ExposedPortConfig { backends: draining.collect(), ..entry }
-                }
-                Forwarding::LimitsOnly { .. } => entry,
-            });
+            configs.push(self.port_config(tables, *port, target, &ephemeral_ports));
         }
 
-        // Addresses are only added, because a node's kernel still relays clients while its process is unreachable.
+        // The kernel recognises relayed connections by these addresses. They are only added, because a node's kernel
+        // still relays clients while its process is unreachable.
         self.peer_addresses.extend(tables.mesh_peers.values().map(|mesh| mesh.ip().to_canonical()));
         let peer_addresses = self.peer_addresses.clone();
 
@@ -303,7 +293,7 @@ impl KernelForwarder {
         let devices = self.devices.clone();
         let applied = spawn_blocking(move || {
             programs.set_devices(devices);
-            let mut apply = || programs.set_xdp(xdp).and_then(|()| programs.apply(&exposed, &peer_addresses));
+            let mut apply = || programs.set_xdp(xdp).and_then(|()| programs.apply(&configs, &peer_addresses));
             // A failure breaks the connections that eBPF forwards, so the update is tried twice.
             let applied = apply().or_else(|_| apply());
             (programs, applied)
@@ -343,6 +333,39 @@ impl KernelForwarder {
         self.count_connections(tables).await;
     }
 
+    /// Translates the plan of an open port into the kernel's configuration.
+    fn port_config(
+        &self,
+        tables: &Tables,
+        port: ExposedPort,
+        target: &Exposed,
+        ephemeral_ports: &RangeInclusive<u16>,
+    ) -> ExposedPortConfig {
+        let mut entry = limits_only(port, target.exposure.limits);
+        // At an ephemeral port, the allowed sources (`from`) would also drop responses to outgoing connections, so
+        // only the userspace forwarder checks them.
+        if !ephemeral_ports.contains(&entry.port) {
+            entry.from = target.exposure.from.iter().copied().collect();
+        }
+
+        let local_backends = || self.backends(tables, &target.service, target.exposure.to.get());
+
+        match &self.plans[&port] {
+            Forwarding::LocalFirst { nodes } => {
+                ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), ..entry }
+            }
+            Forwarding::LocalOnly { .. } => ExposedPortConfig { backends: local_backends(), ..entry },
+            Forwarding::Weighted { nodes } => {
+                ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), spread: true, ..entry }
+            }
+            Forwarding::OpenConnectionsOnly { .. } => {
+                let draining = local_backends().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
+                ExposedPortConfig { backends: draining.collect(), ..entry }
+            }
+            Forwarding::LimitsOnly { .. } => entry,
+        }
+    }
+
     /// Plans each open port. A weighted plan that has failed is not tried again until it or its replicas change.
     fn plan(&mut self, tables: &Tables, open: &SortedSet<ExposedPort>, ephemeral_ports: &RangeInclusive<u16>) {
         let ports = tables.exposed.iter().filter(|(port, _)| open.contains(*port));
@@ -363,34 +386,39 @@ impl KernelForwarder {
             forwarded.filter_map(|(port, _)| Some(&tables.exposed.get(port)?.service)).collect();
         self.containers.retain(|_, container| served.contains(&container.service));
 
-        let mut ready = SortedMap::new();
+        let mut ready_weights = SortedMap::new();
         for service in served {
             let Some(upstream) = tables.services.get(service) else { continue };
             for backend in &upstream.backends {
+                // Only a local container has an address.
                 let Some(address) = backend.location.address() else { continue };
-                ready.insert(backend.replica, backend.weight);
-                let is_known =
+                ready_weights.insert(backend.replica, backend.weight);
+
+                // A known container is looked up again only if its address has changed or its process is not found.
+                let is_current =
                     |container: &KnownContainer| container.address == address && container.pid.is_some_and(is_alive);
-                if !self.containers.get(&backend.replica).is_some_and(is_known) {
-                    let pid = match self.find_pid(backend.replica).await {
-                        Ok(Some(pid)) => Some(pid),
-                        // The container has exited since the tables were computed, and the search for its network
-                        // device would time out.
-                        Ok(None) => {
-                            self.containers.remove(&backend.replica);
-                            continue;
-                        }
-                        // Docker did not respond. The container is used anyway, and is looked up again later.
-                        Err(()) => None,
-                    };
-                    self.containers.insert(backend.replica, KnownContainer::new(service.clone(), address, pid));
+                if self.containers.get(&backend.replica).is_some_and(is_current) {
+                    continue;
                 }
+
+                let pid = match self.find_pid(backend.replica).await {
+                    Ok(Some(pid)) => Some(pid),
+                    // The container has exited since the tables were computed, and the search for its network device
+                    // would time out.
+                    Ok(None) => {
+                        self.containers.remove(&backend.replica);
+                        continue;
+                    }
+                    // Docker did not respond. The container is used anyway, and is looked up again later.
+                    Err(()) => None,
+                };
+                self.containers.insert(backend.replica, KnownContainer::new(service.clone(), address, pid));
             }
         }
 
         for (replica, container) in &mut self.containers {
-            container.is_draining = !ready.contains_key(replica);
-            container.weight = ready.get(replica).copied().unwrap_or(1);
+            container.is_draining = !ready_weights.contains_key(replica);
+            container.weight = ready_weights.get(replica).copied().unwrap_or(1);
         }
     }
 
@@ -430,6 +458,7 @@ impl KernelForwarder {
             .map(|(replica, _)| *replica)
             .collect();
         for replica in draining_replicas {
+            // `pid` is `None` if the container has exited.
             let pid = match self.containers.get(&replica).and_then(|container| container.pid) {
                 Some(pid) => Some(pid).filter(|pid| is_alive(*pid)),
                 None => match self.find_pid(replica).await {
@@ -449,10 +478,7 @@ impl KernelForwarder {
             let connections =
                 count_external_connections(pid, &ports, tables.overlay.as_ref().map(|overlay| overlay.range));
 
-            container.in_flight.truncate(connections);
-            while container.in_flight.len() < connections {
-                container.in_flight.push(self.services.begin_in_flight(replica));
-            }
+            container.in_flight.resize_with(connections, || self.services.begin_in_flight(replica));
         }
     }
 
@@ -488,7 +514,8 @@ impl KernelForwarder {
             }
         };
 
-        // The containers to which an earlier process forwarded clients, whatever their current state.
+        // The kernel still lists the containers to which an earlier process forwarded clients. They are recorded as
+        // draining, so that their connections are counted even if they have left the tables.
         for (id, address, container_protocol, port) in programs.containers() {
             let is_same_port = |exposed: &ExposedPort| {
                 (exposed.number.get(), protocol(exposed.transport)) == (port, container_protocol)

@@ -33,9 +33,9 @@ pub struct Drains {
     pub serving_replicas: SortedMap<ReplicaId, (ServiceName, u16)>,
     /// The local replicas that receive no new connections but may still have open ones.
     draining: SortedMap<ReplicaId, DrainingReplica>,
-    /// The remote replicas that this node's eBPF connect hooks currently select.
+    /// The replicas on other nodes that this node's eBPF connect hooks currently select.
     remote: SortedSet<ReplicaId>,
-    /// Guards of remote replicas, each with its expiry.
+    /// Guards of the remote replicas that have recently left the tables, each with its expiry.
     remote_guards: Vec<(Instant, InFlightGuard)>,
     /// The addresses of all nodes' containers.
     container_range: Option<Ipv4Net>,
@@ -71,13 +71,16 @@ impl Drains {
         let ready: SortedSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
         self.container_range = tables.overlay.as_ref().map(|overlay| overlay.range);
 
+        // Delay the stop of each remote replica that the hooks selected and that is no longer ready.
         let previous_remote = std::mem::replace(&mut self.remote, remote);
         for replica in previous_remote.difference(&ready) {
             self.remote_guards.push((Instant::now() + REMOTE_HOLD_DURATION, services.delay_drain(*replica)));
         }
 
+        // A replica that is ready again is no longer draining.
         self.draining.retain(|replica, _| !ready.contains(replica));
 
+        // Start draining the local replicas that are no longer ready, unless their whole service was removed.
         // After one timeout, the remaining replicas are skipped, because each would delay the new tables again.
         let mut is_docker_responsive = true;
         let previously_serving = std::mem::replace(&mut self.serving_replicas, local);
@@ -122,10 +125,12 @@ impl Drains {
 fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>) -> Option<usize> {
     let routes = read_network_table(pid, "route").ok()?;
     let networks = routes::on_link_networks(&routes);
+    // The container's gateways are addresses of the host, so connections from them are not direct.
     let host_addresses = routes::routers(&routes);
 
     // A kernel without IPv6 has no such table.
     let tables = [read_network_table(pid, "tcp").ok()?, read_network_table(pid, "tcp6").unwrap_or_default()];
+    // Only inbound connections count, and those have a declared or listening port. Port 0 means none is declared.
     let listeners = tables.iter().flat_map(|table| listening::parse_listening_addresses(table));
     let listeners = listeners.filter(|address| !address.ip().to_canonical().is_loopback());
     let ports: SortedSet<u16> =
@@ -159,9 +164,11 @@ mod tests {
         let db = upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2))]);
         let tables = Tables { services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() };
 
+        // The hooks select `ReplicaId(1)`, the only replica of `db`.
         drains.update(&tables, SortedMap::new(), [ReplicaId(1)].into(), &docker, &services).await;
         assert!(!drains.needs_count());
 
+        // The replica leaves the tables.
         drains.update(&Tables::default(), SortedMap::new(), SortedSet::new(), &docker, &services).await;
         assert!(drains.needs_count());
 

@@ -1,7 +1,7 @@
 //! Keeps the addresses of containers from before an upgrade usable.
 //!
-//! A *legacy* container was created by a release that resolved a service's name to the address of a container, not to a
-//! virtual address. A client such as nginx resolves a name once, and uses the result until it restarts. When a legacy
+//! A *legacy* container was created by an Orca release that resolved a service's name to a container's address, not to
+//! a virtual address. A client such as nginx resolves a name once, and uses the result until it restarts. When a legacy
 //! container is replaced, the eBPF connect hooks therefore redirect its address to the service's virtual address, until
 //! another container receives it.
 
@@ -69,6 +69,7 @@ impl LegacyAddresses {
     /// Applies new tables. Returns whether anything has changed.
     pub async fn update(&mut self, tables: &Tables) -> bool {
         let previous_containers = self.containers.clone();
+        // The channel yields Docker's list once. Before and after that, nothing is added.
         self.containers.extend(self.listed_containers.try_recv().unwrap_or_default());
         apply_tables(&mut self.containers, tables);
         if self.containers == previous_containers {
@@ -102,7 +103,8 @@ impl LegacyAddresses {
         clients.map(|(address, client)| (*address, client.service.project.clone(), client.network)).collect()
     }
 
-    /// The entries of the connect hooks. Port 0 leaves every port unchanged.
+    /// The entries of the connect hooks, one for each redirected address. The only destination of an entry is the
+    /// service's virtual address, with weight 1. Port 0 leaves every port unchanged.
     pub fn entries(&self, tables: &Tables) -> impl Iterator<Item = Service> {
         let replaced = self.containers.iter().filter(|(_, container)| container.is_replaced);
 
@@ -142,6 +144,7 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
         return;
     }
 
+    // The replica that has each address according to the tables.
     let replicas = tables.services.values().flat_map(|upstream| upstream.replicas());
     let owners: SortedMap<_, _> =
         replicas.filter_map(|backend| Some((backend.location.address()?.ip(), backend.replica))).collect();
@@ -152,6 +155,7 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
 
         // A container that is only restarting is missing from the tables too, but it is never listed as leaving.
         let has_left = container.is_replaced || upstream.leaving.contains_key(&container.replica);
+        // The address is redirected only while no replica has it.
         container.is_replaced = has_left && owner.is_none();
 
         let is_reused = owner.is_some_and(|owner| *owner != container.replica);
@@ -195,6 +199,7 @@ mod tests {
         assert!(!is_redirected(&mut legacy, tables(&[], None)).await, "it is only restarting");
         assert!(is_redirected(&mut legacy, tables(&[], Some(OLD))).await);
 
+        // The redirection survives a restart of Orca, and ends when another replica has the address.
         let mut restarted = LegacyAddresses::load(path, unreachable_docker());
         assert!(is_redirected(&mut restarted, tables(&[], None)).await);
         assert!(!is_redirected(&mut restarted, tables(&[BackendLocation::Local((ADDRESS, 0).into())], None)).await);
