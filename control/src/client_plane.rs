@@ -46,6 +46,8 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let serving = connection.serve(move |ValidRequest(request), stream| {
         let core = handler_core.clone();
         let token = handler_token.clone();
+        // A machine that joins must support the cluster's version. Only this server has seen its handshake, so the
+        // check precedes the forwarding to the leader.
         let version_check = version::check_join_version(&core, &handler_connection, &request);
         let span = request_span(&request);
         async move {

@@ -52,9 +52,9 @@ use crate::listener::{ApiListener, HttpPorts};
 /// The size limit for a request head, which contains only a method, a path and a token.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 
-/// An unauthenticated connection gets one request, after which it is closed or authenticated. The authenticated limits
-/// allow for a script with many concurrent requests. Large bodies, of 4 MiB each, are held in memory, up to 96 MiB in
-/// total.
+/// An unauthenticated connection gets one request, after which it is closed or authenticated. The limits for
+/// authenticated connections allow for a script with many concurrent requests. `bodies` limits the large request bodies
+/// that are in memory at once: 24 bodies of at most 4 MiB take 96 MiB.
 const LIMITS: ConnectionLimits =
     ConnectionLimits { unauthenticated: 128, authenticated: 384, per_token: 64, bodies: 24, bodies_per_token: 8 };
 
@@ -95,8 +95,8 @@ struct ConnectionInfo {
     is_local: bool,
 }
 
-/// The router for clients. A request passes the layers from the last added to the first: it gets a span, is checked for
-/// coming from a web page, and is forwarded if another server is the leader.
+/// The router for clients. A request passes the layers from the last added to the first: it gets a span, is refused if
+/// it is a local request that a web page has sent, and is forwarded if another server is the leader.
 pub fn router(core: Arc<Core>) -> Router {
     let forwarding = from_fn_with_state(core.clone(), forward::forward_to_leader);
     let router = routes().layer(forwarding).layer(from_fn(problem::check_local_request));
@@ -125,14 +125,14 @@ pub fn router_without_control(listener: ApiListener) -> Router {
 impl ApiListener {
     /// Serves HTTP while the control plane is down, until dropped. QUIC clients get the reason in the handshake.
     pub async fn serve_without_control(&self) -> Infallible {
-        // There is never a graceful shutdown.
+        // The shutdown is never signalled, so `serve` does not return.
         let (_shutdown_sender, shutdown) = watch::channel(None);
         serve(router_without_control(self.clone()), self.http(), shutdown).await;
         std::future::pending().await
     }
 }
 
-/// Serves until `shutdown` has a value, and then finishes the requests that are in flight.
+/// Serves until `shutdown` has a value, whose text is not used here, and then finishes the requests that are in flight.
 pub(crate) async fn serve(router: Router, ports: &HttpPorts, shutdown: watch::Receiver<Option<String>>) {
     serve_with_limits(LIMITS, Timeouts::DEFAULT, router, ports, shutdown).await;
 }
@@ -145,6 +145,7 @@ async fn serve_with_limits(
     mut shutdown: watch::Receiver<Option<String>>,
 ) {
     let service = TowerToHyperService::new(router);
+    // The loop below waits on `shutdown`. Each connection gets a clone of this second receiver.
     let connection_shutdown = shutdown.clone();
     let slots = Slots::new(limits);
     let mut connections = JoinSet::new();
@@ -152,6 +153,7 @@ async fn serve_with_limits(
     loop {
         let accepted = tokio::select! {
             accepted = ports.accept() => accepted,
+            // Collect the tasks of closed connections, so that the set does not grow.
             Some(joined) = connections.join_next() => {
                 if let Err(error) = joined && error.is_panic() {
                     error!(failed = %error, "serving an HTTP connection panicked");
@@ -171,6 +173,7 @@ async fn serve_with_limits(
             }
         };
 
+        // Only a process on this machine can connect to a loopback address.
         let is_local = socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
         let origin = ConnectionInfo { source, slot: Arc::new(slots.allocate(source)), timeouts, is_local };
         let tls = ports.tls();
@@ -179,6 +182,8 @@ async fn serve_with_limits(
         connections.spawn_boxed(async move {
             let shutdown_signal = async move { drop(shutdown.wait_for(Option::is_some).await) };
             let mut shutdown_signal = std::pin::pin!(shutdown_signal);
+
+            // The connection may be evicted, or the server shut down, even before the first request.
             let negotiated = tokio::select! {
                 negotiated = timeout(timeouts.head, negotiate_tls(socket, tls, is_local)) => negotiated,
                 () = origin.slot.wait_for_eviction() => return,
@@ -192,8 +197,9 @@ async fn serve_with_limits(
             match stream {
                 Ok(AcceptedStream::Plain(socket)) => serve_connection(service, socket, origin, shutdown_signal).await,
                 Ok(AcceptedStream::Tls(stream)) => {
-                    serve_connection(service, *stream, ConnectionInfo { is_local: false, ..origin }, shutdown_signal)
-                        .await;
+                    // A connection with TLS never counts as local, even on loopback.
+                    let origin = ConnectionInfo { is_local: false, ..origin };
+                    serve_connection(service, *stream, origin, shutdown_signal).await;
                 }
                 Err(error) => debug!(%source, %error, "cannot establish an HTTP connection"),
             }
@@ -226,7 +232,7 @@ async fn negotiate_tls(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local
         }
         socket.write_all(&serialize_response(Problem::tls_required()).await).await?;
         socket.shutdown().await?;
-        // Closing a socket with unread data would discard the response.
+        // Read and drop the request. Closing a socket with unread data resets it, which could discard the response.
         tokio::io::copy(&mut socket.take(HEAD_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
         return Err(io::Error::other("the connection is not encrypted"));
     }
@@ -248,6 +254,7 @@ async fn serve_connection(
     let service_with_origin = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
         let response = service.call(request);
+        // The conversion changes nothing. It only states the error type for the compiler.
         Box::pin(async move { response.await.map_err(|never: Infallible| never) })
     });
     let mut connection = http1::Builder::new()
@@ -264,7 +271,8 @@ async fn serve_connection(
     let close_deadline = tokio::time::sleep(Duration::MAX);
     let mut close_deadline = std::pin::pin!(close_deadline);
 
-    // hyper must not shut the socket down, because a response to a timeout may still be written to it below.
+    // Drive the connection until it ends. A shutdown or an eviction tells hyper to stop after the current request.
+    // hyper must leave the socket open, because a response to a timeout may still be written to it below.
     let result = loop {
         tokio::select! {
             result = std::future::poll_fn(|cx| connection.poll_without_shutdown(cx)) => break result,
@@ -275,7 +283,7 @@ async fn serve_connection(
             () = &mut evicted, if !is_evicted => {
                 debug!(%source, "evicting an HTTP connection");
                 is_evicted = true;
-                // Only an authenticated connection gets time to finish its response.
+                // An unauthenticated connection is closed at once. Any other gets time to finish its response.
                 if !slot.is_authenticated() {
                     return;
                 }
@@ -290,18 +298,22 @@ async fn serve_connection(
     let mut socket = parts.io.into_inner();
     if let Err(error) = &result {
         debug!(%source, %error, "an HTTP connection closed early");
-        // The timeout also ends a connection that is idle between requests. That one has sent nothing, so it gets no
-        // response.
-        if error.is_timeout() && !parts.read_buf.is_empty() {
+        // A client that has sent part of a request head is told about the timeout. One that was only idle is not.
+        let has_partial_head = !parts.read_buf.is_empty();
+        if error.is_timeout() && has_partial_head {
             let problem = Problem::timed_out("the request header was not completed", timeouts.head);
             let write = async { socket.write_all(&serialize_response(problem).await).await };
-            if let Ok(Err(error)) = timeout(CLOSE_TIMEOUT, write).await {
+            if let Ok(written) = timeout(CLOSE_TIMEOUT, write).await
+                && let Err(error) = written
+            {
                 debug!(%source, %error, "cannot notify the client");
             }
         }
     }
 
-    if let Ok(Err(error)) = timeout(CLOSE_TIMEOUT, socket.shutdown()).await {
+    if let Ok(closed) = timeout(CLOSE_TIMEOUT, socket.shutdown()).await
+        && let Err(error) = closed
+    {
         debug!(%source, %error, "an HTTP connection failed before it was closed");
     }
 }
@@ -336,7 +348,8 @@ mod tests {
         Timeouts { head: LONG_TIMEOUT, chunk: LONG_TIMEOUT, body: LONG_TIMEOUT, bytes_per_second: 1 << 20 };
     const SHORT_TIMEOUT: Duration = Duration::from_millis(20);
 
-    /// Sends only these bytes and returns the response.
+    /// Starts a server whose only route, `/length`, responds with the length of the body. Sends only these bytes to it,
+    /// and returns everything that it sends until it closes the connection.
     async fn send_raw(timeouts: Timeouts, request: &[u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -362,8 +375,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_incomplete_head_or_body_gets_408_and_is_disconnected() {
-        let head = Timeouts { head: SHORT_TIMEOUT, ..LONG_TIMEOUTS };
-        let response = send_raw(head, b"POST /length HTTP/1.1\r\nhost: local").await;
+        // The head is never completed.
+        let short_head = Timeouts { head: SHORT_TIMEOUT, ..LONG_TIMEOUTS };
+        let response = send_raw(short_head, b"POST /length HTTP/1.1\r\nhost: local").await;
         assert!(
             response.starts_with("HTTP/1.1 408 Request Timeout\r\n") && response.contains("connection: close"),
             "{response}"
@@ -372,8 +386,10 @@ mod tests {
             response.contains("\"reason\":\"timed_out\"") && response.contains("the request header was not"),
             "{response}"
         );
-        assert_eq!(send_raw(head, b"").await, "", "an idle connection gets no response");
+        assert_eq!(send_raw(short_head, b"").await, "", "an idle connection gets no response");
 
+        // Only 2 of the 9 declared bytes are sent. The message names the limit that was exceeded first: `SHORT_TIMEOUT`
+        // for a chunk, or the `bytes_per_second` of `LONG_TIMEOUTS` for the whole body.
         let incomplete = b"POST /length HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nab";
         for (timeouts, message) in [
             (Timeouts { chunk: SHORT_TIMEOUT, ..LONG_TIMEOUTS }, "no more of the request body arrived within 0.02 s"),
@@ -383,6 +399,7 @@ mod tests {
             assert!(response.starts_with("HTTP/1.1 408 ") && response.contains(message), "{response}");
         }
 
+        // A complete request succeeds, and the response is the length of its body.
         let complete = b"POST /length HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 2\r\n\r\nab";
         assert!(send_raw(LONG_TIMEOUTS, complete).await.ends_with("\r\n\r\n2"));
     }

@@ -8,6 +8,9 @@
 //! The *context* of a build is the set of files that it can read, and the *manifest* lists those files with their
 //! digests. The node requests only the files that it lacks. A service that is a Wasm *module* is built in the same way,
 //! but its result, a WebAssembly *component*, is returned to the leader.
+//!
+//! One source can have several [`ImageNames`]. The cluster may already have its image under any of the `usable` names.
+//! A new image normally gets the `shared` name, which all services of the project with this source have in common.
 
 mod checkout;
 mod module;
@@ -153,7 +156,8 @@ pub async fn build_missing_images(
         let Some(mut build) = Build::for_service(core, caller, &put.project, service, dry_run).await? else { continue };
         let state = core.raft.state();
         let name = build.request.service.clone();
-        if build.has_current_image(&state, service).await? || module::is_built(&state, &name, service) {
+        let is_built = build.has_current_image(&state, service).await? || module::is_built(&state, &name, service);
+        if is_built {
             continue;
         }
 
@@ -179,7 +183,8 @@ pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result
         return Ok(());
     }
 
-    // A preview may also use the images of its original project.
+    // For a preview, `owner` is the project that it was copied from, whose images it may use too. For any other
+    // project, both entries are the same.
     let own_projects = [&put.project, state.owner(&put.project)];
     for (label, service) in &put.services {
         let Source::Image(image) = &service.source else { continue };
@@ -298,8 +303,8 @@ impl<'a> Build<'a> {
         let context = reading.await.map_err(|error| context_refusal(&service, tree, &context_path, error))?;
         let context = Arc::new(context);
 
-        // The checkout may lack a submodule or an LFS file of the context, and a new image would then be incomplete. An
-        // earlier release may have deployed such an image, and the service may keep it.
+        // The checkout may lack a submodule or an LFS file of the context, so that a new image would be incomplete.
+        // That is an error, unless the service keeps an image that an earlier release of Orca built without the file.
         let mut warnings = context.warnings.clone();
         if let Some(missing) = tree.missing.iter().find(|missing| context.contains(&missing.absolute_path)) {
             let state = self.core.read().await?;
@@ -349,16 +354,18 @@ impl<'a> Build<'a> {
             });
         }
 
-        // If the usual name belongs to an image that this service cannot run, the new image gets a name of its own.
+        // An image for another architecture may have the shared name. Other services can still use that image, so the
+        // new one gets the `separate` name, which is specific to this service.
         let image = match self.find_image(&names.shared).await? {
             Presence::OtherArchitecture => names.separate,
             Presence::Usable | Presence::Absent => names.shared,
         };
-        let (outcome, _) = Box::pin(self.check_or_run(image.clone(), names.manifest, files)).await?;
+        let (outcome, _component) = Box::pin(self.check_or_run(image.clone(), names.manifest, files)).await?;
         Ok(BuildResult { image, module: None, outcome, commit: None, warnings: Vec::new() })
     }
 
     /// Runs a build that is needed, or only checks it in a dry run. Also returns the component, if one was built.
+    /// `files` is `None` if the client has the files.
     async fn check_or_run(
         &mut self,
         name: String,
@@ -366,8 +373,8 @@ impl<'a> Build<'a> {
         files: Option<&Arc<Context>>,
     ) -> Result<(BuildOutcome, Option<Bytes>), Refused> {
         if self.request.dry_run {
-            // Whether a Dockerfile is allowed depends on the caller's permissions. A client's plan may come from a
-            // viewer and be deployed by an admin, so it is not checked.
+            // Whether a Dockerfile is allowed depends on the caller's permissions, so it is checked only if the build
+            // has no client. A client's plan may come from a viewer, and then be deployed by an admin.
             if let Some(files) = files
                 && self.client.is_none()
             {
@@ -376,9 +383,10 @@ impl<'a> Build<'a> {
             return Ok((BuildOutcome::Needed, None));
         }
 
+        // A rehearsal, which is a restored copy of a cluster, refuses all builds.
         crate::rehearsal::check_build(&self.core.raft.state())?;
 
-        // If nixpacks generated the Dockerfile, the output starts with its build plan.
+        // Nixpacks can generate the Dockerfile of a source that has none. The output then starts with its build plan.
         let build_plan = files.and_then(|files| files.generated.as_deref()).unwrap_or_default();
         for line in build_plan.lines() {
             self.log(line.replace(char::is_control, " ")).await?;
@@ -413,7 +421,8 @@ impl<'a> Build<'a> {
                 return Ok(false);
             }
 
-            // Deploying an unchanged service must succeed even while the nodes that have its image are unreachable.
+            // The revision has recorded its image, so the nodes are not asked. Deploying an unchanged service must
+            // succeed even while those that have the image are unreachable.
             if record.local_image.is_some() {
                 return Ok(true);
             }
@@ -433,6 +442,7 @@ impl<'a> Build<'a> {
         Ok(None)
     }
 
+    /// Whether a node has this image, and whether the service can run on its architecture.
     async fn find_image(&self, image: &str) -> Result<Presence, Refused> {
         let (state, candidates) = self.candidates().await?;
         let architecture = Box::pin(self.find_architecture(&state, image)).await;
@@ -446,6 +456,7 @@ impl<'a> Build<'a> {
 
     /// The architecture of the image, if a node has it.
     async fn find_architecture(&self, state: &State, image: &str) -> Option<String> {
+        // First, ask the nodes for an image of this name.
         let node_images = image::look_up(self.core, state, &SortedSet::from([image.to_owned()])).await;
         let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(image)).collect();
         if let Some(copy) = newest(&copies).filter(|copy| copy.content.is_some()) {
@@ -453,13 +464,17 @@ impl<'a> Build<'a> {
         }
 
         // Only the node that built an image knows it by name, and that node may be gone. Other nodes may have copies,
-        // which are found by the content that a deployed revision has recorded.
+        // which are found by the content ID that a deployed revision has recorded.
         let service = &self.request.service;
-        let running = running_service(state, &service.project, &service.project, image);
+        // `running_service` can also search the original of a preview. Here, only the service's own project is
+        // searched.
+        let original_project = &service.project;
+        let running = running_service(state, &service.project, original_project, image);
         let record = current_record(state, service, image).or(running.map(DeployedService::target_record))?;
         let local = record.local_image.as_ref()?;
 
-        let holders = self.core.sessions.find_holders(state, &local.content, 1).await.ok()?;
+        let holders_max = 1;
+        let holders = self.core.sessions.find_holders(state, &local.content, holders_max).await.ok()?;
         (!holders.is_empty()).then(|| local.architecture.clone())
     }
 
@@ -486,6 +501,7 @@ impl<'a> Build<'a> {
         let (node_name, mut node) = self.open_node().await?;
         self.send(BuildMessage::Started { node: node_name.clone() }).await?;
 
+        // An error consists of a summary, followed by the last lines of the output.
         let mut last_lines = VecDeque::new();
         let result = Box::pin(self.relay(&job, files, &mut node, &mut last_lines)).await;
         result.map_err(|error| {
@@ -539,8 +555,10 @@ impl<'a> Build<'a> {
     async fn open_node(&self) -> Result<(String, Stream), Refused> {
         let service = &self.request.service;
         let (state, candidates) = self.candidates().await?;
+        let ranked = node::rank(&candidates, service).map_err(|error| no_builder(service, &error.to_string()))?;
+
         let mut reasons = Vec::new();
-        for node in node::rank(&candidates, service).map_err(|error| no_builder(service, &error.to_string()))? {
+        for node in ranked {
             match self.core.sessions.open_builder(&state, node, BuildRpc::Run).await {
                 Ok(stream) => return Ok((state.node_name(node), stream)),
                 Err(reason) => reasons.push(format!("{}: {reason}", state.node_name(node))),
@@ -551,6 +569,7 @@ impl<'a> Build<'a> {
     }
 
     /// Sends the job to the node, then relays the files that it lacks and its output until the build finishes.
+    /// Returns the component of a module, and leaves the end of the output in `last_lines`.
     async fn relay(
         &mut self,
         job: &Job,
@@ -562,8 +581,10 @@ impl<'a> Build<'a> {
 
         loop {
             // This needs no timeout, because the node enforces the time limit of the build.
-            let message = node.next::<NodeMessage>().await.and_then(|next| next.ok_or(StreamError::Ended));
-            match message.map_err(BuildError::ConnectionLost)? {
+            let next = node.next::<NodeMessage>().await.map_err(BuildError::ConnectionLost)?;
+            let Some(message) = next else { return Err(BuildError::ConnectionLost(StreamError::Ended)) };
+
+            match message {
                 NodeMessage::Ready => {}
                 NodeMessage::Missing { paths } => {
                     let sent = match files {

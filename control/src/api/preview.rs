@@ -3,6 +3,8 @@
 //!
 //! [`plan`] derives the preview's services from the original and validates them like a deploy, and [`commit`] proposes
 //! the result. If the preview needs copies of volumes, [`data`] creates them in between.
+//!
+//! A request identifies a preview by `from`, which is the original project, and by its `name`, such as `pr-12`.
 
 mod data;
 mod secrets;
@@ -69,14 +71,15 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
         return Box::pin(commit(core, caller, &request, &VolumeCopies::new())).await;
     }
 
-    // The copy runs in a separate task, so that it continues if the client disconnects.
+    // This future is dropped if the client disconnects. The copy runs in a separate task, so that it continues then.
     let core = core.clone();
     let caller = caller.clone();
     let task = orca_task::spawn(async move { Box::pin(put_with_copies(&core, &caller, &request)).await });
     task.await.map_err(|error| operation_failed(format!("copying the volumes failed: {error}")))?
 }
 
-/// Whether a revision of the project mounts uploaded files. A preview needs those even if it has no copy of the data.
+/// Whether a revision of the project mounts uploaded files, which are kept in *version volumes*. A preview needs copies
+/// of those volumes even if it has no copy of the data.
 fn mounts_uploaded_files(state: &State, project: &Label) -> bool {
     let services = state.services.iter().filter(|(name, _)| name.project == *project);
     let mut revisions = services.flat_map(|(_, deployed)| deployed.revisions.values());
@@ -123,13 +126,13 @@ pub async fn check(core: &Core, caller: &Caller, request: &PreviewRequest) -> Re
 async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<Plan, Refused> {
     let PreviewRequest { params, secrets: own_secrets, inherit, with_data } = request;
     // These are the secrets that the caller has explicitly allowed the preview to inherit.
-    let accepted = inherit.iter().cloned().collect();
+    let inheritable = inherit.iter().cloned().collect();
     let state = core.read().await?;
     let PreviewServices { project, mut notes } =
         preview::copy(&state, params).map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
-    // Sealing encrypts the preview's own secrets with its project's data key. The first secret creates that key, which
-    // changes the state's generation. A command with `if_generation` then conflicts, and `commit` retries it.
+    // Sealing encrypts the preview's own secrets with its project's data key. If there is no such key yet, sealing
+    // stores one, and `state` becomes outdated. The command may then fail with a conflict, and `commit` plans again.
     let secrets = secrets::seal(core, caller, &project.name, own_secrets).await?;
     if !secrets.is_empty() && state.previews.contains_key(&project.name) {
         notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
@@ -159,12 +162,12 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     preview_state.data_keys.clone_from(&core.raft.state().data_keys);
 
     let addresses = Addresses::new(&state, &params.from, &params.name, &put.project);
-    let inherited = secrets::check(core, &preview_state, &put.project, &put.services, &addresses, &accepted)?;
+    let inherited = secrets::check(core, &preview_state, &put.project, &put.services, &addresses, &inheritable)?;
     notes.extend(inherited.warnings);
     notes.extend(preview_quota_note(&preview_state, &put.project, put.services.values()));
 
     let dry_run_result = dry_run_with_limits(&preview_state, &put, &caller.rights(), &Limits::CURRENT);
-    let (outcome, _) = authorize_put(core, caller, &preview_state, &put, dry_run_result)?;
+    let (outcome, _has_host_access) = authorize_put(core, caller, &preview_state, &put, dry_run_result)?;
     certificate::check_services(core, &preview_state, &put.project, &put.services)?;
 
     if *with_data && state.previews.contains_key(&put.project) {
@@ -181,7 +184,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
 /// Plans the preview and proposes it, with these copies as its volumes.
 async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &VolumeCopies) -> ApiResult {
     let mut attempts = 0;
-    let (planned, mut notes, inherited_secrets, changed) = loop {
+    let (predicted_outcome, mut notes, inherited_secrets, changed) = loop {
         attempts += 1;
         let Plan { command, outcome, notes, inherited_secrets } = Box::pin(plan(core, caller, request)).await?;
         let may_retry = command.put.if_generation.is_some() && attempts < CONFLICT_ATTEMPTS_MAX;
@@ -189,7 +192,8 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
 
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, notes, inherited_secrets, changed),
-            // The state changed after `plan` read it. The caller did not request this check, so plan again.
+            // The state changed after `plan` read it. It was `plan` that set `if_generation`, and not the caller, so
+            // the conflict is retried instead of reported.
             Err(Refused { reason: Reason::Conflict, .. }) if may_retry => {}
             Err(refused) => return Err(refused),
         }
@@ -197,10 +201,12 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
 
     let params = &request.params;
     notes.extend(copies.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
+
+    // Report what the command actually changed, or the prediction if its result does not say.
     let outcome = match changed.detail {
         Some(CommandDetail::Put(outcome)) => *outcome,
         Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_))
-        | None => planned,
+        | None => predicted_outcome,
     };
 
     let state = core.raft.state();

@@ -4,6 +4,7 @@
 //! Only a project that was converted from Compose files has secrets in its files. The deploy sends them as its
 //! *inputs*. The cluster keeps a *record* of such a project, with a digest of the value that the files last gave each
 //! secret. With that digest, [`decision`] can tell a change in the files from one that a user made in the cluster.
+//! The part of the record that describes one secret is its *entry*, a [`RecordedSecret`].
 
 mod decision;
 
@@ -26,6 +27,9 @@ use crate::clock::now;
 use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
 use crate::refusal::invalid_request;
+
+/// The start of a certificate or a key in the PEM format.
+const PEM_START: &str = "-----BEGIN ";
 
 /// What a plan reports about the secrets of its files.
 #[derive(Debug, Default)]
@@ -51,7 +55,7 @@ struct Changes {
     /// The new values to store, in plain text.
     values: SortedMap<SecretName, String>,
     /// The entries of the project's record after the deploy, by the name of the secret without its project.
-    records: SortedMap<String, RecordedSecret>,
+    entries: SortedMap<String, RecordedSecret>,
     report: SecretReport,
 }
 
@@ -63,7 +67,8 @@ pub fn add_to_command(
     inputs: Option<&DeployInputs>,
     put: &mut PutServices,
 ) -> Result<SecretReport, Refused> {
-    // The variables of a Compose project were substituted during its conversion, so only other projects are checked.
+    // Refuse a reference to a variable that nothing defines. The variables of a Compose project were substituted during
+    // its conversion, so only other projects can have such a reference.
     let is_converted = inputs.is_some_and(|inputs| !inputs.record.services.is_empty());
     if !is_converted && let Some(undefined) = find_undefined_variable(state, put) {
         let hint = "provide the `.env`; for a variable of the container's shell, write `$NAME` or set it in `env`";
@@ -73,10 +78,10 @@ pub fn add_to_command(
     let Some(inputs) = inputs else { return Ok(SecretReport::default()) };
     let may_compare = auth::authorize(caller, Verb::ChangeSecrets, Object::Project(&put.project)).is_ok();
     let deploy = SecretDeploy { core, state, put, inputs: &inputs.secrets, may_compare };
-    let Changes { values, records, mut report } = deploy.decide_all()?;
+    let Changes { values, entries, mut report } = deploy.decide_all()?;
 
-    // Changing a secret that a service with host access depends on needs a further permission. A caller without
-    // `may_compare` is not checked: it cannot deploy either, so its request is only a plan.
+    // Changing a secret that a service with host access depends on needs a further permission. This matters only for a
+    // caller who may change secrets. Any other caller cannot deploy either, so its request is only a plan.
     if may_compare && !values.is_empty() {
         let host_inputs = HostInputs::of(state);
         host_access::authorize(core, caller, values.keys().find_map(|name| host_inputs.secret_change(name)))?;
@@ -85,12 +90,13 @@ pub fn add_to_command(
 
     report.warnings.extend(deploy.incomplete_pair_warnings(&values));
     report.warnings.extend(deploy.unselected_user_warnings(&values));
-    report.warnings.extend(url_encoding_warnings(put, |name, part| {
-        values.iter().any(|(secret, value)| secret.name() == name && !part.accepts(value.as_bytes()))
+    // The closure tells whether the new value of a secret is invalid in the part of a URL in which it is used.
+    report.warnings.extend(url_encoding_warnings(put, |name, url_part| {
+        values.iter().any(|(secret, value)| secret.name() == name && !url_part.accepts(value.as_bytes()))
     }));
 
     let mut record = inputs.record.clone();
-    record.inputs.secrets = records;
+    record.inputs.secrets = entries;
     put.secrets = deploy.seal(values)?;
     put.record = project::changed_record(state, &put.project, &record)?;
     Ok(report)
@@ -118,9 +124,9 @@ impl SecretDeploy<'_> {
     fn decide_all(&self) -> Result<Changes, Refused> {
         let project = &self.put.project;
         let stored_record = self.state.projects.get(project);
-        let mut records = stored_record.map(|record| record.inputs.secrets.clone()).unwrap_or_default();
+        let mut entries = stored_record.map(|record| record.inputs.secrets.clone()).unwrap_or_default();
         // Drop the entries of secrets that have been deleted since the last deploy.
-        records.retain(|name, _| {
+        entries.retain(|name, _| {
             SecretName::new(Some(project.clone()), name).is_ok_and(|name| self.state.secrets.contains_key(&name))
         });
 
@@ -128,21 +134,23 @@ impl SecretDeploy<'_> {
         let used: SortedSet<&str> =
             services.flat_map(|service| service.secrets().into_iter().chain(service.build_secrets())).collect();
 
-        let mut changes = Changes { records, ..Changes::default() };
+        let mut changes = Changes { entries, ..Changes::default() };
         for (short_name, input) in &self.inputs.values {
             let name = SecretName::new(Some(project.clone()), short_name)
                 .map_err(|error| invalid_request(error.to_string(), None))?;
-            let Some(decision) = self.decide(&name, input, changes.records.get(short_name))? else { continue };
+            let Some(decision) = self.decide(&name, input, changes.entries.get(short_name))? else { continue };
 
-            // A new value waits for the deploy of a service that uses it.
-            if decision.value.is_none() || used.contains(short_name.as_str()) {
-                changes.add(name, input, decision);
+            // A new value is not stored until a service that uses it is deployed.
+            if decision.value.is_some() && !used.contains(short_name.as_str()) {
+                continue;
             }
+            changes.add(name, input, decision);
         }
         Ok(changes)
     }
 
-    /// Returns `None` if the caller may not compare the value.
+    /// Decides about one secret. `recorded` is its current entry. Returns `None` if the secret exists, and the caller
+    /// may not learn whether the value matches.
     fn decide(
         &self,
         name: &SecretName,
@@ -151,8 +159,8 @@ impl SecretDeploy<'_> {
     ) -> Result<Option<Decision>, Refused> {
         let vault = &self.core.vault;
         let digest = |value: &[u8]| vault.digest(name, value);
-        let version = self.state.secrets.get(name).map(|record| record.version);
-        if version.is_some() && !self.may_compare {
+        let stored_version = self.state.secrets.get(name).map(|secret| secret.version);
+        if stored_version.is_some() && !self.may_compare {
             return Ok(None);
         }
 
@@ -175,15 +183,17 @@ impl SecretDeploy<'_> {
             .decide(),
         };
 
-        // A deploy replaces the replicas that are older than `deployed_version`. A new value gets the next version. If
-        // the value is already stored, an update of all secrets sets the current version, so that replicas which still
-        // run with an earlier value are replaced too. Otherwise the field keeps its recorded value.
-        let is_current = stored.is_some_and(|stored| input.value.text().map(str::as_bytes) == Some(stored.expose()));
-        if let Some(record) = &mut decision.record {
-            record.deployed_version = if decision.value.is_some() {
-                Some(version.unwrap_or(0) + 1)
-            } else if is_current && self.inputs.update == SecretUpdate::All {
-                version
+        // A deploy replaces the replicas that run with a version of the secret before the entry's `deployed_version`.
+        let input_value = input.value.text().map(str::as_bytes);
+        let matches_stored = stored.is_some_and(|stored| input_value == Some(stored.expose()));
+        if let Some(entry) = &mut decision.record {
+            entry.deployed_version = if decision.value.is_some() {
+                // The new value gets the next version.
+                Some(stored_version.unwrap_or(0) + 1)
+            } else if matches_stored && self.inputs.update == SecretUpdate::All {
+                // The user has asked to update all secrets. This one is stored already, but some replicas may still
+                // run with an earlier value.
+                stored_version
             } else {
                 recorded.and_then(|recorded| recorded.deployed_version)
             };
@@ -209,9 +219,10 @@ impl SecretDeploy<'_> {
         false
     }
 
-    /// Warns if the file of a key or certificate is missing, while its service gets a new certificate or key.
+    /// A certificate and its key must be replaced together. Warns if a service gets a new one of the two, while the
+    /// file of the other is missing from the deploy, so that its secret keeps the old value.
     fn incomplete_pair_warnings(&self, values: &SortedMap<SecretName, String>) -> SortedSet<String> {
-        const PEM_START: &str = "-----BEGIN ";
+        // The warning reveals something about a stored value.
         if !self.may_compare {
             return SortedSet::new();
         }
@@ -225,11 +236,12 @@ impl SecretDeploy<'_> {
         for spec in self.put.services.values() {
             let has_renewed_secret = spec.container.secrets().any(|name| renewed.contains(name));
             for name in spec.container.secrets() {
-                if let Some(SecretInput { origin, value: SecretValue::Missing }) = self.inputs.values.get(name)
-                    && (has_renewed_secret || self.renews_certificate(name))
-                    && let Ok(stored) = open_project_secret(self.core, self.state, &self.put.project, name)
-                    && str::from_utf8(stored.expose()).is_ok_and(|text| text.contains(PEM_START))
-                {
+                let Some(SecretInput { origin, value: SecretValue::Missing }) = self.inputs.values.get(name) else {
+                    continue;
+                };
+
+                let is_other_half_renewed = has_renewed_secret || self.renews_certificate(name);
+                if is_other_half_renewed && self.is_stored_as_pem(name) {
                     warnings.insert(format!(
                         "{} gets a new certificate or key, but {origin} is missing and stays as it is; if the two no \
                          longer match, deploy from a directory that has both",
@@ -239,6 +251,12 @@ impl SecretDeploy<'_> {
             }
         }
         warnings
+    }
+
+    /// Whether the stored value of this secret is a certificate or a key.
+    fn is_stored_as_pem(&self, name: &str) -> bool {
+        let Ok(stored) = open_project_secret(self.core, self.state, &self.put.project, name) else { return false };
+        str::from_utf8(stored.expose()).is_ok_and(|text| text.contains(PEM_START))
     }
 
     /// Warns about the project's services that use a changed secret, but are not part of the deploy.
@@ -275,7 +293,7 @@ impl SecretDeploy<'_> {
 
         let mut sealed = SortedMap::new();
         for (name, value) in values {
-            let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
+            let version = self.state.secrets.get(&name).map_or(0, |secret| secret.version) + 1;
             let value = vault.seal(&key, &SealContext::secret(&name, version), &Secret::new(value.into_bytes()));
             let value = value.map_err(vault_refusal).map_err(|refused| Refused {
                 message: format!("secret {name} cannot be stored: {}", refused.message),
@@ -289,15 +307,17 @@ impl SecretDeploy<'_> {
 
 impl Changes {
     fn add(&mut self, name: SecretName, input: &SecretInput, decision: Decision) {
-        let Decision { value, record, warning } = decision;
+        let Decision { value, record: entry, warning } = decision;
         if let Some(warning) = warning {
             self.report.warn(&name, &input.origin, warning);
         }
 
-        match record {
-            Some(record) => self.records.insert(name.name().to_owned(), record),
-            None => self.records.remove(name.name()),
+        match entry {
+            Some(entry) => self.entries.insert(name.name().to_owned(), entry),
+            None => self.entries.remove(name.name()),
         };
-        self.values.extend(value.map(|value| (name, value)));
+        if let Some(value) = value {
+            self.values.insert(name, value);
+        }
     }
 }

@@ -96,21 +96,25 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
     let generation = changed.generation;
 
-    // If the mode was already set, the command changes no routing tables, so no node receives this generation. A node
-    // may still lack the earlier change. `None` waits until each has applied the newest tables that it was sent.
+    // Nodes learn the mode from their routing tables. If the command has changed it, they must acknowledge this
+    // generation. If it was already set, no node receives this generation, but one may still lack the earlier change.
+    // With `None`, `nodes_behind` therefore compares each node with the newest tables that it was sent.
     let has_changed_mode = changed.detail.is_some();
     let awaited_generation = has_changed_mode.then_some(generation);
     let is_applied = |overview: &Arc<Overview>| {
+        // An overview has a term only while this server is the leader.
         let is_overview_current = overview.term.is_some() && overview.state.generation >= generation;
         is_overview_current && overview.view(monotonic_now()).nodes_behind(awaited_generation).is_empty()
     };
 
     let mut overviews = core.overview.clone();
-    let is_confirmed = matches!(timeout(CONFIRMATION_TIMEOUT, overviews.wait_for(is_applied)).await, Ok(Ok(_)));
+    let is_confirmed =
+        timeout(CONFIRMATION_TIMEOUT, overviews.wait_for(is_applied)).await.is_ok_and(|waited| waited.is_ok());
     if is_confirmed {
         return Ok(changed.response());
     }
 
+    // Name the nodes that have not confirmed. The list can be empty, for example if the overview itself is outdated.
     let overview = Arc::clone(&core.overview.borrow());
     let behind = overview.view(monotonic_now()).nodes_behind(awaited_generation);
     let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
@@ -143,7 +147,8 @@ pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     propose_as_operator(core, caller, &service, Command::Promote { service: service.clone() }).await
 }
 
-/// Runs `command` once in a new container of the service. An empty `command` starts the service's job instead.
+/// Runs `command` once in a new container of the service. An empty `command` starts the service's job instead. With
+/// `attach`, the client stays connected to the container, and `input` says whether it sends a terminal or a pipe.
 ///
 /// A command can do anything that the service can, so it requires the same permission as running one in a replica. If
 /// the service has host access, it also requires the permission to deploy that access.

@@ -6,6 +6,9 @@
 //! A *watch* is a request that stays open and streams [`Progress`] messages. It repeatedly *scans* its services, which
 //! means that it compares their status with the one that it last sent. An *evaluation* is a run of the health checks,
 //! and its *findings* are the problems that they detect.
+//!
+//! If the cluster has no quorum, a client can ask for a [`stale`] read, which a server answers from its own copy of the
+//! state. That server has no reports, so the facts that depend on them are *masked*: they are shown as unknown.
 
 pub mod events;
 
@@ -60,11 +63,11 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
     let mut status = status::status_of(overview.view(monotonic_now()), &overview.waiting, is_selected);
 
     add_node_details(core, &mut status.nodes);
+    // The public DNS names concern the whole cluster, so a caller who is limited to a project does not get them.
     if caller.project.is_none() {
         status.public_dns = status::public_names(&overview.state);
     }
 
-    // Without a quorum, this server responds from its own state. It has no reports, so it cannot tell what is running.
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }
@@ -202,7 +205,7 @@ fn requested_object<'a>(caller: &'a Caller, service: Option<&'a ServiceName>) ->
     }
 }
 
-/// Marks the leader, which the overview does not name. Without a quorum, masks the unknown facts instead.
+/// Marks the leader, which the overview does not name. In a stale read, masks the unknown facts instead.
 fn add_node_details(core: &Core, nodes: &mut [NodeStatus]) {
     if stale::is_active() {
         stale::mask_nodes(core, nodes);
@@ -221,11 +224,13 @@ enum WatchTarget {
     Named(Vec<ServiceName>),
     /// All services visible to the caller, including those created later.
     All {
+        /// The project to which the caller is limited, if any.
         project: Option<Label>,
     },
 }
 
 impl WatchTarget {
+    /// The services to scan. For [`WatchTarget::All`] they are sorted, which `remove_unlisted` relies on.
     fn names(&self, overview: &Overview) -> Vec<ServiceName> {
         match self {
             WatchTarget::Named(names) => names.clone(),
@@ -302,14 +307,17 @@ async fn send_updates(
     loop {
         let overview = Overview::clone(&overviews.borrow_and_update());
 
-        // Right after an election, the overview has no term, and there is nothing to send. The last status sent remains
-        // accurate enough.
+        // An overview has a term once this server acts as the leader. Until then, as right after an election, nothing
+        // is scanned, and the client keeps the last status that it received.
         if overview.term.is_some() {
+            // A watch of all services also shows findings, which are refreshed less often than the statuses.
             if let WatchTarget::All { project } = target
                 && evaluated_at.is_none_or(|at| monotonic_now().since(at) >= EVALUATION_INTERVAL)
             {
                 let scope = project.as_ref().map_or(Scope::Cluster, Scope::Project);
-                let evaluating = health::evaluate_scope(core, &overview, scope, DiskProbe::Pending, LogWait::Brief);
+                // A watch does not probe the leader's disk, so it has no result of a probe to pass.
+                let disk = DiskProbe::Pending;
+                let evaluating = health::evaluate_scope(core, &overview, scope, disk, LogWait::Brief);
                 sent.evaluation = Box::pin(evaluating).await;
                 evaluated_at = Some(monotonic_now());
             }
@@ -323,6 +331,7 @@ async fn send_updates(
             }
 
             if has_changes || !events.is_empty() {
+                // A full message lists every service, so it needs no list of the removed ones.
                 let removed = only_changes.then_some(removed);
                 let progress =
                     Progress { generation: overview.state.generation, at: now(), services: statuses, events, removed };
@@ -343,7 +352,7 @@ async fn send_updates(
 /// The data last sent to the client of a watch, with which the next scan is compared.
 #[derive(Debug, Default)]
 struct SentProgress {
-    /// The status of each service, without its traffic counters.
+    /// The status of each service, without its traffic counters, which are in `sent_counters`.
     services: SortedMap<ServiceName, ServiceStatus>,
     has_scanned: bool,
     /// Whether the target is [`WatchTarget::All`]. Only such a watch is updated when just the counters have changed.
@@ -391,7 +400,7 @@ impl SentProgress {
                 continue;
             };
 
-            // The evaluation is periodic, so its finding may be about a problem that the service no longer has.
+            // The evaluation is older than this status, so its finding is added only if it still applies.
             if self.evaluation.is_current(&status) {
                 self.evaluation.apply(&mut status);
             }
@@ -400,17 +409,7 @@ impl SentProgress {
             // service would cause a message.
             let recent_traffic = std::mem::take(&mut status.recent_traffic);
             let requests = status.requests.take();
-            let mut is_changed = self.services.get(name) != Some(&status);
-            if is_changed {
-                self.services.insert(name.clone(), status.clone());
-            }
-
-            if self.covers_all_services {
-                is_changed |= self.are_counters_due(name, &recent_traffic, now);
-                if is_changed {
-                    self.sent_counters.insert(name.clone(), (now, recent_traffic.clone()));
-                }
-            }
+            let is_changed = self.record_if_changed(name, &status, &recent_traffic, now);
 
             has_changed_status |= is_changed;
             if is_changed || !only_changes {
@@ -422,6 +421,30 @@ impl SentProgress {
 
         let has_changes = is_first_scan || has_changed_status || !removed.is_empty();
         ScanResult { statuses, removed, has_changes }
+    }
+
+    /// Returns whether the client needs an update of this service, and if so, records the update as sent. `status` is
+    /// without its counters.
+    fn record_if_changed(
+        &mut self,
+        name: &ServiceName,
+        status: &ServiceStatus,
+        counters: &Window,
+        now: Timestamp,
+    ) -> bool {
+        let is_status_changed = self.services.get(name) != Some(status);
+        if is_status_changed {
+            self.services.insert(name.clone(), status.clone());
+        }
+        if !self.covers_all_services {
+            return is_status_changed;
+        }
+
+        let is_update_due = is_status_changed || self.are_counters_due(name, counters, now);
+        if is_update_due {
+            self.sent_counters.insert(name.clone(), (now, counters.clone()));
+        }
+        is_update_due
     }
 
     /// Removes the services that are not in the sorted list `services`, and returns their names.
@@ -447,7 +470,8 @@ fn counters_differ(old: &Window, new: &Window) -> bool {
     (old.requests, old.errors, old.interrupted, old.p99_us) != (new.requests, new.errors, new.interrupted, new.p99_us)
 }
 
-/// The services' events after the last one sent. Initially, the events of their current rollouts.
+/// The services' events after the one whose [`Event::index`] is `last_sent`. For the first message of a watch,
+/// `last_sent` is `None`, and the result has the events of their current rollouts.
 fn new_events(overview: &Overview, services: &[ServiceName], last_sent: Option<(u64, u32)>) -> Vec<Event> {
     let mut events = Vec::new();
 

@@ -46,6 +46,7 @@ pub async fn list_visible(core: &Core, caller: &Caller) -> Result<Vec<ListedVolu
 
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
     core.authorize(caller, Action::REMOVE_VOLUMES, Object::Project(&deletion.volume.project))?;
+    // Deleting the current copy affects the services that use it, which may have host access.
     if deletion.current.is_some() {
         host_access::authorize_volume_changes(core, caller, &*core.read().await?, [&deletion.volume])?;
     }
@@ -75,8 +76,8 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
 
-/// Lists the copies that [`remove`] must delete for `scope`, such as all retained copies on one node. The CLI makes
-/// this selection itself, because it shows the copies before it asks for confirmation.
+/// Lists the copies that [`remove`] must delete for `scope`, such as all retained copies on one node. This serves the
+/// HTTP API. The CLI makes the selection itself, because it shows the copies before it asks for confirmation.
 pub async fn select_copies(
     core: &Core,
     caller: &Caller,

@@ -2,6 +2,8 @@
 //! and stores nothing, so it is not an operation: it ends with the client's connection.
 //!
 //! The repository is either a bucket, which all nodes share, or a directory, whose contents may differ between nodes.
+//! A *snapshot* is the backup of one volume. A *recovery* replays the archived write-ahead log (WAL) of a PostgreSQL
+//! volume on a snapshot, which is called its *base*.
 
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::restore::recreated_volume_warning;
@@ -35,7 +37,8 @@ pub struct LocatedBackup {
     pub recovery: Option<Recovery>,
 }
 
-/// Selects the backup of a volume from the repositories of all nodes. `preferred` is asked first.
+/// Selects the backup of a volume from the repositories of all nodes. `preferred` is asked first. A restore can
+/// pass a `recovery_query`, which decides whether WAL is replayed.
 pub async fn locate(
     core: &Core,
     caller: &Caller,
@@ -47,14 +50,14 @@ pub async fn locate(
     let state = core.read().await?;
     let access = repository_access(core, &state)?;
 
-    let mut nodes = repository_readers(&state, &access.repository, &core.sessions.workers().await);
-    nodes.retain(|node| Some(*node) != preferred);
+    let mut other_nodes = repository_readers(&state, &access.repository, &core.sessions.workers().await);
+    other_nodes.retain(|node| Some(*node) != preferred);
 
     // Collect the snapshots of all nodes. `readers` has the first node that listed each snapshot.
     let mut all: Vec<Snapshot> = Vec::new();
     let mut readers = SortedMap::new();
     let mut read_errors = Vec::new();
-    for node in preferred.into_iter().chain(nodes) {
+    for node in preferred.into_iter().chain(other_nodes) {
         match snapshots_on(core, node, &access).await {
             Ok(snapshots) => {
                 for snapshot in snapshots {
@@ -63,7 +66,7 @@ pub async fn locate(
                         all.push(snapshot);
                     }
                 }
-                // All nodes see the same bucket.
+                // All nodes see the same bucket, so one listing is enough.
                 if !access.repository.is_directory() {
                     break;
                 }
@@ -85,6 +88,7 @@ pub async fn locate(
 
     // If WAL is to be replayed, the backup must be the one from which the replay starts.
     let id = recovery.as_ref().map(|recovery| recovery.base.id.as_str()).or(source.snapshot.as_deref());
+    // There is only one volume, and it must have a backup, so it is both requested and required.
     let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: &cluster };
     let Selection { mut snapshots, mut warnings } = selection::select(core, caller, &state, &all, query)?;
     let snapshot = snapshots.pop().ok_or_else(|| operation_failed("no backup was selected".to_owned()))?;

@@ -48,7 +48,7 @@ enum SelectionError {
 #[derive(Debug)]
 pub struct DrillSteps<'a> {
     progress: &'a ProgressSender,
-    /// The findings in the repositories that this drill has read completely. The key is from [`repository_reader`].
+    /// The findings in the repositories that this drill has read completely. The key is from [`repository_key`].
     checked_repositories: SortedMap<Option<NodeId>, RepositoryReport>,
 }
 
@@ -96,15 +96,17 @@ impl<'a> DrillSteps<'a> {
         let node = restore::plan(state, &service, None).map_or(node, |plan| plan.node);
         let node = Box::pin(super::drill_node::select(core, access, &volumes, node, self.progress)).await;
 
-        let repository = repository_reader(&core.raft.state(), access, &volumes, node);
+        // The first batch in each repository also has the whole repository checked. That is a task of its own, which
+        // follows the volumes. A node with an earlier release of Orca lacks it, and checks as a part of a volume's
+        // task.
+        let repository = repository_key(&core.raft.state(), access, &volumes, node);
         let is_unchecked = !self.checked_repositories.contains_key(&repository);
-        // A node of an earlier release checks the repository only as a part of a volume's drill.
         let has_separate_check = REPOSITORY_REPAIR.check(state.version).is_ok();
-        let checks_repository = is_unchecked && !has_separate_check;
-        let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, checks_repository, self.progress)).await;
+        let includes_check = is_unchecked && !has_separate_check;
+        let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, includes_check, self.progress)).await;
 
-        // Run the tasks. `failure` is the first error that concerns the whole batch instead of one volume.
-        let mut failure = tasks.as_ref().err().map(|error| error_chain(error));
+        // Run the tasks. `batch_failure` is the first error that concerns the whole batch instead of one volume.
+        let mut batch_failure = tasks.as_ref().err().map(|error| error_chain(error));
         let mut results = SortedMap::<VolumeName, Drill>::new();
         for task in tasks.unwrap_or_default() {
             let mut call = call_node_for(context, node, access, task).await;
@@ -120,9 +122,11 @@ impl<'a> DrillSteps<'a> {
                     step => forward_step(context, self.progress, step).await,
                 }
             }
-            failure = failure.or(call.finish().await.err().map(|error| error_chain(&error)));
+            let task_failure = call.finish().await.err().map(|error| error_chain(&error));
+            batch_failure = batch_failure.or(task_failure);
         }
 
+        // Without a separate check, any findings were part of the tasks' results, and the report is empty.
         if is_unchecked {
             let report = match has_separate_check {
                 true => Box::pin(check::check_repository(context, node, access, self.progress)).await,
@@ -132,21 +136,19 @@ impl<'a> DrillSteps<'a> {
         }
 
         for volume in volumes {
-            let missing_result = match state.has_volume_records() {
-                true => format!("there is no backup of {volume}"),
-                false => NO_RESULT.to_owned(),
+            let mut drill = match results.remove(&volume) {
+                Some(drill) => drill,
+                None => untested(batch_failure.clone().unwrap_or_else(|| missing_result_reason(state, &volume))),
             };
-            let mut drill =
-                results.remove(&volume).unwrap_or_else(|| untested(failure.clone().unwrap_or(missing_result)));
+
             // `reason` is the cause of a failure. A volume that passed its own test still fails with its batch, or if
             // the check of the repository has found a problem with its backups.
-            drill.reason = drill.reason.or_else(|| failure.clone());
+            drill.reason = drill.reason.or_else(|| batch_failure.clone());
             drill.reason =
                 drill.reason.or_else(|| check::volume_failure(&self.checked_repositories[&repository], &volume));
 
-            if let Some(warning) =
-                drill.snapshot.as_ref().and_then(|(_, at)| check::older_backup_warning(state, &volume, *at))
-            {
+            let backup_at = drill.snapshot.as_ref().map(|(_, created_at)| *created_at);
+            if let Some(warning) = backup_at.and_then(|at| check::older_backup_warning(state, &volume, at)) {
                 report_step(self.progress, BackupStep::Note(warning)).await;
             }
             record_update(core, BackupUpdate::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
@@ -181,15 +183,22 @@ pub async fn drill(
 
 /// Identifies the repository that a node reads: `None` for a bucket, and otherwise the first node that shares its
 /// directory.
-fn repository_reader(state: &State, access: &Access, volumes: &SortedSet<VolumeName>, node: NodeId) -> Option<NodeId> {
+fn repository_key(state: &State, access: &Access, volumes: &SortedSet<VolumeName>, node: NodeId) -> Option<NodeId> {
     if !access.repository.is_directory() {
         return None;
     }
 
-    // The readers of a volume are the nodes that have found its newest backup in their directory, so they share it.
+    // The `readers` of a volume are the nodes that have found its newest backup in their directory. If `node` is one of
+    // them, they all share its directory, and the first one represents it.
     let records = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume));
     let mut readers = records.filter(|record| record.readers.contains(&node)).flat_map(|record| &record.readers);
     Some(readers.next().copied().unwrap_or(node))
+}
+
+/// Explains why the node has reported nothing about a volume, although its batch has not failed.
+fn missing_result_reason(state: &State, volume: &VolumeName) -> String {
+    // From cluster version 2, the leader selects the backups, and the tasks omit a volume that has none.
+    if state.has_volume_records() { format!("there is no backup of {volume}") } else { NO_RESULT.to_owned() }
 }
 
 /// The result for a backup that could not be tested.
@@ -197,8 +206,8 @@ pub fn untested(reason: String) -> Drill {
     Drill { at: now(), snapshot: None, took_ms: 0, reason: Some(reason) }
 }
 
-/// One task for each check command of the services that use the volumes, or one without a command. With
-/// `check_repository`, the first also reads the whole repository.
+/// The tasks that test a batch. The newest backups get one task for each check command of the services that use the
+/// volumes, or one without a command. With `check_repository`, the first of those also reads the whole repository.
 async fn drill_tasks(
     core: &Core,
     state: &State,
@@ -209,7 +218,7 @@ async fn drill_tasks(
     progress: &ProgressSender,
 ) -> Result<Vec<BackupTask>, SelectionError> {
     let cluster = cluster_name(state);
-    // Before cluster version 2, the node selects the backups itself.
+    // Volumes have no records in the state before cluster version 2. The node then selects the backups itself.
     if !state.has_volume_records() {
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
     }
@@ -220,28 +229,29 @@ async fn drill_tasks(
     }
 
     let all = snapshots_on(core, node, access).await?;
-    let snapshots =
+    let newest_ids =
         restore::drill_snapshots(state, all.clone(), volumes, &cluster).map_err(SelectionError::Unavailable)?;
 
-    // The tasks for the newest backups can include one replay. Every other replay gets a task of its own, which
-    // restores the backups that were taken together with its base.
+    // A task can replay the WAL of only one volume. The first base that is also its volume's newest backup is replayed
+    // by the tasks for the newest backups. Every other base gets a task of its own.
     let mut tasks = Vec::new();
-    let mut replay = None;
-    for base in bases_to_replay(state, &all, volumes, &snapshots)? {
+    let mut newest_replay = None;
+    for base in bases_to_replay(state, &all, volumes, &newest_ids)? {
         let recovery = Recovery { base: base.clone(), target: RecoveryTarget::Latest };
         let prepared = recovery.prepare(core, state, node, &base.volume, progress).await;
-        let prepared = Some(prepared.map_err(SelectionError::Replay)?);
+        let replay = prepared.map_err(SelectionError::Replay)?;
 
-        let is_newest_backup = snapshots.get(&base.volume) == Some(&base.id);
-        if replay.is_none() && is_newest_backup {
-            replay = prepared;
+        let is_newest_backup = newest_ids.get(&base.volume) == Some(&base.id);
+        if newest_replay.is_none() && is_newest_backup {
+            newest_replay = Some(replay);
         } else {
-            let set = all.iter().filter(|other| other.at == base.at && volumes.contains(&other.volume));
-            let snapshots = set.map(|snapshot| (snapshot.volume.clone(), snapshot.id.clone())).collect();
-            tasks.push(BackupTask::DrillSnapshots { snapshots, replay: prepared, command: None, check: false });
+            let taken_with_base = all.iter().filter(|other| other.at == base.at && volumes.contains(&other.volume));
+            let snapshots = taken_with_base.map(|snapshot| (snapshot.volume.clone(), snapshot.id.clone())).collect();
+            tasks.push(BackupTask::DrillSnapshots { snapshots, replay: Some(replay), command: None, check: false });
         }
     }
 
+    // The newest backups are restored even if no service has a check command.
     let services: SortedSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
     if commands.is_empty() {
@@ -249,8 +259,8 @@ async fn drill_tasks(
     }
 
     tasks.extend(commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSnapshots {
-        snapshots: snapshots.clone(),
-        replay: replay.clone(),
+        snapshots: newest_ids.clone(),
+        replay: newest_replay.clone(),
         command: command.map(Box::new),
         check: check_repository && index == 0,
     }));
@@ -269,13 +279,14 @@ fn bases_to_replay(
 ) -> Result<Vec<Snapshot>, SelectionError> {
     let mut bases = Vec::new();
     for volume in volumes {
-        let base = History::new(state, all, &SortedSet::from([volume.clone()])).newest_base().cloned();
-        let base = base.filter(|base| base.recoverable_period().is_some());
+        let newest_base = History::new(state, all, &SortedSet::from([volume.clone()])).newest_base().cloned();
+        let base_with_wal = newest_base.filter(|base| base.recoverable_period().is_some());
 
-        if state.wal_archiving_of(volume).is_some() {
-            bases.push(base.ok_or_else(|| SelectionError::NoWal(volume.clone()))?);
-        } else {
-            bases.extend(base.filter(|base| tested.get(volume) == Some(&base.id)));
+        let is_archived = state.wal_archiving_of(volume).is_some();
+        match base_with_wal {
+            Some(base) if is_archived || tested.get(volume) == Some(&base.id) => bases.push(base),
+            None if is_archived => return Err(SelectionError::NoWal(volume.clone())),
+            Some(_) | None => {}
         }
     }
     Ok(bases)

@@ -11,6 +11,9 @@
 //!
 //! A *snapshot* is the backup of one volume, and a *set* has the snapshots that were taken together. The `required`
 //! volumes of a plan have no data on its node, for example because they were lost, so each of them needs a backup.
+//!
+//! If the leader changes during a restore, the new leader *takes over* the operation. It has neither the request nor
+//! the results of earlier steps, so it only cleans up or starts the services.
 
 pub mod lost;
 mod refusal;
@@ -80,16 +83,17 @@ struct StagedRestore {
     data: StagedData,
 }
 
-/// The steps of a restore.
+/// The steps of a restore. The fields hold the options of the request, and the results that later steps need.
 pub struct RestoreSteps<'a> {
     progress: &'a ProgressSender,
-    /// Absent if the operation was taken over from an earlier leader. It then only cleans up or starts the services.
+    /// Absent if the operation was taken over from an earlier leader.
     caller: Option<&'a Caller>,
     requested_node: Option<RequestedNode>,
     /// The state at the time of the request.
     requested_state: Option<Arc<State>>,
-    /// Volumes that have data are not replaced.
+    /// Only lost volumes are restored. Those that have data are not replaced.
     is_lost_only: bool,
+    /// The point up to which the user has asked to replay the WAL.
     recovery_target: Option<RecoveryTarget>,
     /// Describes the replay of WAL, if there was one.
     recovery_notice: Option<String>,
@@ -98,6 +102,7 @@ pub struct RestoreSteps<'a> {
     staged: Option<StagedRestore>,
     /// The results of the switch, which the client gets after the services have started.
     results: Vec<BackupStep>,
+    /// The services whose readiness the last step awaits.
     started_services: SortedSet<ServiceName>,
 }
 
@@ -125,7 +130,8 @@ impl Steps for RestoreSteps<'_> {
 }
 
 impl<'a> RestoreSteps<'a> {
-    /// The steps for an operation that is taken over, without its request. A new restore starts from these defaults.
+    /// The steps for an operation that is taken over. The name refers to that takeover, and not to the replay of WAL.
+    /// A new restore starts from these defaults, and adds its request.
     pub fn for_recovery(progress: &'a ProgressSender) -> RestoreSteps<'a> {
         RestoreSteps {
             progress,
@@ -165,6 +171,7 @@ impl<'a> RestoreSteps<'a> {
         check_locked(context, &state, &plan)?;
 
         let subject = RestoreSubject::Service(service.clone());
+        // Restoring on a chosen node would supersede the data on another one, which the user must force.
         if self.requested_node.is_some_and(|node| !node.is_forced) {
             check_no_data_elsewhere(&state, &subject, plan.node).map_err(node_refusal)?;
         }
@@ -172,7 +179,7 @@ impl<'a> RestoreSteps<'a> {
             return Err(refusal::disconnected_node(&state, plan.node, &subject.command()));
         }
 
-        // The volumes may have moved while the operation was queued.
+        // Store the node in the operation again, because the volumes may have moved while it was queued.
         let kind = OperationKind::Restore { service: service.clone(), snapshot: snapshot.clone(), node: plan.node };
         context.record(|operation| operation.kind.clone_from(&kind)).await?;
 
@@ -188,6 +195,7 @@ impl<'a> RestoreSteps<'a> {
     }
 
     /// Selects the snapshots, and limits the plan to their volumes. Returns the task that stages them, and warnings.
+    /// `requested_id` is the prefix of a snapshot's ID, if the user has named one.
     async fn select_snapshots(
         &mut self,
         core: &Core,
@@ -195,13 +203,15 @@ impl<'a> RestoreSteps<'a> {
         state: &State,
         access: &Access,
         plan: &mut Restore,
-        id: Option<String>,
+        requested_id: Option<String>,
     ) -> Result<(BackupTask, Vec<String>), Refused> {
         let cluster = cluster_name(state);
+        let target = self.recovery_target;
+        let is_default_point = requested_id.is_none() && target.is_none();
 
-        // Volumes have no records in the state before cluster version 2. The node then selects the newest backups.
-        let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
-        if !has_records && id.is_none() && self.recovery_target.is_none() {
+        // The state does not track volumes before cluster version 2. The node then selects the newest backups itself.
+        let are_volumes_tracked = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
+        if !are_volumes_tracked && is_default_point {
             return Ok((
                 BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster },
                 Vec::new(),
@@ -209,10 +219,14 @@ impl<'a> RestoreSteps<'a> {
         }
 
         // Have the latest WAL uploaded before the backups are listed.
-        let target = self.recovery_target;
         let is_cluster_admin = caller.rights().is_cluster_admin();
-        let recovery_query =
-            RecoveryQuery { volumes: &plan.volumes, lost: &plan.required, target, id: id.as_deref(), is_cluster_admin };
+        let recovery_query = RecoveryQuery {
+            volumes: &plan.volumes,
+            lost: &plan.required,
+            target,
+            id: requested_id.as_deref(),
+            is_cluster_admin,
+        };
         for warning in recovery_query.flush(core).await {
             report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
         }
@@ -222,14 +236,13 @@ impl<'a> RestoreSteps<'a> {
         let recovery = recovery_query.select(state, &all)?;
 
         // A recovery determines the snapshot, because its replay must start from a particular base backup.
-        let is_default = id.is_none() && target.is_none();
-        let id = recovery.as_ref().map(|recovery| recovery.base.id.clone()).or(id);
+        let id = recovery.as_ref().map(|recovery| recovery.base.id.clone()).or(requested_id);
 
         // A backup that was stored while the restore was queued has the data that the user wants to replace, so it must
         // not be selected as the newest one.
-        let requested = self.requested_state.as_deref().unwrap_or(state);
+        let requested_state = self.requested_state.as_deref().unwrap_or(state);
         if id.is_none() {
-            all.retain(|snapshot| !planning::is_newer_than_request(snapshot, requested, state));
+            all.retain(|snapshot| !planning::is_newer_than_request(snapshot, requested_state, state));
         }
 
         let query =
@@ -246,8 +259,8 @@ impl<'a> RestoreSteps<'a> {
                 _ => selection::to_refusal(core, caller, query, &error),
             })?;
 
-        // Without records, only the snapshot that the ID names is restored, and not the rest of its set.
-        if !has_records && recovery.is_none() {
+        // Of untracked volumes, only the snapshot that the ID names is restored, and not the rest of its set.
+        if !are_volumes_tracked && recovery.is_none() {
             let named = snapshots.iter().filter(|snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id)));
             plan.volumes = named.map(|snapshot| snapshot.volume.clone()).collect();
             return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
@@ -255,14 +268,14 @@ impl<'a> RestoreSteps<'a> {
 
         plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
         warnings.extend(plan.standby_warnings(state));
-        if is_default {
-            warnings.extend(plan.missing_backup_warnings(requested, &all));
+        // The user has not chosen these backups, so they may not be the expected ones.
+        if is_default_point {
+            warnings.extend(plan.missing_backup_warnings(requested_state, &all));
             warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
         }
         warnings
             .extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));
 
-        // Prepare the replay. Without one, a user who has not chosen the backup is warned about the later commits.
         let mut replay = None;
         if let Some(recovery) = recovery {
             if recovery.target == RecoveryTarget::Latest {
@@ -270,19 +283,13 @@ impl<'a> RestoreSteps<'a> {
             }
             replay = Some(recovery.prepare(core, state, plan.node, &recovery.base.volume, self.progress).await?);
             self.recovery_notice = Some(recovery.describe(&recovery.base.volume));
-        } else if is_default {
-            match plan.required.iter().find(|volume| state.wal_archiving_of(volume).is_some()) {
-                Some(volume) => {
-                    let warning =
-                        format!("no archived WAL continues this backup of {volume}, so later commits are lost");
-                    warnings.push(warning);
-                }
-                None => warnings.extend(snapshots.iter().filter_map(unused_wal_warning)),
-            }
+        } else if is_default_point {
+            warnings.extend(unreplayed_wal_warnings(state, plan, &snapshots));
         }
 
         let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
             let location = state.volume_location(&volume);
+            // A volume that is not required has data on the node, which its staged copy will replace.
             let in_place = !plan.required.contains(&volume);
             let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
             (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node, path: None })
@@ -290,6 +297,7 @@ impl<'a> RestoreSteps<'a> {
         Ok((BackupTask::StageCopies { copies: copies.collect(), replay }, warnings))
     }
 
+    /// As [`Self::stage`], for the restore of a single volume, whose backup is already selected.
     async fn stage_single_volume(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let prepared = self.single_volume.ok_or_else(|| context.unexpected_step())?;
@@ -338,8 +346,10 @@ impl<'a> RestoreSteps<'a> {
             lost::check_plan(&state, service, plan)?;
         }
         if let Some(prepared) = self.single_volume {
+            // Planning again only repeats the checks. The staged plan remains in effect.
             prepared.plan(&state)?;
         }
+
         // If the data of a lost volume has been found meanwhile, it is newer than the backup.
         if let Some(volume) = plan.recovered_volume(staged_state, &state) {
             let hint = "nothing was changed; to replace that data with the backup, repeat the command";
@@ -369,6 +379,7 @@ impl<'a> RestoreSteps<'a> {
         let replaced = replace_volumes(context, caller, &state, &plan, &data, &access).await;
         let retention_notices = replaced.map_err(|error| not_restored(&subject, &error))?;
 
+        // The events below are attributed to a service. For a single volume, that is the first one that uses it.
         let service = match &subject {
             RestoreSubject::Service(service) => Some(service.clone()),
             RestoreSubject::Volume { volume, .. } => state.services_using(volume).pop_first(),
@@ -472,7 +483,17 @@ pub async fn restore_volume(
     Ok(operation::run(core, request, &mut steps).await?)
 }
 
-/// Fails if a deploy has added volumes to the restore since it was submitted.
+/// Warns that the database commits after these snapshots are not restored, because no WAL is replayed.
+fn unreplayed_wal_warnings(state: &State, plan: &Restore, snapshots: &[Snapshot]) -> Vec<String> {
+    // The WAL of a lost volume is replayed by default, so here its archive has none that continues the backup.
+    match plan.required.iter().find(|volume| state.wal_archiving_of(volume).is_some()) {
+        Some(volume) => vec![format!("no archived WAL continues this backup of {volume}, so later commits are lost")],
+        None => snapshots.iter().filter_map(unused_wal_warning).collect(),
+    }
+}
+
+/// Fails if the plan needs a volume that the operation has not locked. It locked its volumes when it was submitted, and
+/// a deploy may have added one since.
 fn check_locked(context: &StepContext<'_>, state: &State, plan: &Restore) -> Result<(), Refused> {
     match volumes_to_lock(state, &plan.volumes).difference(&context.operation.volumes()).next() {
         Some(volume) => {
@@ -513,12 +534,14 @@ async fn stage_data(
 ) -> Result<StagedData, Refused> {
     let replays_wal = matches!(task, BackupTask::StageCopies { replay: Some(_), .. });
     let mut staged = StagedData::default();
-    let mut failure = None;
+    let mut volume_failure = None;
     let mut call = call_node_for(context, plan.node, access, task).await;
     while let Some(step) = call.next().await {
         match step {
-            BackupStep::Failed { volume: Some(volume), reason } => failure = Some(format!("{volume}: {reason}")),
-            BackupStep::StagedLocation { volume, location } => _ = staged.locations.insert(volume, location),
+            BackupStep::Failed { volume: Some(volume), reason } => volume_failure = Some(format!("{volume}: {reason}")),
+            BackupStep::StagedLocation { volume, location } => {
+                staged.locations.insert(volume, location);
+            }
             BackupStep::Staged(snapshot) => {
                 staged.snapshots.push(snapshot.clone());
                 report_step(progress, BackupStep::Staged(snapshot)).await;
@@ -527,10 +550,11 @@ async fn stage_data(
         }
     }
 
-    match call.finish().await.err().map(|error| error_chain(&error)).or(failure) {
+    let task_failure = call.finish().await.err().map(|error| error_chain(&error));
+    match task_failure.or(volume_failure) {
         Some(reason) if replays_wal => {
-            let hint = "nothing was changed; if the WAL is the cause, try an earlier time with `--at`, or restore a backup \
-                        without its later WAL with `--snapshot ID`";
+            let hint = "nothing was changed; if the WAL is the cause, try an earlier time with `--at`, or restore a \
+                        backup without its later WAL with `--snapshot ID`";
             Err(Refused { hint: Some(hint.to_owned()), ..operation_failed(reason) })
         }
         Some(reason) => Err(failed_without_changes(reason)),
@@ -545,6 +569,7 @@ async fn discard_staged(context: &StepContext<'_>) -> Result<(), Refused> {
     else {
         return Err(context.unexpected_step());
     };
+    // Every task needs access to the repository. Without it, the staged copies stay on the node.
     let Ok(access) = repository_access(context.core, &context.core.raft.state()) else { return Ok(()) };
 
     if let Err(error) = call_node_for(context, node, &access, BackupTask::Discard).await.finish().await {

@@ -8,6 +8,8 @@
 //! - A *bucket* is the same for all nodes, so one server writes one copy.
 //! - A *directory*, such as `/mnt/backups`, may be on each server's own disk. Every connected server therefore writes a
 //!   copy, and any surviving disk is sufficient for recovery.
+//!
+//! In a *disaster recovery*, the cluster was restored from such a file, and all volumes of a service are still lost.
 
 use std::time::Instant;
 
@@ -90,6 +92,7 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
         };
 
         record_repository(core, node, access).await;
+        // A server that shares its directory with an earlier one has written no copy of its own.
         if let Some(backup) = backup {
             created.push((node, backup));
         }
@@ -101,6 +104,7 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
         }
     }
 
+    // All copies have the same content, so the first one represents the backup.
     if let Some((_, backup)) = created.first() {
         record_update(core, BackupUpdate::StateCreated(backup.clone())).await;
         report_step(progress, BackupStep::StateCreated(backup.clone())).await;
@@ -161,8 +165,8 @@ async fn write_state(
 
     let mut backup = None;
     while let Some(step) = call.next().await {
-        if let BackupStep::StateCreated(created) = step {
-            backup = Some(created);
+        if let BackupStep::StateCreated(written) = step {
+            backup = Some(written);
         }
     }
 
@@ -192,6 +196,7 @@ impl BackupCall {
             stream.send_bytes(bytes).await?;
             stream.finish().await
         };
+        // Only a timeout is recorded here. If the stream has failed, reading the node's response finds the cause.
         if timeout(IDLE_TIMEOUT, sending).await.is_err() {
             self.result = Err(TaskError::UploadStalled { node: self.node.clone() });
             self.stream = None;
@@ -207,21 +212,22 @@ impl BackupCall {
         while let Some(stream) = &mut self.stream {
             let received = timeout(IDLE_TIMEOUT, stream.next_item::<BackupStep>()).await;
             let received = received.map_err(|_| TaskError::DownloadStalled { node: self.node.clone() })?;
+            let item = match received {
+                Ok(item) => item,
+                Err(source) => return Err(TaskError::ConnectionLost { node: self.node, source }.into()),
+            };
 
-            match received {
-                Ok(Some(Item::Bytes(bytes))) => {
+            match item {
+                Some(Item::Bytes(bytes)) => {
                     let total_bytes = (file.len() + bytes.len()) as u64;
                     if total_bytes > size {
                         return Err(StateFileError::TooLarge { expected: size });
                     }
                     file.extend_from_slice(&bytes);
                 }
-                Ok(Some(Item::Message(BackupStep::Failed { reason, .. }))) => {
-                    return Err(TaskError::Failed(reason).into());
-                }
-                Ok(Some(Item::Message(_))) => {}
-                Ok(None) => break,
-                Err(source) => return Err(TaskError::ConnectionLost { node: self.node, source }.into()),
+                Some(Item::Message(BackupStep::Failed { reason, .. })) => return Err(TaskError::Failed(reason).into()),
+                Some(Item::Message(_)) => {}
+                None => break,
             }
         }
         Ok(file)
@@ -266,6 +272,7 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
             continue;
         }
 
+        // Every backup is read, but only the first failure is reported.
         if let Err(error) = read_state(core, access, node, &backup).await
             && first_failure.is_none()
         {
@@ -281,6 +288,7 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
     }
 
     let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    // Only a successful drill names a backup.
     let snapshot = match first_failure {
         Some(_) => None,
         None => newest_tested.map(|(created_at, id)| (id, created_at)),
@@ -322,8 +330,9 @@ pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp)
         return Err(no_backup_found(id, &listing.read_errors));
     };
 
-    // A listing skips a corrupt file below `snapshots/` with a warning. That file may be a newer backup of the state,
-    // unless the cluster has recorded the selected backup as its last. The user must then choose the older one by ID.
+    // The repository has a file below `snapshots/` for each backup, and a listing skips a corrupt one with a warning.
+    // It may be a newer backup of the state, unless the selected one is the last that the cluster has recorded. To
+    // avoid restoring an older state unnoticed, the user must then name the backup by its ID.
     let is_last_recorded = state.backups.state.last.as_ref().is_some_and(|last| last.id == backup.id);
     let may_be_outdated = id.is_none() && !is_last_recorded;
     let skipped_snapshot = listing.warnings.iter().find(|warning| warning.contains("snapshots/"));
@@ -370,6 +379,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
 
     let access = repository_access(core, &state)?;
     let subject = RestoreSubject::Service(service.clone());
+    // The list is never empty, and the best node comes first.
     let suitable_nodes = volume::suitable_restore_nodes(core, &subject).await?;
 
     let last_backup_at = last_backup_time(&state, &volumes);
@@ -410,14 +420,14 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
         return Ok(Some(node));
     }
 
-    // No suitable node has the backup. In a disaster recovery, the machine that holds it may not have joined yet, so
-    // this is an error unless there never was a backup. In the other cases, the restore continues on the best node: it
-    // uses an older backup with a warning, or reports that there is none.
+    // No suitable node has the backup. Normally, the restore continues on the best node, where it uses an older backup
+    // with a warning, or reports that there is none. That includes a disaster recovery of a service without backups.
     let was_never_backed_up = read_errors.is_empty() && last_backup_at.is_none();
     if !is_disaster_recovery || was_never_backed_up {
         return Ok(suitable_nodes.first().copied());
     }
 
+    // In any other disaster recovery, the machine that holds the backup may not have joined yet, so the user decides.
     let mut reasons = vec![format!("no connected node both has this backup of {service} and can run the service")];
     reasons.extend(read_errors);
     let hint = format!(
@@ -449,8 +459,9 @@ fn best_recovery_node(state: &State, candidates: &[RecoveryCandidate]) -> Option
 
 /// Whether the volume was lost with all servers, and has not been restored since.
 fn is_lost(state: &State, volume: &VolumeName) -> bool {
-    state.backups.volumes.get(volume).is_some_and(|record| record.lost)
-        && state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::Lost)
+    let is_lost_with_servers = state.backups.volumes.get(volume).is_some_and(|backups| backups.lost);
+    let is_still_lost = state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::Lost);
+    is_lost_with_servers && is_still_lost
 }
 
 /// Describes the keys needed, besides the repository, to restore the cluster from these backups.

@@ -55,8 +55,10 @@ pub async fn forward_to_leader(State(core): State<Arc<Core>>, request: Request, 
 
 async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Response, Problem> {
     // Only authenticated requests are forwarded. A webhook delivery has a signature, and any other request has a token.
+    // `_permit` limits the large deliveries in memory, and is held until this function returns.
     let (parts, body, _permit) = match verify_delivery(core, request).await? {
         Ok(SignedDelivery { parts, body, permit, .. }) => (parts, Body::from(body), permit),
+        // This is not a failure. `verify_delivery` hands back a request that is not addressed to a webhook.
         Err(other_request) => {
             let (mut parts, body) = other_request.into_parts();
             Authenticated::from_request_parts(&mut parts, core).await?;
@@ -100,7 +102,11 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     let path = parts.uri.path();
     let is_settings = path == "/api/v1/settings";
     let has_configuration = parts.method == Method::PUT && (is_settings || path.starts_with("/api/v1/projects/"));
-    if !has_configuration || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
+    if !has_configuration || !is_json(&parts.headers) {
+        return Ok(body);
+    }
+    // In a cluster of the newest version, the leader knows every key.
+    if core.raft.state().version >= ClusterVersion::NEWEST {
         return Ok(body);
     }
 
@@ -113,10 +119,11 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     };
 
     // A body that cannot be decoded is forwarded, so that the leader reports the error.
-    match older_leader_refusal(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
-        Ok(None) => Ok(Body::from(bytes)),
-        Ok(Some(refused)) => Err(refused.into()),
-        Err(error) => Err(leader_unreachable(leader, &error.to_string()).into()),
+    let checked = older_leader_refusal(core, leader, requirement.unwrap_or(Requirement::NONE)).await;
+    let refusal = checked.map_err(|error| Problem::from(leader_unreachable(leader, &error.to_string())))?;
+    match refusal {
+        None => Ok(Body::from(bytes)),
+        Some(refused) => Err(refused.into()),
     }
 }
 

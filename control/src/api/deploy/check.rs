@@ -1,5 +1,6 @@
 //! The stage that decides whether a command may be applied. Most checks examine the outcome of a dry run, which applies
-//! the command to a copy of the state.
+//! the command to a copy of the state. The stage runs both for a *plan*, which only reports what would change, and for
+//! a *deploy*, which then proposes the command to Raft.
 //!
 //! *Host access* is a setting that lets a container reach its node, such as the host's network or a mounted host path.
 //! The cluster's policy must allow it, and deploying it requires a separate permission.
@@ -64,8 +65,8 @@ async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result
     let Deployment { core, intent, .. } = deployment;
     match deployment.mode {
         Mode::Plan => guard::check_dry_run(core, command, intent).await,
-        // For a deploy, the commit stage makes this check, under a lock and only if something changes. A refusal is
-        // therefore ignored here. Only the warnings are needed, and they arise only if the user has accepted a loss.
+        // A deploy is checked again in the commit stage, under a lock, so only the warnings are needed here and a
+        // refusal is ignored. There are warnings only if the user has accepted the loss of data.
         Mode::Apply if intent.allow_empty_volumes => {
             Ok(guard::check_dry_run(core, command, intent).await.unwrap_or_default())
         }
@@ -73,7 +74,7 @@ async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result
     }
 }
 
-/// Refuses a plan that uses a key of a newer cluster version. For a deploy, the proposal makes this check.
+/// Refuses a plan with a configuration key that needs a newer cluster version. A deploy is checked when it is proposed.
 pub async fn check_cluster_version(core: &Core, request: &Deploy) -> Result<(), Refused> {
     // Computing the requirement takes a pass over all services, which an upgraded cluster does not need.
     if core.raft.state().version < ClusterVersion::NEWEST {
@@ -93,6 +94,7 @@ pub async fn check_capacity(
 
     let overview = deployment.core.overview().await?;
     let view = overview.view(monotonic_now());
+    // A new leader cannot tell how much room the nodes have until they have reported to it.
     if view.has_initial_reports() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }
@@ -157,16 +159,18 @@ fn authorize_host_access(
             continue;
         }
 
-        // An unchanged service counts too. It needs no permission only because it is already deployed, so if it changed
-        // before the proposal, it would be restored without authorization.
+        // An unchanged service needs no permission, because it is already deployed. It still sets the flag: if another
+        // request changed it before this command is applied, this command would restore its access unauthorized.
         has_host_access = true;
         let name = ServiceName::new(put.project.clone(), label.clone());
         let service_outcome = outcome.and_then(|outcome| outcome.services.get(&name));
-        if !matches!(service_outcome, Some(ServiceOutcome::Unchanged { .. })) {
+        let is_unchanged = matches!(service_outcome, Some(ServiceOutcome::Unchanged { .. }));
+        if !is_unchanged {
             host_access::authorize(core, caller, Some(Restriction::RequestedHostAccess(name)))?;
         }
     }
 
+    // Services without host access of their own may still influence one that has it.
     if let Some(outcome) = outcome {
         has_host_access |= host_access::authorize_deploy(core, caller, state, put, outcome)?;
     }

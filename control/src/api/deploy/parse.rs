@@ -83,20 +83,24 @@ pub fn parse<'a>(
     let (services, unselected) =
         project.services.into_iter().partition(|(name, _)| !has_selection || only.contains(name));
 
-    // `inputs.record` has an entry for each service of a Compose project, which the cluster stores. A current CLI has
-    // already chosen these entries, and sets `omitted` if it leaves out services that need no change. Other clients
-    // send all entries even if they select some services, so those of the other services are dropped here.
-    let has_unlisted_omissions = has_selection && omitted.is_none();
+    // `omitted` lists the services that are in the client's files, but not in the request. A current CLI sets it. An
+    // older one does not, and may select services without saying which others exist.
+    let is_older_client_selection = has_selection && omitted.is_none();
+
+    // `inputs.record` is what the cluster stores about a Compose project, with an entry for each service. A current CLI
+    // has already chosen the entries. An older one sends all of them, so those of unselected services are dropped here.
     let mut inputs = inputs.map(|inputs| *inputs);
-    if has_unlisted_omissions && let Some(inputs) = &mut inputs {
+    if is_older_client_selection && let Some(inputs) = &mut inputs {
         inputs.record.services.retain(|name, _| only.contains(name));
     }
+
     let intent = Intent {
         allow_empty_volumes,
         unselected,
         omitted: omitted.unwrap_or_default(),
-        // An older CLI plans all services, and then deploys the changed ones without listing the others.
-        is_partial: has_unlisted_omissions && mode == Mode::Apply,
+        // An older CLI plans all services, but deploys only the changed ones. A service that is absent from its deploy
+        // may therefore still be in the files.
+        is_partial: is_older_client_selection && mode == Mode::Apply,
     };
 
     // The client sends the warnings of its builds with a plan, and those of that plan with the deploy.

@@ -51,6 +51,7 @@ pub async fn check_and_lock<'a>(
     Ok(lock)
 }
 
+/// Whether the command needs the lock. A rollback always does, because the earlier revision may have other mounts.
 fn may_add_mount(command: &Command) -> bool {
     if let Command::PutServices(put) = command {
         return put.services.values().any(|spec| !spec.volumes.is_empty());
@@ -117,8 +118,10 @@ async fn measure_unrecorded(
     for (volume, result) in volumes.into_iter().zip(results) {
         match result {
             Ok(true) => with_data.push(volume),
-            Err(cause) if !intent.allow_empty_volumes => return Err(volume.unmeasured(&overview.state, &cause)),
-            Ok(false) | Err(_) => {}
+            Ok(false) => {}
+            // The user has accepted a loss of data, so a volume that cannot be measured is treated as empty.
+            Err(_) if intent.allow_empty_volumes => {}
+            Err(cause) => return Err(volume.unmeasured(&overview.state, &cause)),
         }
     }
     Ok(with_data)

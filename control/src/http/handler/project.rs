@@ -27,7 +27,7 @@ use crate::http::problem::Problem;
 use crate::operation::deploy::{AppliedDeploy, wait_for_result};
 use crate::refusal::{blob_refusal, invalid_request};
 
-/// The longest wait of one request. The client can then follow the operation.
+/// How long a request with `?wait=true` waits for its deploy to finish. The client can then follow the operation.
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Unknown parameters are rejected, because a misspelled `dry_run` or `only` would deploy more than intended.
@@ -194,7 +194,8 @@ pub fn missing_modules(_: &Input, body: &[u8]) -> RequestResult {
 /// The body is streamed, so the usual size limit does not apply. The upload has its own limit.
 pub async fn put_module(input: Input, mut body: BodyStream) -> HttpResult {
     let digest = input.path("digest")?;
-    let size = input.headers.get(header::CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
+    let content_length = input.headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok());
+    let size = content_length.and_then(|text| text.parse().ok());
     let size = size.ok_or_else(|| invalid_request("send a module with its Content-Length".to_owned(), None))?;
 
     let Reply::Upload(mut upload) = input.dispatch(Request::PutModule { digest, size }).await? else {

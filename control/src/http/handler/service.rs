@@ -1,4 +1,5 @@
-//! The routes of one service or job.
+//! The routes of one service or job. Some return only a part of the dispatcher's response, which a JSON pointer
+//! selects: `/services/0` is the first element of its list of services.
 
 use axum::http::header;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -141,7 +142,8 @@ pub async fn force_promotion(input: Input) -> HttpResult {
 }
 
 /// The epoch counts the role changes of a primary and its standby. The CLI sends the one that it showed to the user,
-/// but an HTTP request applies to the current roles. For a service without a standby, the handler refuses any epoch.
+/// but an HTTP request applies to the current roles. For a service without a standby, the handler refuses any epoch,
+/// so 0 serves as a placeholder.
 async fn standby_epoch(input: &Input, service: &ServiceName) -> Result<u64, Refused> {
     let state = input.core.read().await?;
     Ok(state.standby_record(service).map_or(0, |(_, record)| record.standby.epoch))

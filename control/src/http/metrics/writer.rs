@@ -13,7 +13,8 @@ pub(super) type Labels = Vec<(&'static str, String)>;
 #[derive(Default)]
 pub(super) struct MetricsWriter {
     pub text: String,
-    /// If false, metrics have a header but no samples.
+    /// If false, metrics have a header but no samples. This is for a server that lacks the nodes' reports, whose zeros
+    /// would look like counter resets.
     pub has_samples: bool,
     /// If set, only samples whose `project` label is one of these are written.
     pub visible_projects: Option<SortedSet<String>>,
