@@ -2,7 +2,7 @@
 //! only changed files are transferred, to the node and then to BuildKit:
 //!
 //! ```text
-//!   builds/history.json                the times of the builds, which identify Orca's cache records
+//!   builds/history.json                the times of the builds, which identify Orca's part of BuildKit's cache
 //!   builds/services/PROJECT/SERVICE/   context/, and home/ for the client's configuration
 //! ```
 //!
@@ -112,7 +112,8 @@ impl Builds {
         }
     }
 
-    /// Returns the component if the build produces a module.
+    /// Receives a job and builds it under the lock of its service. Returns the component if the job asks for a
+    /// WebAssembly module, and `None` for an image, which stays in the engine.
     async fn build(
         &self,
         docker: &Docker,
@@ -146,9 +147,9 @@ impl Builds {
         let started_at = now();
         docker.images().check_disk_reserve(Reserve::Full).await.map_err(BuildError::NoSpace)?;
 
-        // The limit includes the transfer, so that a slow client cannot hold the lock indefinitely.
+        // The timeout includes the transfer, so that a slow client cannot hold the lock indefinitely.
         let build = async {
-            let bytes = synchronize_context(&workspace, &job, stream).await?;
+            let received_bytes = synchronize_context(&workspace, &job, stream).await?;
             let dockerfile = read_dockerfile(&workspace, &job).await?;
             build_policy::check(&dockerfile, &job.spec.args, job.may_reach_host)?;
             check_base_images(docker, &job, dockerfile).await?;
@@ -156,12 +157,14 @@ impl Builds {
 
             // The guard adds the period of this build to the history when it is dropped.
             let _recording = self.history.record();
-            cli.build(&job, &workspace.directory, config.path(), docker.socket(), stream).await.map(|()| bytes)
+            let built = cli.build(&job, &workspace.directory, config.path(), docker.socket(), stream).await;
+            built.map(|()| received_bytes)
         };
         let build = timeout(job.spec.timeout, Box::pin(build));
         let monitored = docker.images().keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await;
 
-        // A lack of disk space needs a cleanup below. Every other failure returns here.
+        // There are three layers of failure: the disk reserve, the timeout and the build itself. A lack of disk space
+        // needs the cleanup below, and every other failure returns here.
         let bytes_or_low_space = match monitored {
             Ok(timed) => {
                 let built = timed.map_err(|_elapsed| BuildError::TimedOut(job.spec.timeout))?;
@@ -186,12 +189,15 @@ impl Builds {
             }
         };
 
+        // For a module, `path` is the location of the component in the last stage of the Dockerfile.
         if let Some(path) = job.module.clone() {
             let taken = run_blocking(move || Ok(module::take_component(&workspace.directory, &path))).await;
             let component = taken.map_err(BuildError::ReadResult)?;
             return component.map(Some);
         }
 
+        // The mark lets a cleanup remove the image when no revision needs it. `image_user` names the project that owns
+        // the image.
         docker.images().mark_built(&job.image).await.map_err(BuildError::Engine)?;
         if let Some(user) = &job.image_user {
             docker.images().record_build(&job.image, &user.project).await.map_err(BuildError::Engine)?;
@@ -233,12 +239,14 @@ impl Builds {
         cleaned
     }
 
-    /// Removes the directories of services that no longer exist, and returns their size.
+    /// Removes the directories of services that no longer exist, and returns their size. `cleanup.keep` lists the
+    /// services that do exist.
     fn remove_contexts(&self, cleanup: &BuildCleanup) -> io::Result<u64> {
         let mut bytes = 0;
         for directory in children(&self.services_directory).flat_map(|project| children(&project)) {
             let name = directory.strip_prefix(&self.services_directory).ok().and_then(Path::to_str);
             let Some(service) = name.and_then(|name| name.parse::<ServiceName>().ok()) else { continue };
+            // A service whose lock is held is being built.
             let Ok(_guard) = self.lock_of(&service).try_lock_owned() else { continue };
             // A recent directory is kept, because a service's first build precedes its deploy.
             let age = fs::metadata(&directory)?.modified()?.elapsed().unwrap_or(Duration::ZERO);
@@ -399,8 +407,10 @@ mod tests {
             let bytes = builds.remove_contexts(&BuildCleanup { keep: [names[0].clone()].into(), age_min, dry_run });
             (bytes.unwrap(), names.each_ref().map(|name| builds.directory_of(name).exists()))
         };
-        assert_eq!(clean(Duration::from_secs(600), false), (0, [true, true, true]));
-        assert_eq!(clean(Duration::ZERO, true), (5, [true, true, true]));
-        assert_eq!(clean(Duration::ZERO, false), (5, [true, false, true]));
+        let (dry_run, real_run) = (true, false);
+        assert_eq!(clean(Duration::from_secs(600), real_run), (0, [true, true, true]), "all are too recent");
+        // Only the five bytes of `shop/removed` count.
+        assert_eq!(clean(Duration::ZERO, dry_run), (5, [true, true, true]));
+        assert_eq!(clean(Duration::ZERO, real_run), (5, [true, false, true]));
     }
 }

@@ -149,6 +149,7 @@ impl Docker {
 
         match version {
             Ok(version) => {
+                // Later requests use an API version that this engine supports.
                 self.api().request_version().negotiate(&version);
                 Engine::Ready { version: version.version.unwrap_or_default() }
             }

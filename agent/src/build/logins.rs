@@ -87,9 +87,11 @@ fn add_login(config: &mut Map<String, Value>, host: &str, credentials: &Credenti
         }
         Credentials::IdentityToken(token) => json!({ "identitytoken": token.as_str() }),
     };
+    // The client looks a registry up by its server name, which for Docker Hub is a URL.
     set_entry(config, "auths", server_name(host), entry);
 
-    // An empty name selects the file, even if the node's configuration has a default helper.
+    // An empty helper name makes the client use the entry above, even if the node's configuration has a default
+    // credential helper.
     set_entry(config, "credHelpers", server_name(host), json!(""));
 }
 
@@ -112,6 +114,7 @@ mod tests {
         add_login(&mut config, "docker.io", &password);
         add_login(&mut config, "token.test", &Credentials::IdentityToken("c".to_owned().into()));
 
+        // `YTpi` is `a:b` in Base64.
         let expected = json!({
             "auths": {
                 "node.test": {},

@@ -17,7 +17,8 @@ use super::exec::{ExecInput, ExecOutput, Output, OutputFrameDecoder, Size, upgra
 use super::logs::Source;
 use crate::docker::{Containers, Docker, Error, error, is_running};
 
-/// Docker's default keys for detaching from a terminal begin with Ctrl-P, which shells need. These bytes are not UTF-8.
+/// Docker's default keys for detaching from a terminal begin with Ctrl-P, which shells need. They are replaced by
+/// bytes that never occur in UTF-8 text.
 const DETACH_KEYS: &str = "%FF,%FE,%FD,%FC";
 
 /// The output of a container from its start. Docker blocks the container while `output` is not read.
@@ -63,6 +64,7 @@ impl Containers<'_> {
         if self.run_state(replica).await? != RunState::NotStarted {
             return Ok(None);
         }
+        // This releases the start that waits in `wait_for_client`.
         self.state.attached.send_if_modified(|attached| attached.insert(replica));
 
         let (reader, writer) = tokio::io::split(TokioIo::new(connection));
@@ -90,6 +92,7 @@ impl Containers<'_> {
         let options = KillContainerOptionsBuilder::default().signal("SIGKILL").build();
         match self.docker.client()?.kill_container(&id, Some(options)).await {
             Ok(()) => Ok(()),
+            // The container was removed or has exited.
             Err(error) if matches!(error::status(&error), Some(404 | 409)) => Ok(()),
             Err(error) => Err(self.docker.cause(error).into()),
         }

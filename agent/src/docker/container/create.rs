@@ -2,6 +2,9 @@
 //!
 //! A *recorded* volume is one whose location on this node the cluster has stored; `Container::mounts` lists them by
 //! their path in the container. Any other named volume is found or created by its name.
+//!
+//! The *specification* is the `Container` in the desired state. It is called `container` below, and is not Docker's
+//! container.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -50,6 +53,7 @@ impl Containers<'_> {
         self.try_create(replica, desired, image, hosts, unseal).await.unwrap_or_else(ActionResult::Failed)
     }
 
+    /// Prepares the mounts and files, assigns the network and the address, and then sends the request to Docker.
     async fn try_create(
         self,
         replica: ReplicaId,
@@ -62,7 +66,8 @@ impl Containers<'_> {
         self.docker.storage().create_host_paths(container)?;
         self.docker.storage().check_mounts(container)?;
 
-        // Collect the mounts of volumes, of single files in volumes, and of PostgreSQL's WAL archiving.
+        // Collect the mounts of volumes and of single files in volumes. A PostgreSQL server whose write-ahead log (WAL)
+        // is archived also needs mounts and command-line arguments for that.
         let mut mounts = self.volume_mounts(desired, container).await?;
         let file_mounts = Box::pin(self.docker.storage().volume_file_mounts(container, &mounts)).await?;
         mounts.extend(file_mounts);
@@ -86,7 +91,7 @@ impl Containers<'_> {
             ..Default::default()
         }));
 
-        // An existing container keeps its network and its address.
+        // If an earlier attempt has created the container, it keeps its network and its address.
         if self.has_container(replica).await? {
             return Ok(ActionResult::Created);
         }
@@ -103,11 +108,15 @@ impl Containers<'_> {
         let network_name = if container.host.network {
             None
         } else {
-            let network = networks.ensure_network(&mut allocations, &desired.service, dns_mode, None).await?;
-            endpoint.ipam_config = networks.assign_address(&mut allocations, &network, None).await?;
+            // A new container has no network or address to keep.
+            let (previous_network, current_address) = (None, None);
+            let network =
+                networks.ensure_network(&mut allocations, &desired.service, dns_mode, previous_network).await?;
+            endpoint.ipam_config = networks.assign_address(&mut allocations, &network, current_address).await?;
             Some(network.name)
         };
 
+        let has_project_network = network_name.is_some();
         let options = &container.options;
         let mut body = ContainerCreateBody {
             image: Some(image.to_owned()),
@@ -126,7 +135,8 @@ impl Containers<'_> {
             env: Some(environment.variables.iter().map(|variable| variable.to_string()).collect()),
             labels: Some(self.labels(replica, desired, container, image, dns_mode)),
             open_stdin: (desired.input.is_some() || options.stdin_open).then_some(true),
-            // Otherwise Docker never passes the end of the input to the process.
+            // `desired.input` is set if a client attaches to the container and sends its standard input. Without
+            // `stdin_once`, Docker never passes the end of the input to the process.
             stdin_once: desired.input.map(|_| true),
             tty: desired.input.map(InputMode::is_terminal),
             host_config: Some(HostConfig {
@@ -136,13 +146,15 @@ impl Containers<'_> {
                     Some(InputMode::Terminal { columns, rows }) => Some(vec![rows.into(), columns.into()]),
                     Some(InputMode::Pipe) | None => None,
                 },
-                // On the host network, a container uses the host's DNS servers.
-                dns: match options.is_internet_blocked {
-                    true => Some(egress::dns_servers(dns_mode)),
-                    false => network_name.as_ref().and_then(|_| dns_mode.servers()),
+                // A container without Internet access always needs explicit DNS servers, or Docker would forward its
+                // queries to those of the host. Any other container on the host network keeps the host's settings.
+                dns: match (options.is_internet_blocked, has_project_network) {
+                    (true, _) => Some(egress::dns_servers(dns_mode)),
+                    (false, true) => dns_mode.servers(),
+                    (false, false) => None,
                 },
-                dns_search: network_name.as_ref().and_then(|_| dns_mode.search()),
-                dns_options: network_name.as_ref().and_then(|_| dns_mode.options()),
+                dns_search: if has_project_network { dns_mode.search() } else { None },
+                dns_options: if has_project_network { dns_mode.options() } else { None },
                 ..gpus.add_to(host_config(desired, container, network_name.clone(), mounts, hosts))
             }),
             networking_config: network_name
@@ -150,6 +162,7 @@ impl Containers<'_> {
             ..Default::default()
         };
 
+        // A PostgreSQL server with a role, primary or standby, starts through a script that applies the role.
         if container.postgres.is_some() {
             Box::pin(self.add_start_script(replica, image, &mut body)).await?;
         }
@@ -184,7 +197,7 @@ impl Containers<'_> {
         ulimits
     }
 
-    /// Creates the container with [Orca's `resolv.conf`](resolv_conf) if possible.
+    /// Creates the container with [Orca's `resolv.conf`](resolv_conf) if possible, and otherwise with Docker's.
     async fn create_container(
         self,
         client: &bollard::Docker,
@@ -259,6 +272,7 @@ impl Containers<'_> {
             labels.push((egress::LABEL_INTERNET, egress::BLOCKED.to_owned()));
         }
 
+        // Orca's labels come last, so that they replace configured labels of the same name.
         let orca_labels = labels.into_iter().map(|(name, value)| (name.to_owned(), value));
         container.options.labels.clone().into_iter().chain(orca_labels).collect()
     }
@@ -288,8 +302,8 @@ impl Containers<'_> {
             let mut volume_mount = mount(typ, source, &volume.path, volume.read_only);
             if let Some(options) = &mut volume_mount.volume_options {
                 options.subpath.clone_from(&volume.subpath);
-                // Docker must not copy the image's files into a volume that deployed files are merged into. The merge
-                // would mistake them for files that a container wrote, and keep them.
+                // A merge copies files of a deploy into a volume, and keeps those that a container wrote. Docker must
+                // not fill such a volume with the image's files, because the merge would keep them too.
                 options.no_copy = Some(container.options.merges.iter().any(|merge| merge.into == volume.path));
             }
             mounts.push(volume_mount);
@@ -371,6 +385,7 @@ fn host_config(
         memory,
         // No swap: a service over its limit is killed and reported instead of slowing its host.
         memory_swap: memory,
+        // `cpu` is in thousandths of a CPU.
         nano_cpus: desired.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
         pids_limit: Some(PIDS_MAX),
         pid_mode: options.host_pid.then(|| "host".to_owned()),

@@ -10,7 +10,11 @@
 //! A container that Docker cannot inspect, temporarily or because a full disk interrupted its removal, does not hide
 //! the others. It is reported as present, and inspected again until its state is known or it is gone.
 //!
-//! If the engine is unavailable when Orca starts, the containers that [still run](super::records) are reported first.
+//! The running containers are also saved in a file, the [*records*](super::records). If the engine is unavailable when
+//! Orca starts, the recorded containers that still run are reported first.
+//!
+//! `ReplicaList` reports a whole listing, `Found` one container whose state is learned separately, and `Vanished` a
+//! removed container.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -70,8 +74,8 @@ pub struct Events {
     task: JoinHandle<()>,
     /// The main process of each container, whose exit the kernel reports before Docker does.
     processes: watch::Receiver<SortedMap<ReplicaId, Process>>,
-    /// The start time of each process that was reported as exiting. [`None`] until the first `ReplicaList` or `Found`
-    /// has been returned; no exit is reported before that.
+    /// The processes for which `Exiting` has been returned, each identified by its start time. [`None`] until the first
+    /// `ReplicaList` or `Found` has been returned; no exit is reported before that.
     exiting: Option<SortedMap<ReplicaId, String>>,
 }
 
@@ -91,21 +95,25 @@ impl Events {
             // The task exits only by panicking, so no more events will arrive.
             let Some(event) = event else { return std::future::pending().await };
 
-            match (&event, &mut self.exiting) {
-                // The process exited while this event was queued.
-                (ContainerEvent::Runtime(RuntimeEvent::Running { replica, .. }), _)
-                    if self.processes.borrow().get(replica).is_some_and(Process::has_exited) =>
-                {
-                    continue;
+            let ContainerEvent::Runtime(runtime_event) = &event else { return event };
+            match runtime_event {
+                RuntimeEvent::Running { replica, .. } => {
+                    // The event is outdated if the process exited while it was queued.
+                    let has_exited = self.processes.borrow().get(replica).is_some_and(Process::has_exited);
+                    if has_exited {
+                        continue;
+                    }
                 }
                 // These two events may describe an exited process as running. Forgetting that its exit was reported
                 // makes the next call report it again.
-                (ContainerEvent::Runtime(RuntimeEvent::ReplicaList(_)), exiting) => *exiting = Some(SortedMap::new()),
-                (ContainerEvent::Runtime(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
-                    exiting.get_or_insert_default().remove(replica);
+                RuntimeEvent::ReplicaList(_) => self.exiting = Some(SortedMap::new()),
+                RuntimeEvent::Found(DiscoveredReplica { replica, .. }) => {
+                    self.exiting.get_or_insert_default().remove(replica);
                 }
-                (ContainerEvent::Runtime(RuntimeEvent::Vanished { replica }), Some(exiting)) => {
-                    exiting.remove(replica);
+                RuntimeEvent::Vanished { replica } => {
+                    if let Some(exiting) = &mut self.exiting {
+                        exiting.remove(replica);
+                    }
                 }
                 _ => {}
             }
@@ -114,7 +122,8 @@ impl Events {
         }
     }
 
-    /// A replica whose most recent process has exited and has not been reported as exiting.
+    /// Finds a replica whose most recent process has exited and has not been reported as exiting, and marks it as
+    /// reported.
     fn take_exiting(&mut self) -> Option<ReplicaId> {
         let reported = self.exiting.as_mut()?;
         let processes = self.processes.borrow_and_update();
@@ -172,6 +181,7 @@ struct ReportedExit {
 struct EventWatcher {
     docker: Docker,
     sender: mpsc::Sender<ContainerEvent>,
+    /// The last reported state of the engine.
     engine: Engine,
     /// The last reported exit of each replica.
     reported_exits: SortedMap<ReplicaId, ReportedExit>,
@@ -209,6 +219,8 @@ impl EventWatcher {
             let engine = self.docker.engine().await;
             let is_ready = matches!(engine, Engine::Ready { .. });
             if is_ready {
+                // The listing in `follow` tracks processes, so it is first determined whether the engine's PIDs are
+                // valid in this PID namespace.
                 self.docker.containers().compare_pid_namespaces().await;
             }
 
@@ -223,21 +235,18 @@ impl EventWatcher {
                 match self.follow(&mut reconnect_backoff).await {
                     Ok(()) => {}
                     Err(StreamEnd::Closed) => return,
-                    Err(StreamEnd::Engine(cause))
-                        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= GAP_WARNING_INTERVAL) =>
-                    {
-                        last_warning = Some(Instant::now());
-                        let cause = error::cause_message(&cause);
-                        tracing::warn!(
-                            cause,
-                            "the Docker event stream was interrupted; Orca will resynchronize after reconnecting"
-                        );
-                    }
                     Err(StreamEnd::Engine(cause)) => {
-                        tracing::debug!(
-                            cause = error::cause_message(&cause),
-                            "the Docker event stream was interrupted again"
-                        );
+                        let cause = error::cause_message(&cause);
+                        let is_warning_due = last_warning.is_none_or(|at| at.elapsed() >= GAP_WARNING_INTERVAL);
+                        if is_warning_due {
+                            last_warning = Some(Instant::now());
+                            tracing::warn!(
+                                cause,
+                                "the Docker event stream was interrupted; Orca will resynchronize after reconnecting"
+                            );
+                        } else {
+                            tracing::debug!(cause, "the Docker event stream was interrupted again");
+                        }
                     }
                 }
             }
@@ -335,7 +344,8 @@ impl EventWatcher {
         self.send_runtime_event(RuntimeEvent::ReplicaList(replicas)).await
     }
 
-    /// Describes a container, and records its process if it is running or its exit if it has exited.
+    /// Describes a container for a report. If it is running, its process is tracked and added to the records. If it has
+    /// exited, that exit counts as reported, so a replayed event does not report it again.
     async fn track_container(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let discovered = self.docker.containers().discover_replica(&inspected).await?;
 
@@ -382,11 +392,12 @@ impl EventWatcher {
     async fn handle_event(&mut self, event: EventMessage) -> Result<(), StreamEnd> {
         let Some(actor) = event.actor else { return Ok(()) };
         let Some(id) = actor.id else { return Ok(()) };
+        // The attributes contain the labels of a container, and details of the event such as `exitCode`.
         let labels = actor.attributes.unwrap_or_default();
 
         if let Some("connect" | "disconnect") = event.action.as_deref() {
-            // These events carry the container's ID but not its labels, so the engine cannot filter them to Orca's
-            // containers.
+            // The actor of these events is the network. They carry the container's ID but not its labels, so Orca's
+            // containers are recognized by ID.
             let Some(container) = labels.get("container") else { return Ok(()) };
             let Some(&replica) = self.replica_by_container.get(container) else { return Ok(()) };
             return self.report_address(container.clone(), replica).await;
@@ -463,7 +474,8 @@ impl EventWatcher {
         }
     }
 
-    /// Reports an exit with its last lines, unless the listing has already reported it.
+    /// Reports an exit with its last lines, unless the listing has already reported it. `end` is the time of the `die`
+    /// event, which separates the log lines of this run from those of the next.
     async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), StreamEnd> {
         // If the container cannot be inspected, the exit is reported with these defaults.
         let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
@@ -486,6 +498,7 @@ impl EventWatcher {
             self.reported_exits.insert(replica, ReportedExit { finished, end });
         }
 
+        // A new sample includes the kill that may have caused this exit.
         self.count_oom_kills();
         let out_of_memory = self.oom.attribute_oom_kill(id, exit);
         // The container was interrupted if the engine stopped it, instead of its process exiting by itself.
@@ -526,7 +539,9 @@ impl EventWatcher {
 
 /// The reason the event stream ended.
 enum StreamEnd {
+    /// The [`Events`] receiver was dropped.
     Closed,
+    /// A request to the engine failed, which begins a gap.
     Engine(Cause),
 }
 

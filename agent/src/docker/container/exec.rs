@@ -2,6 +2,9 @@
 //!
 //! The connection is taken over from HTTP here and not by bollard, which guesses from each chunk of output whether it
 //! is framed, and can therefore corrupt the output of a terminal.
+//!
+//! If the engine cannot start a command, for example because the file does not exist, it writes a *start error* in
+//! place of the command's output.
 
 mod kill;
 mod run;
@@ -168,6 +171,7 @@ fn start_error_reason(output: &str) -> Option<&str> {
 #[derive(Debug, Default)]
 pub struct StartErrorFilter {
     is_terminal: bool,
+    /// Whether a chunk has arrived. Only the first one can begin a start error.
     has_output: bool,
     /// The output so far, buffered while it may be the engine's error.
     buffered: Vec<u8>,
@@ -180,17 +184,22 @@ impl StartErrorFilter {
 
     /// Returns the output that can be shown now.
     pub fn filter_chunk(&mut self, chunk: Output) -> Option<Output> {
-        let is_start_error = !self.has_output && chunk.bytes.starts_with(START_ERROR_PREFIX.as_bytes());
+        let begins_like_error = !self.has_output && chunk.bytes.starts_with(START_ERROR_PREFIX.as_bytes());
         self.has_output = true;
 
-        if chunk.source == Source::Stdout && (is_start_error || !self.buffered.is_empty()) {
-            self.buffered.extend_from_slice(&chunk.bytes);
-            if self.buffered.len() <= START_ERROR_LENGTH_MAX {
-                return None;
-            }
-            return Some(Output { source: Source::Stdout, bytes: std::mem::take(&mut self.buffered).into() });
+        let may_be_error = chunk.source == Source::Stdout && (begins_like_error || !self.buffered.is_empty());
+        if !may_be_error {
+            return Some(chunk);
         }
-        Some(chunk)
+
+        // The text is withheld until the exit code shows whether it is a start error.
+        self.buffered.extend_from_slice(&chunk.bytes);
+        if self.buffered.len() <= START_ERROR_LENGTH_MAX {
+            return None;
+        }
+
+        // It is too long for a start error, so it is the command's own output.
+        Some(Output { source: Source::Stdout, bytes: std::mem::take(&mut self.buffered).into() })
     }
 
     /// Returns the remaining output and the exit code to report for a command that exited with `code`. As in a shell,
@@ -243,7 +252,8 @@ impl ExecControl {
     }
 
     /// Signals a hangup to the command, as a disconnected terminal does. A command that ignores both this and the end
-    /// of its input keeps running. The engine has no API for this, and an agent that is not root may lack permission.
+    /// of its input keeps running. The engine has no API for this, so the signal is sent directly, for which an agent
+    /// that is not root may lack permission.
     pub async fn hang_up(&self) {
         let Ok(client) = self.docker.client() else { return };
         let Ok(inspected) = client.inspect_exec(&self.id).await else { return };
@@ -296,8 +306,8 @@ pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body:
     Err(Error::Refused(refusal.unwrap_or_else(|_| format!("the engine answered {status}"))))
 }
 
-/// The engine's framing of standard output and standard error on one connection: the stream in byte 1, the length in
-/// bytes 5 to 8, then the payload.
+/// The engine's framing of standard output and standard error on one connection: one byte for the stream, three
+/// unused bytes, the length as four big-endian bytes, then the payload.
 pub(super) struct OutputFrameDecoder;
 
 impl Decoder for OutputFrameDecoder {
@@ -384,12 +394,16 @@ mod tests {
             code in prop_oneof![Just(0_i64), Just(1)],
         ) {
             let mut filter = StartErrorFilter::default();
-            let mut shown: Vec<Output> = chunks.iter().filter_map(|chunk| filter.filter_chunk(output_chunk(chunk))).collect();
+            let mut shown: Vec<Output> =
+                chunks.iter().filter_map(|chunk| filter.filter_chunk(output_chunk(chunk))).collect();
             let (last, _) = filter.end(code);
             shown.extend(last);
 
             let all: Vec<Output> = chunks.iter().map(output_chunk).collect();
-            prop_assert!(code != 0 || stream_text(Source::Stdout, &shown) == stream_text(Source::Stdout, &all));
+            // After a failure, a start error may have moved from standard output to the end of standard error.
+            if code == 0 {
+                prop_assert_eq!(stream_text(Source::Stdout, &shown), stream_text(Source::Stdout, &all));
+            }
             prop_assert!(stream_text(Source::Stderr, &shown).starts_with(&stream_text(Source::Stderr, &all)));
         }
 
@@ -404,7 +418,7 @@ mod tests {
     fn a_start_error_goes_to_stderr_with_the_exit_code_of_a_shell() {
         let error_prefix = "OCI runtime exec failed: exec failed: unable to start container process: exec: ";
 
-        for (reason, code, expected_code) in [
+        for (reason, engine_code, expected_code) in [
             ("\"nope\": executable file not found in $PATH", 127, 127),
             ("\"nope\": executable file not found in $PATH", 1, 127),
             ("\"/x\": stat /x: no such file or directory", 126, 127),
@@ -412,13 +426,15 @@ mod tests {
             ("\"/etc\": permission denied", 1, 126),
         ] {
             let message = format!("orca: the command cannot be started: {reason}\n");
+            // No chunk passes as output.
             let expected = (0, Some((Source::Stderr, message)), expected_code);
-            assert_eq!(filter_stdout(&format!("{error_prefix}{reason}: unknown\r\n"), code), expected);
+            assert_eq!(filter_stdout(&format!("{error_prefix}{reason}: unknown\r\n"), engine_code), expected);
         }
 
-        // This may be the command's own output, which must be preserved in full.
+        // A command that succeeds has printed the text itself, so it is preserved in full.
         let output = format!("{error_prefix}as a book says");
         assert_eq!(filter_stdout(&output, 0), (0, Some((Source::Stdout, output.clone())), 0));
+        // Text without the prefix passes at once, whatever the exit code is.
         assert_eq!(filter_stdout("something else", 127), (1, None, 127));
     }
 }

@@ -1,4 +1,7 @@
 //! Starts, stops and removes existing containers.
+//!
+//! Every operation may be repeated after a restart of the agent, so it succeeds if its effect is already present. A
+//! *one-off* container runs a command once and is never restarted. A *new* container was created but never started.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -86,11 +89,14 @@ impl Containers<'_> {
     ) -> Result<ActionResult, Cause> {
         let Some(id) = self.find(replica).await? else { return Err(Cause::RemovedExternally) };
 
-        // Orca's DNS resolver identifies clients by their address. `pending_start` tells it this container's address.
+        // Orca's DNS resolver identifies clients by their address, and a container may query it before the start has
+        // returned. `pending_start` therefore passes the address on as soon as it is known; `None` means not yet known.
         let is_one_off = desired.phase == DesiredPhase::RunOnce;
         let owner = Owner { replica, service: desired.service.clone(), is_one_off };
         let pending_start = self.docker.networks().address_owners().begin_start(owner);
 
+        // If the container has been removed in the meantime, the steps that need its details are skipped, and the start
+        // below fails.
         let mut static_ip = None;
         let existing = self.docker.inspect(&id).await?.map(Box::new);
         if let Some(inspected) = existing.as_deref() {
@@ -113,8 +119,10 @@ impl Containers<'_> {
                 return Ok(ActionResult::Ended(exited));
             }
 
-            // The NFS servers are checked this early, because `check_command` makes the engine mount the volumes too.
+            // The NFS servers must be checked before the engine mounts the volumes, which `check_command` already
+            // causes.
             Box::pin(nfs::check_servers(container_spec(desired)?)).await?;
+            // The file may have been edited, or lost in a power failure.
             resolv_conf::restore(replica, inspected);
 
             if is_new(inspected) && !is_one_off && !has_mounts(inspected, container_spec(desired)?) {
@@ -139,6 +147,7 @@ impl Containers<'_> {
         if !spec.volumes.is_empty() || !spec.mounts.is_empty() {
             // An interrupted restore may have replaced only some of the volumes, so it is rolled back first.
             renames::undo(self.docker.storage().restore_journal()).map_err(|reason| Cause::Refused { reason })?;
+            // This fails if the node knows that its copy of a volume has been superseded.
             Box::pin(self.docker.storage().label_mounted_copies(spec)).await?;
         }
         self.docker.storage().check_mounts(spec)?;
@@ -148,7 +157,8 @@ impl Containers<'_> {
         }
 
         if let Some(inspected) = existing.as_deref() {
-            if !spec.options.merges.is_empty() || !spec.options.volume_files.is_empty() {
+            let deploys_files_to_volumes = !spec.options.merges.is_empty() || !spec.options.volume_files.is_empty();
+            if deploys_files_to_volumes {
                 Box::pin(Storage::update_volumes(spec, inspected, is_new(inspected))).await?;
             }
             // This follows the update of the volumes, because the command may be a file that was deployed into one.
@@ -157,6 +167,7 @@ impl Containers<'_> {
             }
         }
 
+        // A client that wants the container's streams must attach before the start, or it would miss output.
         self.wait_for_client(replica, desired).await?;
         pending_start.set_address(static_ip);
         let mut started = Box::pin(self.start_container(replica, &id, spec)).await?;
@@ -197,8 +208,8 @@ impl Containers<'_> {
         let start = client.start_container(id, None::<StartContainerOptions>);
         let started = Box::pin(self.docker.networks().start_with_ipv6(replica, id, start)).await;
 
-        // During the start, the rules may have blocked the project's whole subnet. They are now narrowed to the
-        // container's address.
+        // For a container without Internet access, the firewall rules may have blocked the project's whole subnet
+        // during the start. Dropping the guard and refreshing the rules narrows them to the container's address.
         if let Some(restricted_start) = restricted_start {
             drop(restricted_start);
             self.docker.networks().refresh_egress_rules().await;
@@ -250,10 +261,12 @@ impl Containers<'_> {
             path.split(':').map(|directory| format!("{directory}/{command}")).collect()
         };
 
+        // One executable candidate is enough. Otherwise the last one that exists explains the failure.
         let mut problem = "no such file in the image".to_owned();
         for candidate in &candidates {
             let options = ContainerArchiveInfoOptionsBuilder::default().path(candidate).build();
             match self.docker.client()?.get_container_archive_info(id, Some(options)).await {
+                // The target of a symbolic link is not checked.
                 Ok(file) if file.file_mode & GO_MODE_LINK != 0 => return Ok(()),
                 Ok(file) if file.file_mode & GO_MODE_DIRECTORY != 0 => problem = format!("{candidate} is a directory"),
                 Ok(file) if file.file_mode & 0o111 == 0 => problem = format!("{candidate} is not executable"),
@@ -332,6 +345,7 @@ impl Containers<'_> {
             match self.docker.client()?.remove_container(&id, Some(options)).await {
                 Ok(()) => {}
                 Err(error) if error::status(&error) == Some(404) => {}
+                // Another removal is in progress.
                 Err(error) if error::status(&error) == Some(409) => self.await_removal(&id, &error).await?,
                 Err(error) => return Err(self.docker.cause(error)),
             }
@@ -343,7 +357,8 @@ impl Containers<'_> {
         self.docker.networks().remove_unused_networks(service).await
     }
 
-    /// Waits for a removal that is already in progress to finish.
+    /// Waits for a removal that is already in progress to finish. If it does not, returns `error`, the engine's
+    /// refusal.
     async fn await_removal(self, id: &str, error: &bollard::errors::Error) -> Result<(), Cause> {
         for _ in 0..REMOVAL_ATTEMPTS {
             if self.docker.inspect(id).await?.is_none() {
@@ -372,7 +387,8 @@ impl Containers<'_> {
 /// The static address that Orca assigned to a container. `None` if Docker assigns the address at the start.
 fn assigned_address(inspected: &ContainerInspectResponse, service: &ServiceName) -> Option<Ipv4Addr> {
     let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
-    static_address(project_endpoint(networks, &service.project)?.1)
+    let (_, endpoint) = project_endpoint(networks, &service.project)?;
+    static_address(endpoint)
 }
 
 fn ipv4(address: Option<SocketAddr>) -> Option<Ipv4Addr> {
@@ -408,6 +424,7 @@ fn command_secrets(desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> Vec<(S
 /// reach the process that holds the port.
 async fn check_port(desired: &DesiredReplica) -> Result<(), Cause> {
     let Some(port) = desired.port else { return Ok(()) };
+    // No address is ignored: a listener on any of them is a conflict.
     let lookup = orca_task::spawn_blocking(move || port_holder(port, Transport::Tcp, |_| false)).await;
     match lookup.expect("the lookup neither panics nor is cancelled") {
         Some(by) => Err(Cause::PortTaken { port, by }),

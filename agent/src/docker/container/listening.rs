@@ -77,10 +77,11 @@ pub fn read_host_listeners(transport: Transport) -> Vec<SocketAddr> {
         // A kernel without IPv6 lacks the second table.
         let Ok(file) = fs::File::open(format!("/proc/net/{table}")) else { continue };
         for line in BufReader::new(file).lines().map_while(Result::ok).skip(1) {
-            let mut fields = line.split_ascii_whitespace();
-            let local = fields.nth(1).and_then(parse_socket_address);
+            let mut fields = line.split_ascii_whitespace().skip(1);
+            let local = fields.next().and_then(parse_socket_address);
+            let _remote = fields.next();
 
-            if fields.nth(1) == Some(state) {
+            if fields.next() == Some(state) {
                 listeners.extend(local);
             } else if transport == Transport::Tcp {
                 // The kernel lists TCP listeners first, and the connections that follow can be very many.
@@ -144,6 +145,7 @@ pub fn parse_connected_sockets(table: &str) -> impl Iterator<Item = (SocketAddr,
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
         let remote = parse_socket_address(fields.nth(2)?)?;
+        // Skip fields 3 to 8.
         let inode = fields.nth(6)?.parse().ok()?;
         // A socket that its process has closed has no inode.
         (remote.port() != 0 && inode != 0).then_some((remote, inode))
@@ -155,7 +157,8 @@ pub fn parse_listening_addresses(table: &str) -> impl Iterator<Item = SocketAddr
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let local = fields.next()?;
-        let state = fields.nth(1)?;
+        let _remote = fields.next()?;
+        let state = fields.next()?;
         if state == LISTEN { parse_socket_address(local) } else { None }
     })
 }

@@ -111,13 +111,17 @@ impl Containers<'_> {
         });
 
         // If the task fails, its error is the last item of the stream.
-        let error = stream::once(result_receiver)
-            .filter_map(|result| std::future::ready(result.ok().and_then(Result::err).map(Err)));
+        let error = stream::once(result_receiver).filter_map(|received| {
+            // A task that was cancelled sends no result, which is not an error.
+            let read_result = received.unwrap_or(Ok(()));
+            std::future::ready(read_result.err().map(Err))
+        });
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map(Ok).chain(error);
         Ok(assemble(pieces, Assembler::new(created, request.since)))
     }
 
-    /// The tail of a container's output since its last start, which was after the previous exit, if that is known.
+    /// An excerpt of the last lines of a container's latest run. `previous_exit` is the end of the run before it, if
+    /// that is known, and excludes the lines of that run.
     pub(in crate::docker) async fn last_lines(
         self,
         inspected: &ContainerInspectResponse,
@@ -134,6 +138,7 @@ impl Containers<'_> {
 
         let follow = false;
         let pieces = api::records(&client, id, since, Some(LINES_READ), follow).map_ok(Piece::Record);
+        // The creation time is only used to date gaps, and these pieces contain none.
         let mut lines = pin!(assemble(pieces, Assembler::new(Timestamp::default(), since)));
 
         let mut tail = Vec::new();
@@ -177,7 +182,8 @@ async fn open_files(
     opened.inspect_err(|error| debug!(%error, "reading a container log through Docker's API")).ok()
 }
 
-/// Sends the records that exist now and, with a watch, those that are written until the container has `exited`.
+/// Sends the records that exist now and, with a watch, those that are written until the container has `exited`. The
+/// watch adds each new file to the reader's backlog, its queue of unread files, and signals every write.
 async fn read_files(
     mut reader: files::Reader,
     mut watch: Option<Watch>,
@@ -196,11 +202,11 @@ async fn read_files(
             let read = scanned.and_then(|()| reader.read());
             (reader, read)
         });
-        let read;
-        (reader, read) = reading.await.map_err(|error| log_unreadable(&error))?;
-        let read = read.map_err(|error| log_unreadable(&error))?;
+        let (returned_reader, read) = reading.await.map_err(|error| log_unreadable(&error))?;
+        reader = returned_reader;
+        let new_pieces = read.map_err(|error| log_unreadable(&error))?;
 
-        if read.is_empty() {
+        if new_pieces.is_empty() {
             if watch.is_none() {
                 return Ok(());
             }
@@ -216,8 +222,8 @@ async fn read_files(
             }
         }
 
-        for piece in read {
-            // This future is cancelled when the receiver is dropped.
+        for piece in new_pieces {
+            // Sending fails only if the receiver was dropped, and the caller then cancels this future.
             let _ = pieces.send(piece).await;
         }
     }
@@ -227,12 +233,10 @@ async fn read_files(
 async fn wait_for_exit(client: &bollard::Docker, container: &str) -> Result<(), EngineError> {
     match pin!(client.wait_container(container, None)).next().await {
         // bollard reports a nonzero exit code as `DockerContainerWaitError`, which is not a failure here.
-        Some(Err(error))
-            if !matches!(error, EngineError::DockerContainerWaitError { .. }) && status(&error) != Some(404) =>
-        {
-            Err(error)
-        }
-        Some(_) | None => Ok(()),
+        Some(Ok(_) | Err(EngineError::DockerContainerWaitError { .. })) | None => Ok(()),
+        // The container was removed.
+        Some(Err(error)) if status(&error) == Some(404) => Ok(()),
+        Some(Err(error)) => Err(error),
     }
 }
 

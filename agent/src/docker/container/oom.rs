@@ -33,6 +33,7 @@ pub(super) struct Termination {
 
 #[derive(Debug, Default)]
 pub(super) struct OomKills {
+    /// The latest sample of [`kernel_count`], and its time.
     last_kill_count: Option<(u64, Instant)>,
     /// The earliest possible time of each kill that is not attributed to an exit.
     unattributed_kills: VecDeque<Instant>,
@@ -43,7 +44,7 @@ pub(super) struct OomKills {
 }
 
 impl OomKills {
-    /// Adds a sample of [`kernel_count`]. Each kill since the previous sample is dated at the time of that sample.
+    /// Adds a sample of [`kernel_count`]. New kills are dated at the previous sample, their earliest possible time.
     pub(super) fn record_count(&mut self, count: Option<u64>, now: Instant) {
         let previous = std::mem::replace(&mut self.last_kill_count, count.map(|count| (count, now)));
         if let (Some((previous, since)), Some(count)) = (previous, count) {
@@ -114,12 +115,15 @@ mod tests {
         assert!(!kills.attribute_oom_kill("unlimited", Termination { has_memory_limit: false, ..KILLED }));
         kills.record_oom_event("reported".to_owned());
         assert!(kills.attribute_oom_kill("reported", KILLED));
+        // The reported kill has consumed the only counted one.
         assert!(!kills.attribute_oom_kill("other", KILLED));
     }
 
     #[test]
     fn old_kills_are_not_attributed() {
         assert!(!one_kill(KILL_ATTRIBUTION_WINDOW + Duration::from_secs(1)).attribute_oom_kill("a", KILLED));
+
+        // The kills that precede the first sample have no known time.
         let mut kills = OomKills::default();
         kills.record_count(Some(7), Instant::now());
         assert!(!kills.attribute_oom_kill("a", KILLED));

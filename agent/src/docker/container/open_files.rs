@@ -55,7 +55,7 @@ fn has_own_default(command_line: &str) -> bool {
     config.is_some_and(|config| config["default-ulimits"][NOFILE].is_object())
 }
 
-/// Processes of other users and of containers can have any name.
+/// Processes of other users and of containers can have any name, so the user and the PID namespace are checked too.
 fn is_containerd(process: &Path, engine_user: u32) -> bool {
     fs::read(process.join("comm")).is_ok_and(|name| name == b"containerd\n")
         && fs::metadata(process).is_ok_and(|metadata| metadata.uid() == engine_user)
@@ -66,6 +66,7 @@ fn is_containerd(process: &Path, engine_user: u32) -> bool {
 fn read_hard_limit(process: &Path) -> Option<u64> {
     let limits = fs::read_to_string(process.join("limits")).ok()?;
     let values = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    // The soft limit comes first.
     values.split_whitespace().nth(1)?.parse().ok()
 }
 
@@ -75,7 +76,7 @@ mod tests {
 
     const ENGINE_PID: i32 = 10;
 
-    /// `pids` are those of `NSpid`, of which the first names the directory.
+    /// `pids` is the `NSpid` field: the PID on the host, which names the directory, and then any PID in a container.
     fn write_process(proc: &Path, pids: &str, name: &str, hard_limit: u64) {
         let directory = proc.join(pids.split('\t').next().unwrap());
         fs::create_dir_all(&directory).unwrap();
@@ -100,6 +101,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let proc = directory.path();
         write_engine(proc, "", "{}");
+        // A process named containerd that runs in a container is ignored.
         write_process(proc, "30\t1", "containerd", 100);
         assert_eq!(read_default(proc, ENGINE_PID), None);
 

@@ -3,6 +3,9 @@
 //! this process dies, the [`guard()`] process or the next Orca process resumes the containers in that list. A container
 //! that a user paused stays paused.
 //!
+//! A *writer* is a container that mounts one of the copied volumes with write access. *Resume* and Docker's *unpause*
+//! mean the same.
+//!
 //! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would
 //! be frozen while Docker holds the container's locks, and `docker unpause` would block forever.
 //!
@@ -45,7 +48,8 @@ const RESUME_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 /// The longest that dropping [`PausedContainers`] waits for the engine. Retries then continue automatically.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The engine completes a pause request although its sender was killed. Under load that takes seconds.
+/// How long a container is watched for a pause request whose sender was killed. Under load, the engine needs seconds to
+/// complete one.
 const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 const LATE_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -72,12 +76,12 @@ pub(super) struct PauseState {
     is_shutting_down: bool,
 }
 
-/// The containers that write to a set of volumes.
+/// The paused writers of a set of volumes. Dropping this resumes them.
 #[derive(Debug)]
 pub struct PausedContainers {
     docker: Docker,
     locations: Vec<Location>,
-    /// The containers that a user has paused.
+    /// The IDs of the writers that a user had already paused.
     paused_by_user: Vec<String>,
     /// The time by which the caller must resume the containers.
     pub deadline: Instant,
@@ -139,6 +143,7 @@ impl Containers<'_> {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
     pub async fn pause_writers(self, locations: &[Location], limit: Duration) -> Result<PausedContainers, PauseError> {
         let pause_lock = PAUSE_LOCK.lock().await;
+        // This pause replaces the pause list, so the containers of an earlier one are resumed first.
         self.resume_leftover_pauses().await?;
 
         let writers = self.writers(locations, Scope::Running).await.map_err(PauseError::Engine)?;
@@ -150,7 +155,7 @@ impl Containers<'_> {
         let pause_list_path = self.pause_list_path();
         file::replace(&pause_list_path, ids.join("\n").as_bytes())?;
 
-        // Publishing the containers keeps new commands from starting in them. The shutdown is checked in the same
+        // New commands do not start in the containers of `pause_state`. The shutdown is checked in the same
         // update, so that `ResumeGuard` either sees the containers or prevents the pause.
         let mut is_shutting_down = false;
         self.state.pause_state.send_modify(|state| {
@@ -181,8 +186,9 @@ impl Containers<'_> {
             Err(_elapsed) => Err(PauseError::ExecStartTimedOut),
         };
         if let Err(error) = execs_started {
-            // No container was paused.
-            self.finish_pause(None);
+            // No container was paused, so none has to be resumed.
+            let resume_error = None;
+            self.finish_pause(resume_error);
             return Err(error);
         }
 
@@ -199,7 +205,7 @@ impl Containers<'_> {
     }
 
     /// Returns when this process neither pauses the container nor is about to. A command calls it after it is created
-    /// and before it starts, so a pause that begins later finds the command in the container's list.
+    /// and before it starts, so a pause that begins later finds the command among the container's `exec_ids`.
     pub(super) async fn wait_until_unpaused(self, id: &str) {
         // The sender is a part of `self`, so waiting cannot fail.
         let _ = self.state.pause_state.subscribe().wait_for(|state| !state.containers.contains_key(id)).await;
@@ -217,8 +223,10 @@ impl Containers<'_> {
                     Err(error) => return Err(self.docker.cause(error)),
                 };
                 let has_started = inspected.pid.is_some_and(|pid| pid != 0) || inspected.exit_code.is_some();
+                // The engine reports a command as running before it has a process.
                 let is_starting = inspected.running == Some(true);
-                if has_started || (!is_starting && Instant::now() >= request_deadline) {
+                let is_abandoned = !is_starting && Instant::now() >= request_deadline;
+                if has_started || is_abandoned {
                     break;
                 }
                 sleep(EXEC_POLL_INTERVAL).await;
@@ -293,6 +301,7 @@ impl Containers<'_> {
     }
 
     pub fn is_paused_by_backup(self, replica: ReplicaId) -> bool {
+        // The name of a replica's container ends with the replica's ID.
         let suffix = format!("-{replica}");
         self.state.pause_state.borrow().containers.values().any(|name| name.ends_with(&suffix))
     }
@@ -322,7 +331,8 @@ impl Containers<'_> {
         if self.is_pausing() {
             return Ok(());
         }
-        // A pause request may still be pending in the engine, so the list is left for the next Orca process.
+        // A container that was not paused may have a pause request pending in the engine. This process is exiting, so
+        // the list is left for the next one.
         if !not_paused.is_empty() && self.state.pause_state.borrow().is_shutting_down {
             return Ok(());
         }
@@ -365,16 +375,20 @@ impl Containers<'_> {
         std::fs::read_to_string(self.pause_list_path()).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Resumes each of these containers as soon as it is paused, unless this process has paused it. Returns after
-    /// [`LATE_PAUSE_TIMEOUT`] at the latest, or as soon as `is_needed` returns false.
+    /// Undoes the pause requests of a dead Orca process that the engine completes late: resumes each of these
+    /// containers as soon as it is paused, unless this process has paused it. Returns after [`LATE_PAUSE_TIMEOUT`] at
+    /// the latest, or as soon as `is_needed` returns false.
     pub(crate) async fn resume_when_paused(self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
         let deadline = Instant::now() + LATE_PAUSE_TIMEOUT;
         while !ids.is_empty() && Instant::now() < deadline && is_needed() {
             for id in std::mem::take(&mut ids) {
                 let status = self.status(&id).await;
                 let is_paused_by_this_process = self.state.pause_state.borrow().containers.contains_key(&id);
+                if is_paused_by_this_process {
+                    continue;
+                }
+
                 let is_done = match status {
-                    _ if is_paused_by_this_process => true,
                     Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
                     // A pending request may still pause it.
                     Ok(Some(ContainerStateStatusEnum::RUNNING)) | Err(_) => false,
@@ -437,14 +451,12 @@ impl Containers<'_> {
             let resumed = async {
                 timeout(RESUME_TIMEOUT, docker.containers().unpause(containers.keys().map(String::as_str))).await
             };
-            match runtime.block_on(resumed) {
-                Ok(Ok(not_paused)) if not_paused.is_empty() => Ok(()),
-                // The pause may still be pending in the engine and this process may exit now, so the next process
-                // checks again.
-                Ok(Ok(_)) => Err(PauseError::PausePending),
-                Ok(Err(error)) => Err(error),
-                Err(_elapsed) => Err(PauseError::ResumeTimedOut),
-            }
+            let in_time = runtime.block_on(resumed).map_err(|_elapsed| PauseError::ResumeTimedOut)?;
+            let not_paused = in_time?;
+
+            // A container that was not paused may have a pause request pending in the engine. The error keeps the pause
+            // list, so that the next process checks again if this one exits now.
+            if not_paused.is_empty() { Ok(()) } else { Err(PauseError::PausePending) }
         });
 
         let resumed = resuming.join().unwrap_or(Err(PauseError::ResumePanicked));
@@ -460,7 +472,8 @@ impl Containers<'_> {
         }
     }
 
-    /// Retries until it succeeds. If this process exits first, the next one takes over.
+    /// Logs the failure, and resumes the containers of the pause list in a background task. If this process exits
+    /// first, the next one takes over.
     fn resume_later(self, error: &PauseError) {
         error!(why = error_chain(error), "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -492,7 +505,8 @@ impl PausedContainers {
             Ok(not_paused) => self.docker.containers().unpause(not_paused.iter().copied()).await.err(),
             Err(_) => None,
         };
-        self.docker.containers().finish_pause(not_paused.as_ref().err().or(retry_error.as_ref()));
+        let resume_error = not_paused.as_ref().err().or(retry_error.as_ref());
+        self.docker.containers().finish_pause(resume_error);
 
         // A container that was no longer paused may have written during the copy.
         let not_paused = not_paused?;
@@ -503,11 +517,17 @@ impl PausedContainers {
         // So may one that a user has resumed, or one that was started after the pause began.
         let writers =
             self.docker.containers().writers(&self.locations, Scope::Running).await.map_err(PauseError::Engine)?;
-        let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
-            true => !writer.is_paused,
-            false => !containers.contains_key(&writer.id),
-        });
-        new_writer.map_or(Ok(()), |writer| Err(PauseError::NewWriter(writer.name.clone())))
+        for writer in &writers {
+            let may_have_written = if self.paused_by_user.contains(&writer.id) {
+                !writer.is_paused
+            } else {
+                !containers.contains_key(&writer.id)
+            };
+            if may_have_written {
+                return Err(PauseError::NewWriter(writer.name.clone()));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -546,8 +566,9 @@ impl PauseWatcher {
             return false;
         }
 
-        // The caller's Docker client holds the sender. The wait is limited so that a stuck pause cannot hide a failing
-        // replica.
+        // The wait is limited so that a stuck pause cannot hide a failing replica. A pause waits for starting commands
+        // and then lasts at most `limit`, which is doubled as a margin. Only the timeout can fail, because the caller's
+        // Docker client keeps the sender alive.
         let limit = self.0.borrow().limit;
         timeout(EXEC_START_TIMEOUT + 2 * limit, self.0.wait_for(|state| state.containers.is_empty())).await.is_ok()
     }
@@ -557,9 +578,12 @@ impl PauseWatcher {
 fn mount_overlaps(mount: &MountPoint, location: &Location, is_in_this_cluster: bool) -> bool {
     match (location, mount.source.as_deref()) {
         (Location::Docker(name), _) => mount.name.as_ref() == Some(name),
-        // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
+        // A mount without a name is a bind mount.
         (Location::Host(path), Some(source)) if mount.name.is_none() && !source.is_empty() => {
-            Path::new(source).starts_with(path) || (is_in_this_cluster && Path::new(path).starts_with(source))
+            let mounts_part_of_location = Path::new(source).starts_with(path);
+            let mounts_parent_of_location = Path::new(path).starts_with(source);
+            // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
+            mounts_part_of_location || (is_in_this_cluster && mounts_parent_of_location)
         }
         (Location::Host(_), _) => false,
     }

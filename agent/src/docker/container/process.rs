@@ -55,8 +55,9 @@ enum State {
 }
 
 impl Containers<'_> {
-    /// Checks whether the engine's PIDs are valid here. Otherwise this is known only once a container has outlived its
-    /// inspection, and one that exits immediately would count as running until Docker reports the exit.
+    /// Checks whether the engine's PIDs are valid in this PID namespace. Without this check, that is learned only from
+    /// the first container whose PID is verified. Until then, a container that exits immediately would count as running
+    /// until Docker reports the exit.
     pub(super) async fn compare_pid_namespaces(self) {
         if super::pid_namespace::is_shared(self.docker.socket()).await {
             self.state.processes.shares_pid_namespace.store(true, Ordering::Relaxed);
@@ -86,7 +87,8 @@ impl Containers<'_> {
             }
         };
 
-        // A failure is kept unchanged, because the diagnosis uses it to recognize a container that stopped with Docker.
+        // Only a success needs the process. A failure is returned unchanged even after an exit, because the diagnosis
+        // of the replica uses it to recognize a container that stopped together with Docker.
         if exists || result.is_err() {
             return Some(result);
         }
@@ -121,17 +123,19 @@ impl Processes {
     /// Records the process of an inspected container that has been started.
     pub(super) fn track(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) {
         let Some(id) = &inspected.id else { return };
-        let Some(reported) = &inspected.state else { return };
-        let started = reported.started_at.clone().unwrap_or_default();
+        let Some(engine_state) = &inspected.state else { return };
+        let started = engine_state.started_at.clone().unwrap_or_default();
 
         self.by_replica.send_if_modified(|by_replica| {
-            let is_current = by_replica.get(&replica).is_some_and(|process| match &process.state {
+            let keeps_entry = by_replica.get(&replica).is_some_and(|process| match &process.state {
                 // A container has one main process at a time, so an inspection that differs is outdated.
                 State::Observed(pidfd) if !has_exited(pidfd.get_ref()) => true,
+                // The process has exited, so only a later start replaces it.
                 State::Observed(_) | State::Exited => process.started == started,
+                // The engine is the only source here, so its report of an exit replaces the entry too.
                 State::Unverified => process.started == started && is_running(inspected),
             });
-            if is_current {
+            if keeps_entry {
                 return false;
             }
 
@@ -239,6 +243,7 @@ async fn notify_on_exit(
     }
     by_replica.send_if_modified(|by_replica| {
         let Some(process) = by_replica.get_mut(&replica) else { return false };
+        // The entry may already describe a later process of the replica.
         let is_same = matches!(&process.state, State::Observed(observed) if Arc::ptr_eq(observed, &pidfd));
         if is_same {
             process.state = State::Exited;
@@ -247,7 +252,8 @@ async fn notify_on_exit(
     });
 }
 
-/// Queries the kernel directly, because the runtime's readiness may lag behind.
+/// A pidfd is readable once its process has exited. This queries the kernel directly, because the runtime's
+/// readiness may lag behind.
 fn has_exited(pidfd: &OwnedFd) -> bool {
     let mut request = libc::pollfd { fd: pidfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // SAFETY: the pointer refers to one initialized `pollfd`, whose descriptor is open while `pidfd` is borrowed.

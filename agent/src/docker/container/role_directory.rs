@@ -1,12 +1,17 @@
 //! Gives a PostgreSQL container its role as a primary or a standby, through a directory that it mounts.
 //!
-//! The directory has a start script, which precedes the image's entry point, and the settings of the role. It is
-//! durable, so a server that starts without Orca still waits for its standby. The settings are not in the data
-//! directory, because a server on a backup of it would wait forever.
+//! The directory has a start script, which precedes the image's entry point, and the settings of the role. It survives
+//! a reboot, so a primary that starts without Orca still waits for its standby to confirm each commit. The settings are
+//! not in PostgreSQL's data directory, because a server that is restored from a backup of it would wait forever.
 //!
-//! The files are `start.sh`; `role`, which that script reads; `defaults.conf` and `role.conf`, which are settings of
-//! the server; `pg_service.conf`, with the connection to the primary; and `accepted`, which Orca uses to remember
-//! across its own restarts that the running server may accept clients.
+//! ```text
+//!   start.sh          the start script
+//!   role              the input of that script
+//!   defaults.conf     server settings that are the same for every role
+//!   role.conf         server settings of the current role
+//!   pg_service.conf   the connection to the primary
+//!   accepted          lets Orca remember across its own restarts that the running server may accept clients
+//! ```
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -25,7 +30,8 @@ use crate::docker::storage::wal_spool::bind_mount;
 
 pub const ROLE_DIRECTORY_IN_CONTAINER: &str = "/run/orca-standby";
 const START_SCRIPT: &str = include_str!("role_directory/start.sh");
-/// Lets a standby return after a restart. Unlike a replication slot, it cannot fill the disk.
+/// Keeps enough write-ahead log for a standby to catch up after a restart. Unlike a replication slot, it cannot fill
+/// the disk.
 const DEFAULT_SETTINGS: &str = "wal_keep_size = 512MB\n";
 const STANDBY_SETTINGS: &str = "wal_retrieve_retry_interval = 500ms\nwal_receiver_timeout = 10s\n";
 /// Has the start time of the server that last accepted clients.
@@ -117,6 +123,8 @@ impl Containers<'_> {
         image: &str,
         body: &mut ContainerCreateBody,
     ) -> Result<(), Cause> {
+        // The script becomes the entry point, and receives the original entry point and command as its arguments. An
+        // empty word in the entry point only serves to clear that of the image.
         let command = body.cmd.take().unwrap_or_default();
         let command_line = match body.entrypoint.take() {
             Some(entrypoint) => entrypoint.into_iter().filter(|word| !word.is_empty()).chain(command).collect(),
@@ -132,7 +140,8 @@ impl Containers<'_> {
             return Err(Cause::Refused { reason: "this node has no directory for the role of a server".to_owned() });
         };
         let mounts = body.host_config.get_or_insert_default().mounts.get_or_insert_default();
-        mounts.push(bind_mount(&directory.path, ROLE_DIRECTORY_IN_CONTAINER, true));
+        let read_only = true;
+        mounts.push(bind_mount(&directory.path, ROLE_DIRECTORY_IN_CONTAINER, read_only));
 
         body.entrypoint = Some(vec!["/bin/sh".to_owned(), format!("{ROLE_DIRECTORY_IN_CONTAINER}/start.sh")]);
         body.cmd = Some(command_line);
@@ -142,7 +151,7 @@ impl Containers<'_> {
     }
 }
 
-/// The value of `synchronous_standby_names` for a role.
+/// The value of `synchronous_standby_names` for a role: the standby that must confirm each commit, or empty for none.
 pub fn standby_names(role: &DesiredRole) -> String {
     match role {
         DesiredRole::Primary { standby: Some(name), waits: true } | DesiredRole::Demoting { standby: name } => {
@@ -163,7 +172,8 @@ pub fn plain_name(name: &StandbyName) -> String {
     name.0.replace(|character: char| !character.is_ascii_alphanumeric(), "_")
 }
 
-/// The content of `role.conf`. `orca.epoch` shows whether a server has loaded the file.
+/// The content of `role.conf`. Orca can query the custom setting `orca.epoch` to see whether a server has loaded this
+/// version of the file.
 fn server_settings(desired: &DesiredPostgres) -> String {
     let is_standby = matches!(desired.role, DesiredRole::Standby { .. });
     format!(
@@ -176,7 +186,8 @@ fn server_settings(desired: &DesiredPostgres) -> String {
     )
 }
 
-/// The content of `role`: the role, the database's system identifier or `-`, and the path of the volume.
+/// The content of `role`: the role, the database's system identifier or `-`, and the path of the volume. Only a
+/// `new-standby` may copy its data from the primary.
 fn script_settings(settings: &RoleSettings) -> String {
     let RoleSettings { desired, volume_path, .. } = settings;
     let role = match desired.role {
@@ -196,7 +207,9 @@ mod tests {
 
     use super::*;
 
-    /// Stands in for PostgreSQL's programs. The copy has the system identifier 7, and `max_connections = 150`.
+    /// Shell scripts that stand in for the programs of PostgreSQL 18. The primary and its copy have the system
+    /// identifier 7. The copy has `max_connections = 150`, while the local setting is 100. The server prints its
+    /// arguments and exits.
     const PROGRAMS: [(&str, &str); 4] = [
         ("postgres", "case $1 in --version) echo 'postgres (PostgreSQL) 18.1';; -C) echo 100;; *) echo \"$@\";; esac"),
         ("psql", "echo '7|1|0/0|'; echo 180001"),
@@ -214,7 +227,8 @@ mod tests {
     /// Runs the start script on `root/data`, and returns the server's options or the exit code.
     fn start(root: &Path, role: &DesiredRole, system_id: Option<u64>) -> Result<String, i64> {
         for (name, body) in PROGRAMS {
-            // A file that this process writes may be open in another test's child, and could then not be executed.
+            // A shell writes the file. If this process did, a child of another test could inherit the open descriptor,
+            // and executing the file would fail with ETXTBSY.
             let install = "printf '#!/bin/sh\\n%s\\n' \"$2\" >\"$1\" && chmod 755 \"$1\"";
             let status = Command::new("sh").args(["-c", install, "sh"]).arg(root.join(name)).arg(body).status();
             assert!(status.unwrap().success());
@@ -243,6 +257,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let primary = DesiredRole::Primary { standby: None, waits: false };
 
+        // The data directory is empty. A known system identifier means that the database has existed before.
         assert!(start(root.path(), &primary, None).is_ok());
         assert_eq!(start(root.path(), &primary, Some(7)), Err(start_script::DATA_MISSING));
         assert_eq!(start(root.path(), &standby(false), None), Err(start_script::DATA_MISSING));
@@ -255,6 +270,7 @@ mod tests {
         // A copy from the primary was interrupted, so it is discarded and repeated.
         fs::create_dir_all(data.join(".orca-copy/stale")).unwrap();
 
+        // The standby also raises its `max_connections` to that of the copy.
         assert!(start(root.path(), &standby(true), Some(7)).unwrap().ends_with(" --max_connections=150\n"));
         assert!(data.join("standby.signal").exists() && !data.join("stale").exists());
 

@@ -67,7 +67,7 @@ impl Containers<'_> {
 
         let mut guard = KillOnDrop(Some(exec.control.clone()));
         let result = timeout(limit, read_result(&mut exec)).await;
-        // The caller was not cancelled, so the guard is disarmed. A command that failed is killed below.
+        // The caller was not cancelled, so the guard is disarmed. A command without a result is killed below.
         guard.0.take();
 
         let error = match result {
@@ -76,7 +76,7 @@ impl Containers<'_> {
             Err(_) => RunError::TimedOut,
         };
 
-        // An engine that has stopped or restarted cannot inspect the command, and is then the cause of the error.
+        // If the kill fails, the engine has stopped or restarted. That is then the real cause, and replaces `error`.
         kill_command(&exec.control).await?;
         Err(error)
     }

@@ -21,7 +21,8 @@ use super::record::{Limits, Piece, Record, Source};
 
 /// The tail lengths that are tried before reading the whole log, which Docker has to decode from its start.
 const TAIL_LENGTHS: [u32; 2] = [32, 1024];
-/// A longer tail is counted in records: finding its first line would take too long when a container is removed.
+/// The most lines for which the exact number of records is determined. A larger number is passed to Docker as a number
+/// of records, because the search would take too long when a container is being removed.
 const LINE_TAIL_MAX: u32 = 10_000;
 /// Limits the request rate for a busy container.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,7 +54,8 @@ impl<'a> Reader<'a> {
         Reader { client, container, pieces, last_read: None }
     }
 
-    /// Sends the records that exist now.
+    /// Sends the records that exist now. Here `tail` is a number of lines. With `limits`, a rotation that may have
+    /// deleted the start of the log is reported as a gap.
     pub async fn read(
         &mut self,
         since: Option<Timestamp>,
@@ -72,7 +74,8 @@ impl<'a> Reader<'a> {
         }
 
         // With a tail of 0, the newest record is read but not sent, so that `follow` has a position to continue from.
-        let mut records = pin!(records(self.client, self.container, since, tail.map(|tail| tail.max(1)), NO_FOLLOW));
+        let requested_tail = tail.map(|tail| tail.max(1));
+        let mut records = pin!(records(self.client, self.container, since, requested_tail, NO_FOLLOW));
         while let Some(record) = records.try_next().await? {
             self.advance(&record);
             if tail != Some(0) {
@@ -85,6 +88,7 @@ impl<'a> Reader<'a> {
     /// The number of records in the last `lines` lines; `None` if the log has no more than that. Docker's `tail` counts
     /// records.
     async fn records_of_tail(&self, lines: u32) -> Result<Option<u32>, Error> {
+        // One more record is needed to see the end of the line that precedes the tail.
         let mut count = lines + 1;
         loop {
             let records = records(self.client, self.container, None, Some(count), NO_FOLLOW);
@@ -112,7 +116,7 @@ impl<'a> Reader<'a> {
         loop {
             // Docker's own `follow` is used only to wait for an unread record. Its response starts with the newest
             // existing record, and ends when the container exits.
-            let is_running = {
+            let has_unread_record = {
                 let mut records = pin!(records(self.client, self.container, None, Some(1), FOLLOW));
                 match records.try_next().await? {
                     Some(record) if self.is_already_read(&record, since) => records.try_next().await?.is_some(),
@@ -122,9 +126,11 @@ impl<'a> Reader<'a> {
 
             match self.last_read {
                 Some(last_read) => self.read_after(last_read).await?,
+                // Nothing has been read yet, so there is no position to continue from.
                 None => self.read(since, None, None).await?,
             }
-            if !is_running {
+            // The wait ends without a record only when the container has exited.
+            if !has_unread_record {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -140,16 +146,19 @@ impl<'a> Reader<'a> {
 
             // If the tail starts with the line of `last_read`, it may lack the first records of that line, and counting
             // them would find the wrong one.
-            let has_whole_line =
-                records.len() < tail as usize || records.first().is_some_and(|first| !last_read.is_same_line(first));
-            let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last_read.is_same_line(record));
-            if has_whole_line && let Some((index, _)) = last_line_records.nth(last_read.count - 1) {
-                for record in records.into_iter().skip(index + 1) {
-                    self.advance(&record);
-                    self.send(Piece::Record(record)).await;
-                }
-                return Ok(());
+            let is_whole_log = records.len() < tail as usize;
+            let starts_with_other_line = records.first().is_some_and(|first| !last_read.is_same_line(first));
+            if !is_whole_log && !starts_with_other_line {
+                continue;
             }
+
+            let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last_read.is_same_line(record));
+            let Some((last_read_index, _)) = last_line_records.nth(last_read.count - 1) else { continue };
+            for record in records.into_iter().skip(last_read_index + 1) {
+                self.advance(&record);
+                self.send(Piece::Record(record)).await;
+            }
+            return Ok(());
         }
 
         // Otherwise request everything since the time of `last_read`, and skip the records up to and including it.
@@ -159,10 +168,13 @@ impl<'a> Reader<'a> {
         let mut to_skip = last_read.count;
         while let Some(record) = records.try_next().await? {
             if to_skip > 0 {
-                // The two streams may be slightly out of order.
+                // Standard output and standard error may be slightly out of order, so a record of the other stream can
+                // precede `last_read` in the log although its time is later.
                 let tolerance_secs = if record.source == last_read.source { 0 } else { 1 };
                 if record.time.duration_since(last_read.time) <= jiff::SignedDuration::from_secs(tolerance_secs) {
-                    to_skip -= usize::from(last_read.is_same_line(&record));
+                    if last_read.is_same_line(&record) {
+                        to_skip -= 1;
+                    }
                     continue;
                 }
                 // A later record has arrived before `last_read` was found, so that one was rotated away.
@@ -183,6 +195,7 @@ impl<'a> Reader<'a> {
         let mut records = pin!(records(self.client, self.container, None, None, NO_FOLLOW));
         let mut bytes = 0;
         while let Some(record) = records.try_next().await? {
+            // The log reaches back to `since`, so no requested record was deleted.
             if since.is_some_and(|since| record.at() <= since) {
                 break;
             }

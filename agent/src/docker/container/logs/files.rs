@@ -32,9 +32,9 @@ const BACKLOG_FILES_MAX: u64 = 128;
 const CHUNK_SIZE: usize = 64 << 10;
 /// A record has at most 16 KiB of text, which escaping makes up to six times longer. Anything longer is corrupt.
 const RECORD_LENGTH_MAX: usize = 1 << 20;
-/// A listing is repeated if a rotation completes during it.
+/// The attempts to list the files. A listing is repeated if a rotation completes during it.
 const LISTINGS_MAX: usize = 16;
-/// File times come from a clock that advances once per timer tick.
+/// How far the time of a file can lag behind the real time, because its clock advances only once per timer tick.
 const TICK_MAX: Duration = Duration::from_millis(10);
 
 /// The files that a reader has not reached yet.
@@ -81,6 +81,7 @@ struct OpenFile {
 pub struct Reader {
     pub backlog: Arc<Backlog>,
     current: Cursor,
+    /// The start of the log has been deleted, and the next read reports that.
     starts_with_gap: bool,
 }
 
@@ -103,7 +104,8 @@ struct JsonRecord {
 }
 
 impl Reader {
-    /// Starts at the last `tail` lines, or at the oldest. Files that were last written before `since` are skipped.
+    /// Starts at the last `tail` lines, or at the oldest. Files that were last written before `since`, a time since the
+    /// Unix epoch, are skipped.
     pub fn open(path: PathBuf, limits: Limits, since: Option<Duration>, tail: Option<u32>) -> io::Result<Reader> {
         let (log_files, _) = list(&path, limits, None)?;
         let newest = log_files.last().ok_or(io::ErrorKind::NotFound)?.clone();
@@ -143,6 +145,7 @@ impl Reader {
             let pieces = probe.read()?;
             let is_old = |piece: &Piece| matches!(piece, Piece::Record(record) if record.at() < since);
             if pieces.len() > 1 && pieces[1..].iter().all(is_old) {
+                // Continue after the last complete record that the probe has read.
                 start = probe.offset - probe.partial.len() as u64;
             } else {
                 end = middle;
@@ -202,12 +205,14 @@ impl Backlog {
 
         // Discard the oldest files above the limit, and add their lines to the gap.
         let backlog_files_max = (BACKLOG_BYTES_MAX / self.limits.file_bytes.max(1)).min(BACKLOG_FILES_MAX);
+        // The limit never drops below the number of files that Docker itself keeps.
         let files_max = backlog_files_max.max(u64::from(self.limits.files) + 1);
         while state.files.len() as u64 > files_max {
             let discarded_lines = match state.files.pop_front() {
                 Some(QueuedFile::Open(file)) => count_lines(file).ok(),
                 Some(QueuedFile::Missed) | None => None,
             };
+            // The total is known only if both counts are known.
             let earlier_lines = state.gap.map_or(Some(0), |gap| gap.lines);
             let lines = earlier_lines.zip(discarded_lines).map(|(earlier, discarded)| earlier + discarded);
             state.gap = Some(Gap { lines });
@@ -243,6 +248,7 @@ impl Cursor {
                 if self.partial.ends_with(b"\n") {
                     match parse(&self.partial) {
                         Some(record) => pieces.push(Piece::Record(record)),
+                        // The record is corrupt, but a valid one may follow on the same line.
                         None => {
                             pieces.push(Piece::Gap(None));
                             pieces.extend(parse_appended(&self.partial).map(Piece::Record));
@@ -252,6 +258,7 @@ impl Cursor {
                 }
             }
 
+            // This bounds the memory that a corrupt file without newlines can use.
             self.partial.truncate(RECORD_LENGTH_MAX);
             if !pieces.is_empty() {
                 return Ok(pieces);
@@ -271,9 +278,11 @@ fn parse(record: &[u8]) -> Option<Record> {
     Some(Record { time: time.parse().ok()?, source, bytes: log.into_bytes() })
 }
 
+/// Parses the last record of a corrupt line.
+///
 /// After a power failure, Docker appends its next record to the incomplete or zero-filled end of the file.
 fn parse_appended(bytes: &[u8]) -> Option<Record> {
-    // Quotes within a line are escaped.
+    // Quotes in the container's output are escaped, so this text occurs only at the start of a record.
     const RECORD_START: &[u8] = br#"{"log":"#;
     let start = bytes.windows(RECORD_START.len()).rposition(|window| window == RECORD_START)?;
     parse(&bytes[start..])
@@ -301,14 +310,15 @@ fn count_lines(file: Arc<File>) -> io::Result<u64> {
 fn list(path: &Path, limits: Limits, known_inode: Option<u64>) -> io::Result<(Vec<OpenFile>, bool)> {
     let inode = |opened: &Option<OpenFile>| opened.as_ref().map(|opened| opened.inode);
     for _ in 0..LISTINGS_MAX {
-        let first = open_numbered(path, 0)?;
+        let newest = open_numbered(path, 0)?;
+        // At least `NAME.1` is tried, because Docker 20.10 keeps it even with `max-file=1`.
         let rotated = (1..limits.files.max(2)).map(|number| open_numbered(path, number));
         let mut files: Vec<OpenFile> = Vec::new();
         let mut found_known_file = false;
 
-        // A rotation moves files in the direction of this loop, so it may see a file twice but misses none. Docker
-        // 20.10 keeps `NAME.1` even with `max-file=1`.
-        for opened in [Ok(first.clone())].into_iter().chain(rotated) {
+        // This loop goes from the newest file to the oldest. A rotation moves files in the same direction, so the loop
+        // may see a file twice but misses none.
+        for opened in [Ok(newest.clone())].into_iter().chain(rotated) {
             let Some(opened) = opened? else { continue };
             found_known_file = Some(opened.inode) == known_inode;
             if found_known_file {
@@ -320,7 +330,7 @@ fn list(path: &Path, limits: Limits, known_inode: Option<u64>) -> io::Result<(Ve
         }
 
         // If `NAME` is still the same file, no rotation has completed during the listing.
-        if inode(&open_numbered(path, 0)?) == inode(&first) {
+        if inode(&open_numbered(path, 0)?) == inode(&newest) {
             files.reverse();
             return Ok((files, found_known_file));
         }
@@ -355,29 +365,20 @@ fn find_tail(files: &[OpenFile], lines: u32) -> io::Result<Option<(usize, u64)>>
             let chunk = &mut chunk[..(end - start) as usize];
             file.read_exact_at(chunk, start)?;
 
-            let mut rest = &chunk[..];
-            let mut boundaries = Vec::new();
-            if start == 0 {
-                boundaries.push(0);
-            }
-            while rest.skip_until(b'\n')? > 0 {
-                let consumed = chunk.len() - rest.len();
-                // `skip_until` also stops at the end of the chunk.
-                if chunk[consumed - 1] == b'\n' {
-                    boundaries.push(start + consumed as u64);
-                }
-            }
-
-            for boundary in boundaries.into_iter().rev() {
+            for boundary in record_boundaries(chunk, start)?.into_iter().rev() {
                 // The last boundary of a file has no complete record after it.
                 let Some(record_end) = next_boundary.replace(boundary) else { continue };
+
                 // The newest record always counts as the end of a line, because that line may be unfinished.
-                if remaining == lines || ends_line(file, boundary..record_end)? {
-                    if remaining == 0 {
-                        return Ok(Some((index, record_end)));
-                    }
-                    remaining -= 1;
+                let is_newest_record = remaining == lines;
+                if !is_newest_record && !ends_line(file, boundary..record_end)? {
+                    continue;
                 }
+                // All lines of the tail have been passed, so this record ends the line before them.
+                if remaining == 0 {
+                    return Ok(Some((index, record_end)));
+                }
+                remaining -= 1;
             }
             end = start;
         }
@@ -385,7 +386,26 @@ fn find_tail(files: &[OpenFile], lines: u32) -> io::Result<Option<(usize, u64)>>
     Ok(None)
 }
 
-/// Whether the record at this position is the last of its line. Only a long record has to be read for that.
+/// The offsets at which records start, in ascending order, for a chunk that was read at the offset `start`.
+fn record_boundaries(chunk: &[u8], start: u64) -> io::Result<Vec<u64>> {
+    let mut boundaries = Vec::new();
+    if start == 0 {
+        boundaries.push(0);
+    }
+
+    let mut rest = chunk;
+    while rest.skip_until(b'\n')? > 0 {
+        let consumed = chunk.len() - rest.len();
+        // `skip_until` also stops at the end of the chunk.
+        if chunk[consumed - 1] == b'\n' {
+            boundaries.push(start + consumed as u64);
+        }
+    }
+    Ok(boundaries)
+}
+
+/// Whether the record at this position is the last of its line. Docker splits lines into parts of [`PART_LENGTH`], so a
+/// shorter record does not have to be read. A corrupt record counts as the end of a line.
 fn ends_line(file: &File, position: Range<u64>) -> io::Result<bool> {
     let length = usize::try_from(position.end - position.start).unwrap_or(usize::MAX);
     if !(PART_LENGTH..=RECORD_LENGTH_MAX).contains(&length) {
@@ -417,7 +437,7 @@ fn is_incomplete(files: &[OpenFile], limits: Limits) -> bool {
             let created = i128::from(status.stx_btime.tv_sec) * 1_000_000_000 + i128::from(status.stx_btime.tv_nsec);
             first.time.as_nanosecond() <= created + TICK_MAX.as_nanos() as i128
         }
-        // The file system does not record creation times.
+        // The file system does not record creation times, so a full set of files is assumed to have lost one.
         Ok(_) | Err(_) => files.len() >= limits.files.max(2) as usize,
     }
 }
@@ -503,8 +523,10 @@ mod tests {
     #[test]
     fn skipping_to_a_time_passes_most_older_records_and_no_newer_one() {
         const RECORDS: u64 = 2_000;
-        // With two files, one file with such old records would count as the remainder of a rotation.
+        // The records are older than their file. With a limit of two files, `is_incomplete` would therefore report a
+        // gap.
         let writer = Writer::new(3);
+        // There is one record per second, padded to 300 characters so that the file spans many chunks.
         let records = (0..RECORDS).map(|second| {
             let time = jiff::Timestamp::from_second(second as i64).unwrap().to_string();
             format!("{}\n", serde_json::json!({"log": format!("{second:300}\n"), "stream": "stdout", "time": time}))
@@ -564,10 +586,12 @@ mod tests {
         writer.write(2);
         let mut reader = writer.reader(None);
 
+        // Two rotations delete the file that the reader has open, but both new files still exist.
         writer.fill(2);
         reader.backlog.scan(Some(2)).unwrap();
         assert_eq!(read(&mut reader), "1 2 3 4 5 6");
 
+        // Of three new files, the first one, with lines 7 and 8, is deleted before the scan.
         writer.fill(3);
         reader.backlog.scan(Some(3)).unwrap();
         assert_eq!(read(&mut reader), "[lost] 9 10 11 12");
@@ -579,6 +603,8 @@ mod tests {
         writer.write(2);
         writer.fill(1);
         assert_eq!(read(&mut writer.reader(None)), "1 2 3 4");
+
+        // The second rotation deletes lines 1 and 2.
         writer.fill(1);
         let tails = [None, Some(9), Some(3), Some(2), Some(0)].map(|tail| read(&mut writer.reader(tail)));
         assert_eq!(tails, ["[lost] 3 4 5 6", "[lost] 3 4 5 6", "4 5 6", "5 6", ""]);
@@ -588,6 +614,7 @@ mod tests {
     fn a_tail_counts_lines_and_not_their_parts() {
         let mut writer = Writer::new(3);
         writer.write(2);
+        // The third line consists of three records, in two files.
         let part = "x".repeat(PART_LENGTH);
         writer.append_record(&part);
         writer.rotate();
@@ -619,7 +646,8 @@ mod tests {
             writer.append(&[&corrupt[..], b"\n", start].concat());
             prop_assert!(read(&mut reader).split(' ').all(|word| word == "[lost]"));
             writer.append(end);
-            let expected = Record { time: jiff::Timestamp::UNIX_EPOCH, source: Source::Stderr, bytes: text.into_bytes() };
+            let time = jiff::Timestamp::UNIX_EPOCH;
+            let expected = Record { time, source: Source::Stderr, bytes: text.into_bytes() };
             prop_assert_eq!(reader.read().unwrap(), [Piece::Record(expected)]);
         }
     }

@@ -1,4 +1,7 @@
 //! Records as Docker stores them, and their assembly into lines and gaps.
+//!
+//! A *record* holds one line of output, or one *part* of a long line. A *gap* marks the place of records that were
+//! lost, for example in a rotation of the log files.
 
 use std::time::Duration;
 
@@ -61,7 +64,8 @@ pub struct Assembler {
     last_record_at: Timestamp,
     /// A gap that waits for the next record.
     gap: Option<Loss>,
-    /// The start of a line on each stream, as bytes: a record may end within a character.
+    /// The parts of an unfinished line, indexed by [`Source`]. They stay bytes, because a part may end within a
+    /// character.
     unfinished_lines: [Option<Record>; 2],
 }
 
@@ -164,8 +168,13 @@ impl Assembler {
 
     /// Ends the pending gap at `until`. Returns it unless it is known to be empty or does not extend beyond `since`.
     fn close_gap(&mut self, until: Timestamp) -> Option<LogEntry> {
-        let gap = self.gap.take().filter(|gap| gap.lines > 0 || gap.is_count_incomplete)?;
-        self.since.is_none_or(|since| until > since).then(|| LogEntry::Lost(Loss { until: until.max(gap.from), ..gap }))
+        let gap = self.gap.take()?;
+        let is_known_empty = gap.lines == 0 && !gap.is_count_incomplete;
+        let precedes_since = self.since.is_some_and(|since| until <= since);
+        if is_known_empty || precedes_since {
+            return None;
+        }
+        Some(LogEntry::Lost(Loss { until: until.max(gap.from), ..gap }))
     }
 }
 
@@ -183,6 +192,8 @@ mod tests {
         record(millisecond, &[vec![b'_'; PART_LENGTH - end.len()], end.to_vec()].concat())
     }
 
+    /// `expected` has `TIME:TEXT` for a line and `FROM-UNTIL:COUNT lost` for a gap, with `+` if the count is
+    /// incomplete. The log starts at 0 ms and ends at 99 ms.
     #[track_caller]
     fn check<const N: usize>(pieces: [Piece; N], since: Option<u64>, expected: &str) {
         let mut assembler = Assembler::new(Timestamp(0), since.map(Timestamp));

@@ -111,7 +111,7 @@ fn notify(created_files: &SortedMap<i32, usize>, has_overflowed: bool) {
     }
 
     for (backlog, created_count) in affected {
-        // After a failure, the next scan opens the files or reports the gap.
+        // A write to an existing file needs no scan. After a failure, the next scan opens the files or reports the gap.
         if created_count != Some(0)
             && let Err(error) = backlog.scan(created_count)
         {
