@@ -7,6 +7,8 @@
 //!
 //! A repository with a Docker Compose file takes two jobs. The first only finds the name of the project. The second
 //! *converts* the file to an Orca project, for which it needs what the cluster has deployed under that name.
+//!
+//! In the results, a *module* is a WebAssembly file that a service runs, and a *seed* is the initial data of a volume.
 
 mod job;
 
@@ -81,17 +83,19 @@ pub struct RepositoryConfig {
     pub settings: Option<Settings>,
     /// The bytes of the modules, by hex SHA-256.
     pub modules: SortedMap<String, Bytes>,
-    /// Set, without any `projects`, if the repository has a Compose project that is not converted yet.
+    /// Set, without any `projects`, if the repository has a Compose project. The caller then converts that
+    /// project with [`CheckoutReader::convert_compose`].
     pub compose_project_name: Option<Label>,
     /// Set if the only project is a converted Compose project.
     pub compose: Option<ComposeConversion>,
-    /// The warnings of each project, once its images are built.
+    /// Empty at first. The caller adds the warnings of each project when it builds the project's images.
     pub build_warnings: SortedMap<Label, Vec<String>>,
 }
 
 /// What the deploy of a Compose project needs besides its services.
 #[derive(Debug)]
 pub struct ComposeConversion {
+    /// What the deploy states about the project's files, such as the warnings from reading them.
     pub inputs: DeployInputs,
     /// The existing data with which each new volume is filled.
     pub seeds: SortedMap<String, SeedSource>,
@@ -260,12 +264,13 @@ async fn run_in_child(mut command: Command, job: &Job, time_max: Duration) -> Re
 
 async fn read_output(mut output: impl AsyncBufRead + Unpin) -> Result<JobOutput, ReadError> {
     let mut line = Vec::new();
+    // One byte more than the limit is read, to detect a line that exceeds it.
     (&mut output).take(EXPANDED_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line).await?;
     if line.len() > EXPANDED_BYTES_MAX {
         return Err(ReadError::ResultTooLarge);
     }
 
-    // This read needs no limit: the modules are distinct files of the checkout, and the size of that is limited.
+    // This read needs no limit: the modules are distinct files of the checkout, whose total size is limited.
     let mut modules = Vec::new();
     output.read_to_end(&mut modules).await?;
     Ok(JobOutput { line, modules: modules.into() })
@@ -306,7 +311,7 @@ fn run_limited_job() -> io::Result<()> {
     limit_memory(MEMORY_BYTES_MAX)?;
     limit_cpu_time(CPU_TIME_MAX)?;
 
-    // `from_reader` would compile the deserializers of the specification again for its own reader.
+    // `serde_json::from_reader` would add a second copy of the job's deserializers to the binary.
     let job: Job = serde_json::from_slice(io::read_to_string(io::stdin())?.as_bytes())?;
     let mut output = BufWriter::new(io::stdout().lock());
     job.run(&mut output)?;
@@ -335,6 +340,7 @@ mod tests {
         CheckoutReader::new(ReaderProcess::Current).read_config(Arc::new(checkout), None).await
     }
 
+    /// Runs a shell script in place of a reader, without core dumps, and returns the error. The job is a placeholder.
     async fn run_script(script: &str, time_max: Duration) -> ReadError {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("ulimit -c 0; {script}")]);
@@ -374,6 +380,7 @@ mod tests {
             assert!(error.to_string().contains(expected), "{script}: {error}");
         }
 
+        // A stopped child never exits.
         let error = run_script("kill -STOP $$", Duration::from_millis(10)).await;
         assert!(matches!(error, ReadError::TimedOut), "{error}");
     }

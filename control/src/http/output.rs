@@ -108,9 +108,8 @@ async fn report_failure(mut steps: Items) -> Result<Items, Refused> {
 
     let steps = stream::unfold((steps, None::<String>), |(mut steps, mut first_failure)| async move {
         let Some(step) = steps.next().await else {
-            // The steps have ended. Without a failure, `?` ends the stream too. With one, it ends after this error.
-            let error = operation_failed(first_failure?);
-            return Some((Err(error), (steps, None)));
+            // The steps have ended. A failure becomes one more item, and is cleared so that the stream ends after it.
+            return first_failure.map(|failure| (Err(operation_failed(failure)), (steps, None)));
         };
         if first_failure.is_none()
             && let Ok(Item::BackupStep(step)) = &step
@@ -156,7 +155,7 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// The message of the error with which the response ends.
+    /// The message of the final error, if any, of a response whose steps are `first` and a note.
     async fn final_error(first: BackupStep) -> Option<String> {
         let steps = [first, BackupStep::Note("next".to_owned())].map(|step| Ok(Item::BackupStep(step)));
         let mut items = report_failure(stream::iter(steps).boxed()).await.unwrap();

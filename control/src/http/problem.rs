@@ -1,4 +1,7 @@
 //! Error responses as `application/problem+json` (RFC 9457), and the checks of a request that produce them.
+//!
+//! There are two checks. [`check_local_request`] guards the plain HTTP port on loopback, and [`Authenticated`] requires
+//! a valid token.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -111,7 +114,7 @@ impl Problem {
         Problem { retry_secs: Some(RETRY_SECS), ..problem }
     }
 
-    /// The connection was evicted while it sent a body.
+    /// The server closed the connection to make room for another one, while the client was sending a body.
     pub fn evicted() -> Problem {
         let message = "all connections were in use, so this one was closed because its token had the most".to_owned();
         let problem = Problem::with_connection_close(
@@ -179,12 +182,13 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Keeps web pages from using the plain HTTP port on loopback. Any page can direct a user's browser to that port. Such
-/// a request has no token, but it must not read even the public routes. It is recognized by its `Origin` header or,
-/// after DNS rebinding, by a `Host` that is not this machine. Requests over TLS are not checked.
+/// Keeps web pages from using the plain HTTP port on loopback, to which any page can direct a user's browser. Requests
+/// over TLS are not checked. The plain port has three kinds of client:
 ///
-/// This machine's proxy uses the same port for the HTTPS requests that it forwards. They are recognized by headers that
-/// no page can make a browser send, and are attributed to the address of the proxy's client.
+/// - This machine's proxy, which forwards HTTPS requests. They are attributed to the address of the proxy's client.
+/// - A local program, such as `curl`, which is served as it is.
+/// - A web page, which is refused: it has no token, but it must not read even the public routes. It is recognized by
+///   its `Origin` header or, after DNS rebinding, by a `Host` that is not this machine.
 pub async fn check_local_request(mut request: Request, next: Next) -> Result<Response, Problem> {
     let is_local = request.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_local);
     if !is_local {
@@ -194,9 +198,10 @@ pub async fn check_local_request(mut request: Request, next: Next) -> Result<Res
     let host = request.uri().host().or_else(|| request.headers().get(header::HOST)?.to_str().ok());
     let has_local_host = host.is_some_and(is_loopback_host);
 
-    // The proxy sends a local host name, which a web page cannot make a browser send for the page's own domain.
-    let is_from_proxy =
-        has_local_host && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https");
+    // A web page cannot imitate the proxy. A browser lets it add `X-Forwarded-Proto` only to requests for the page's
+    // own domain, and those have that domain as their `Host`.
+    let was_https = request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https");
+    let is_from_proxy = has_local_host && was_https;
     if is_from_proxy {
         let client = forwarded_client_address(request.headers());
         if let (Some(connection), Some(client)) = (request.extensions_mut().get_mut::<ConnectionInfo>(), client) {
@@ -208,7 +213,8 @@ pub async fn check_local_request(mut request: Request, next: Next) -> Result<Res
         return Ok(response);
     }
 
-    if has_local_host && !request.headers().contains_key(header::ORIGIN) {
+    let is_from_local_program = has_local_host && !request.headers().contains_key(header::ORIGIN);
+    if is_from_local_program {
         return Ok(next.run(request).await);
     }
 
@@ -232,6 +238,7 @@ fn is_loopback_host(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
+/// The response to a request that arrives while this server's control plane is not running.
 pub async fn control_unavailable(State(listener): State<ApiListener>) -> Problem {
     let reason = listener.unavailable_reason().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, operation_failed(reason))
@@ -267,6 +274,8 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
         let identified = parse_bearer_token(authorization)
             .and_then(|token| auth::identify_by_secret(&core.raft.state(), &token.id, &token.secret, source, now));
 
+        // `slot` is this connection's entry in the connection limits, which count connections with and without a valid
+        // token separately.
         match identified {
             Ok(caller) => {
                 slot.set_authenticated(&caller.token).map_err(Problem::limit_exceeded)?;

@@ -1,5 +1,8 @@
 //! The route table. Each entry has a path, its description for the OpenAPI document, and the request that it sends to
 //! the dispatcher.
+//!
+//! Most handlers are made with [`send`] or [`send_body`], from a function that builds the [`Request`]. The methods that
+//! are chained to an entry, such as `query`, `accepts` and `returns`, describe it in the OpenAPI document.
 
 #[cfg(test)]
 mod document;
@@ -30,7 +33,7 @@ pub struct Route {
     pub path: &'static str,
     pub handler: MethodRouter<Arc<Core>>,
     pub summary: &'static str,
-    /// Each parameter with its type and description.
+    /// The name, type and description of each query parameter.
     pub query: &'static [(&'static str, &'static str, &'static str)],
     /// The description of the request body.
     pub body: Option<&'static str>,
@@ -48,6 +51,7 @@ const TOML: &str = "application/toml";
 
 impl Route {
     fn new(method: Method, path: &'static str, summary: &'static str, handler: MethodRouter<Arc<Core>>) -> Route {
+        // Most routes change something, and respond with the schema `Changed`.
         let response = (JSON, "Changed");
         Route {
             method,
@@ -92,6 +96,7 @@ impl Route {
         Route { response: (self.response.0, payload_type), ..self }
     }
 
+    /// Declares that the response is a stream with one JSON value on each line.
     fn ndjson(self) -> Route {
         Route { response: (NDJSON, self.response.1), ..self }
     }
@@ -115,24 +120,21 @@ async fn openapi() -> Response {
 }
 
 pub fn routes() -> Vec<Route> {
-    const DEPLOY: &[(&str, &str, &str)] = &[
-        ("only", "string", "only these services: `api,web`"),
-        ("prune", "boolean", "also remove services of the project that are not in the file"),
-        ("replace", "boolean", "replace a running rollout"),
-        ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
-        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
-        ("dry_run", "boolean", "show the changes without applying them"),
-        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
-        ("commit", "string", "the Git commit of the file, for the history"),
-        ("dirty", "boolean", "the file differs from that commit"),
-    ];
-    const PROJECT_ROLLBACK: &[(&str, &str, &str)] = &[
-        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
-        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
-    ];
-    const PROJECT: &[(&str, &str, &str)] =
-        &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
-    let mut routes = vec![
+    let mut routes = status_routes();
+    routes.extend(service_routes());
+    routes.extend(project_routes());
+    routes.extend(cluster_routes());
+    routes.extend(credential_routes());
+    routes.extend(webhook_routes());
+    routes.extend(diagnosis_routes());
+    routes.extend(job_routes());
+    routes.extend(storage_routes());
+    routes.extend(operation_routes());
+    routes
+}
+
+fn status_routes() -> Vec<Route> {
+    vec![
         Route::get("/api/v1/health", "Check that the store works and a leader is known.", cluster::health)
             .returns("Health")
             .without_token(),
@@ -146,6 +148,11 @@ pub fn routes() -> Vec<Route> {
         .returns("Whoami"),
         Route::get("/api/v1/status", "Get the status of the cluster.", send(|_| Ok(Request::Status { service: None })))
             .returns("Status"),
+    ]
+}
+
+fn service_routes() -> Vec<Route> {
+    vec![
         Route::get("/api/v1/services", "List services.", service::list).returns("[ServiceStatus]"),
         Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", service::status)
             .returns("ServiceStatus"),
@@ -274,6 +281,27 @@ pub fn routes() -> Vec<Route> {
             send_body(service::roll_back),
         )
         .accepts("empty, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
+    ]
+}
+
+/// Deploys, previews and Wasm modules.
+fn project_routes() -> Vec<Route> {
+    const DEPLOY: &[(&str, &str, &str)] = &[
+        ("only", "string", "only these services: `api,web`"),
+        ("prune", "boolean", "also remove services of the project that are not in the file"),
+        ("replace", "boolean", "replace a running rollout"),
+        ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
+        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
+        ("dry_run", "boolean", "show the changes without applying them"),
+        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
+        ("commit", "string", "the Git commit of the file, for the history"),
+        ("dirty", "boolean", "the file differs from that commit"),
+    ];
+    const PROJECT_ROLLBACK: &[(&str, &str, &str)] = &[
+        ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
+        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
+    ];
+    vec![
         Route::put("/api/v1/projects/{project}", "Deploy a project.", project::deploy)
             .query(DEPLOY)
             .accepts("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
@@ -304,6 +332,12 @@ pub fn routes() -> Vec<Route> {
         .returns("Digests"),
         Route::put("/api/v1/modules/{digest}", "Upload a module.", project::put_module)
             .accepts("the module's bytes; the digest is their SHA-256 in hexadecimal", &[("application/wasm", "any")]),
+    ]
+}
+
+/// Settings, nodes and events.
+fn cluster_routes() -> Vec<Route> {
+    vec![
         Route::put("/api/v1/settings", "Replace the cluster's settings.", send_body(project::set_settings))
             .accepts("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
             .query(&[("dry_run", "boolean", "show the changes without applying them")]),
@@ -328,6 +362,14 @@ pub fn routes() -> Vec<Route> {
             ])
             .returns("Event")
             .ndjson(),
+    ]
+}
+
+/// Secrets, tokens and certificates.
+fn credential_routes() -> Vec<Route> {
+    const PROJECT: &[(&str, &str, &str)] =
+        &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
+    vec![
         Route::get(
             "/api/v1/secrets",
             "List the names and versions of secrets, without their values.",
@@ -402,6 +444,11 @@ pub fn routes() -> Vec<Route> {
             "Order this host's certificate now.",
             send(|input| Ok(Request::RetryCertificates { host: Some(input.path("host")?) })),
         ),
+    ]
+}
+
+fn webhook_routes() -> Vec<Route> {
+    vec![
         Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", send(|_| Ok(Request::ListWebhooks)))
             .returns("Webhooks"),
         Route::post(
@@ -443,6 +490,12 @@ pub fn routes() -> Vec<Route> {
         )
         .returns("any")
         .with_signature(),
+    ]
+}
+
+/// Checks of the cluster, and requests in natural language.
+fn diagnosis_routes() -> Vec<Route> {
+    vec![
         Route::post(
             "/api/v1/notify/test",
             "Send a test message to all notification channels.",
@@ -471,11 +524,7 @@ pub fn routes() -> Vec<Route> {
             &[(JSON, "Wanted")],
         )
         .returns("Generated"),
-    ];
-    routes.extend(job_routes());
-    routes.extend(storage_routes());
-    routes.extend(operation_routes());
-    routes
+    ]
 }
 
 fn job_routes() -> Vec<Route> {

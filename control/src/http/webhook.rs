@@ -59,7 +59,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
     let source = request_connection(&parts)?.source;
     let header_value = |name: &str| header(&parts.headers, name);
 
-    // Reject a request without a signature before reading its body.
+    // Reject a request without a signature before reading its body. The signature is verified once the body is read.
     payload::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
 
     // A request for an unknown webhook is not rejected yet. Its body is read, with the small limit, and it then gets
@@ -67,6 +67,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
     let id = name.parse::<TokenId>().ok().filter(|id| core.raft.state().webhooks.hooks.contains_key(id));
     let bytes_max = if id.is_some() { BODY_BYTES_MAX } else { SMALL_BODY_BYTES_MAX };
 
+    // A body of unknown length counts as large if its limit allows it to be.
     let is_large = match body.size_hint().exact() {
         // A body above the limit needs no permit, because it is rejected without being read.
         Some(length) => length > SMALL_BODY_BYTES_MAX && length <= bytes_max,
@@ -76,16 +77,18 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
         if is_large { Some(LARGE_BODY_PERMITS.acquire().await.expect("the semaphore is never closed")) } else { None };
 
     let reading = read_body(Request::from_parts(parts.clone(), body), bytes_max);
-    let body = match &permit {
-        // The sender is not authenticated yet, and other deliveries are waiting for the permit.
+    let read_result = match &permit {
+        // A slow sender, which is not authenticated yet, must not keep the permit from other deliveries.
         Some(_) => timeout(LARGE_BODY_TIMEOUT, reading)
             .await
             .unwrap_or_else(|_| Err(Problem::timed_out("the request body was not completed", LARGE_BODY_TIMEOUT))),
         None => reading.await,
     };
 
+    // An unknown webhook is reported before an error in reading the body.
     let Some(id) = id else { return Err(reject_unsigned(core, source)) };
-    let body = body?;
+    let body = read_result?;
+
     let signature = payload::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
     if !verify_signature(core, &id, signature, &body)? {
         return Err(reject_unsigned(core, source));

@@ -22,7 +22,7 @@ const PROBLEMS_MAX: usize = 3;
 pub(super) enum Job {
     /// The result is a [`ConfigSummary`]. `path` is the directory with the projects.
     Config { root: PathBuf, path: Option<String> },
-    /// The result is a [`ComposeSummary`].
+    /// The result is a [`ComposeSummary`]. `deployed` is what the cluster has deployed under the project's name.
     Compose { root: PathBuf, path: Option<String>, deployed: Box<DeployedProject> },
     /// The result is a [`Context`](orca_source::Context). The `path` of the build is relative to `directory`.
     BuildContext { root: PathBuf, directory: PathBuf, service: ServiceName, build: Box<BuildSpec> },
@@ -35,6 +35,7 @@ pub(super) struct ConfigSummary {
     pub settings: Option<Settings>,
     /// The digest and size of each module that follows.
     pub modules: Vec<(String, usize)>,
+    /// Set if the repository has a Compose file and no service.toml.
     pub compose_project_name: Option<Label>,
 }
 
@@ -44,6 +45,7 @@ pub(super) struct ComposeSummary {
     /// The directory to which the paths of its builds are relative.
     pub directory: PathBuf,
     pub inputs: DeployInputs,
+    /// The initial data of each new volume.
     pub seeds: SortedMap<String, SeedSource>,
 }
 
@@ -108,7 +110,7 @@ fn write_error(root: &Path, message: &str, fix: Option<String>, output: &mut imp
 }
 
 fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl Write) -> io::Result<()> {
-    // `to_writer` would compile the serializers of the specification again for this writer.
+    // `serde_json::to_writer` would add a second copy of the result's serializers to the binary.
     output.write_all(&serde_json::to_vec(&result)?)?;
     output.write_all(b"\n")
 }
@@ -167,8 +169,10 @@ fn convert_compose(
 fn compose_load_error(error: CheckoutError) -> ConfigLoadError {
     let CheckoutError::Invalid(problems) = error else { return load_error(error.to_string()) };
 
-    // The problems are reported in full, because their hints name the setting that resolves them.
+    // The first problems go into `why` with their hints, which name the setting that resolves them. In `problems`,
+    // `format_load_error` would omit the hints.
     let why = problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
+    // `summarize_problems` takes each problem with the text of its file, but does not use the text.
     let problems: Vec<_> = problems.into_iter().map(|problem| (problem, "".into())).collect();
     ConfigLoadError { why, ..load_error(summarize_problems(&problems)) }
 }

@@ -3,6 +3,9 @@
 //!
 //! Connections are admitted in two stages. Other servers come first, because this server may need an election to get
 //! the state. Agents and users are admitted once it has the state.
+//!
+//! A server that is added to an existing cluster is *joining* until it has first received the state. A marker file in
+//! its data directory records this.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -70,6 +73,7 @@ impl Control {
         // A server that is joining already belongs to a cluster, even if it has no store yet.
         let belongs_to_cluster = has_store || layout.join_marker_file().exists();
         let bootstrap_info = if belongs_to_cluster {
+            // An earlier start may have created the cluster, and stopped before it displayed the admin token.
             bootstrap::load_pending_info(&layout)
         } else {
             // The QUIC listener needs the identity that bootstrapping creates, so it cannot be opened yet. Binding its
@@ -87,10 +91,12 @@ impl Control {
 
     async fn open_data_directory(config: &Config, api_listener: &ApiListener) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
+        // This marker is written when the cluster finds that another machine already uses this node's identity.
         if layout.node_dir().join(CLONE_MARKER).exists() {
             return Err(StartError::Cloned);
         }
 
+        // The identity is this node's certificate. That of a server contains its Raft ID.
         Box::pin(renew_if_expired(&config.data_dir, api_listener)).await;
         let identity = api_listener.identity().borrow().clone();
         let &Peer::Node { raft: Some(raft_id), .. } = identity.peer() else {
@@ -110,20 +116,22 @@ impl Control {
         let peers = Peers::new(api_listener.endpoint().clone());
         let raft = Box::pin(open_raft(&config.data_dir, raft_config, &peers)).await?;
 
-        let (refusals, refused) = Refusals::new();
+        // `refusals` counts refused requests. The receiver gets those that are to be recorded as events.
+        let (refusals, refusal_receiver) = Refusals::new();
         let refusals = Arc::new(refusals);
         api_listener.admit_servers(&raft, refusals.clone());
 
         // Raft is running now, and must be shut down if any of these steps fails.
-        let opened = async {
+        let opening = async {
             let joining_node = layout.join_marker_file().exists().then_some(NodeId(raft_id));
-            let record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
+            let cluster_record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
             api_listener.admit_agents_and_users();
             finish_join(&layout)?;
-            unseal_resources(config, &layout, &raft, &record, identity, api_listener.endpoint())
+            // The keys of the vault and of the certificate authority are stored encrypted in the cluster state.
+            unseal_resources(config, &layout, &raft, &cluster_record, identity, api_listener.endpoint())
         };
-        let UnsealedResources { vault, unseal_key_origin, authority, identity, blobs } = match opened.await {
-            Ok(opened) => opened,
+        let UnsealedResources { vault, unseal_key_origin, authority, identity, blobs } = match opening.await {
+            Ok(resources) => resources,
             Err(error) => {
                 let reason = error_chain(&error);
                 listener.reject_pending(&reason);
@@ -145,8 +153,8 @@ impl Control {
         let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
 
-        // While this server was down, it missed any restart announcement, and nodes need a moment to reconnect to it.
-        // Every node is therefore treated as if it had just announced a restart.
+        // A node announces its restart so that it is not taken for failed meanwhile. This server missed any such notice
+        // while it was down, and nodes need a moment to reconnect. Every node is therefore treated as restarting.
         for node in raft.state().nodes.keys() {
             inbox.record_restart_notice(*node, clock::monotonic_now());
         }
@@ -179,6 +187,7 @@ impl Control {
             in_flight_requests: TaskTracker::new(),
         });
 
+        // These components are only constructed here. `Control::run` starts them.
         let agent_server = AgentServer {
             raft: raft.clone(),
             vault: vault.clone(),
@@ -214,7 +223,7 @@ impl Control {
             agent_server,
             api_listener: api_listener.clone(),
             listener,
-            refused,
+            refused: refusal_receiver,
             layout,
             names: config.names.clone(),
             bootstrap_info: None,
@@ -224,8 +233,8 @@ impl Control {
     }
 }
 
-/// Waits until this server has a usable state, and returns the cluster's record. Meanwhile it serves the other servers,
-/// because they may need its vote to elect a leader. `joining_node` is this server, if it has not finished joining.
+/// Waits until this server has a usable state, and returns its [`Cluster`] record. Meanwhile it serves the other
+/// servers, because they may need its vote to elect a leader. `joining_node` is this server, if it is joining.
 async fn wait_for_cluster(
     raft: &Raft,
     joining_node: Option<NodeId>,
@@ -249,11 +258,13 @@ async fn wait_for_cluster(
             () = &mut deadline => return Err(StartError::NoState(STATE_TIMEOUT)),
             Some(connection) = listener.accept() => match connection.plane() {
                 Plane::Peer => {
+                    // Only Raft requests are served, because the API does not exist yet.
+                    let api = None;
                     let stopped = raft.fatal();
                     let raft = raft.clone();
                     orca_task::spawn(async move {
                         tokio::select! {
-                            () = peer_requests::serve(raft, None, connection.clone()) => {}
+                            () = peer_requests::serve(raft, api, connection.clone()) => {}
                             _ = stopped => connection.close("the control plane has stopped; try again"),
                         }
                     });
@@ -268,7 +279,7 @@ async fn wait_for_cluster(
 fn cluster_if_caught_up(raft: &Raft, state: &State, joining_node: Option<NodeId>) -> Option<Cluster> {
     let cluster = state.cluster.as_ref()?;
 
-    // A server that is joining also needs the newer records that the other servers wrote for it.
+    // A server that is joining has not caught up until the state lists it as a node.
     if joining_node.is_some_and(|node| !state.nodes.contains_key(&node)) {
         return None;
     }

@@ -48,10 +48,11 @@ pub fn verify_signature(core: &Core, id: &TokenId, signature: Signature<'_>, bod
         Signature::Hmac(tag) => {
             let key = hmac::Key::new(hmac::HMAC_SHA256, secret.expose());
             let is_signed = |bytes: &[u8]| hmac::verify(&key, bytes, &tag).is_ok();
+            // Of a form-encoded body, GitHub signs the whole form, and Gitea only the JSON in it.
             is_signed(body) || form_payload(body).is_some_and(|payload| is_signed(&payload))
         }
-        Signature::Standard { id, timestamp, signatures } => {
-            let message = [id.as_bytes(), timestamp.as_bytes(), body].join(&b'.');
+        Signature::Standard { id: message_id, timestamp, signatures } => {
+            let message = [message_id.as_bytes(), timestamp.as_bytes(), body].join(&b'.');
             has_standard_signature(secret.expose(), &message, signatures)
         }
         Signature::Token(presented) => matches_secret(id, presented.as_bytes(), &secret),
@@ -71,7 +72,7 @@ fn has_standard_signature(secret: &[u8], message: &[u8], signatures: &str) -> bo
 }
 
 /// Whether `presented` is the secret. Their HMACs are compared, which have equal lengths, so that the time of the
-/// comparison does not reveal the secret's length.
+/// comparison does not reveal the secret's length. Any key serves that purpose, so the webhook's ID is used.
 fn matches_secret(id: &TokenId, presented: &[u8], secret: &Secret) -> bool {
     let key = hmac::Key::new(hmac::HMAC_SHA256, id.as_str().as_bytes());
     let presented = hmac::sign(&key, presented);
@@ -95,7 +96,7 @@ pub async fn deliver_push(
     accept_commit(core, &state, source, id, delivery, push).await
 }
 
-/// Records the commit of a push or a workflow, unless it is known.
+/// Records the commit of a push or a workflow, unless it is known. `delivery` is the Git host's ID of the delivery.
 async fn accept_commit(
     core: &Core,
     state: &State,
@@ -133,7 +134,7 @@ pub async fn deliver_workflow(
 
     match webhook.target {
         WebhookTarget::Redeploy(_) => accept_commit(core, &state, source, id, delivery, push).await,
-        // Such a webhook would deploy the head of the branch, which the workflow may not have tested.
+        // An infra webhook deploys the head of the branch, which the workflow may not have tested.
         WebhookTarget::Infra { .. } => Ok(Err(IgnoreReason::PushesOnly)),
         WebhookTarget::Previews { .. } => Ok(Err(IgnoreReason::PullRequestsOnly)),
     }
@@ -228,7 +229,7 @@ mod tests {
         assert!(has_standard_signature(secret, b"id.1.{}", signature));
         assert!(has_standard_signature(secret, b"id.1.{}", &format!("v2,AAAA v1,AAAA {signature}")));
         assert!(!has_standard_signature(secret, b"id.2.{}", signature));
-        assert!(!has_standard_signature(&secret[6..], b"id.1.{}", signature));
+        assert!(!has_standard_signature(secret.strip_prefix(b"whsec_").unwrap(), b"id.1.{}", signature));
         assert!(!has_standard_signature(secret, b"id.1.{}", "v1,"));
     }
 }

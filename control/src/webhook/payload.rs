@@ -1,6 +1,9 @@
 //! Parses the events that Git hosts and registries send: pushes, completed workflows and published images. A delivery
 //! is untrusted until its signature is verified: the signature is read from the headers or the URL, and the body is
 //! parsed only after verification.
+//!
+//! A *delivery* is one HTTP request to a webhook. The hosts name their fields differently, so the payload types have
+//! the fields of all hosts, most of them optional.
 
 use orca_cluster::tagged_image::TaggedImage;
 use orca_model::time::Timestamp;
@@ -73,7 +76,8 @@ pub fn signature<'a>(
         return if token.is_empty() { Err(Unsigned) } else { Ok(Signature::Token(token)) };
     }
 
-    // Some senders always sign with a key of their own, so a token in the URL takes precedence.
+    // A token in the URL takes precedence over the Standard Webhooks headers below, because some senders always add
+    // those, signed with a key of their own.
     let token = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("token="));
     if let Some(token) = token.filter(|token| !token.is_empty()) {
         return Ok(Signature::Query(token));
@@ -109,7 +113,7 @@ pub enum Notification {
     Image(TaggedImage),
 }
 
-/// Why a correctly signed delivery requires no action.
+/// Why a correctly signed delivery yields no [`Notification`]. Only `Malformed` is an error of the sender.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotAPush {
     #[error("`{0}` is not a push, workflow_run or package event; there is nothing to do")]
@@ -129,9 +133,11 @@ pub enum NotAPush {
 }
 
 #[derive(Deserialize)]
-struct Payload {
+struct PushPayload {
     r#ref: Option<String>,
+    /// The head of the branch before the push.
     before: Option<String>,
+    /// The head of the branch after the push.
     after: Option<String>,
     head_commit: Option<PayloadCommit>,
     #[serde(default)]
@@ -233,18 +239,21 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
     match event.to_ascii_lowercase().as_str() {
         // GitLab calls this event `Push Hook`. Its `Tag Push Hook` is not a push to a branch.
         "push" | "push hook" => {
-            let mut payload: Payload = parse_json(body)?;
+            let mut payload: PushPayload = parse_json(body)?;
+            // Docker Hub sends no event header, so its announcement of an image also arrives here.
             match payload.push_data.take() {
                 Some(pushed) => image_notification(payload.repository.and_then(|repo| repo.repo_name), pushed.tag),
                 None => parse_push(payload).map(Notification::Push),
             }
         }
         "workflow_run" => {
+            // The body is parsed twice: for the commit, and for the fields that identify the workflow.
             let push = parse_workflow(parse_json(body)?)?;
             let identity: WorkflowIdentity = parse_json(body)?;
             Ok(Notification::Workflow(push, identity))
         }
         "package" | "registry_package" => parse_package(parse_json(body)?),
+        // The error quotes the sender's text, so that is shortened and made printable.
         _ => Err(NotAPush::Event(event.chars().filter(char::is_ascii_graphic).take(40).collect())),
     }
 }
@@ -287,7 +296,8 @@ fn parse_workflow(WorkflowPayload { workflow_run: run, repository }: WorkflowPay
         return Err(NotAPush::Unsuccessful);
     }
 
-    // Anyone can open a pull request from a branch that has the name of the deployed one.
+    // A run for a fork or a pull request is ignored, because anyone can start one from a branch that has the same name
+    // as the deployed branch.
     let is_fork = run.head_repository.is_some_and(|head| head.full_name != repository.full_name);
     if is_fork || run.event.is_some_and(|event| event.starts_with("pull_request")) {
         return Err(NotAPush::PullRequest);
@@ -299,7 +309,7 @@ fn parse_workflow(WorkflowPayload { workflow_run: run, repository }: WorkflowPay
     Ok(Push { branch, repo: repository.full_name, before: None, commit, commit_ids: Vec::new() })
 }
 
-fn parse_push(payload: Payload) -> Result<Push, NotAPush> {
+fn parse_push(payload: PushPayload) -> Result<Push, NotAPush> {
     let branch = payload.r#ref.as_deref().and_then(|name| name.strip_prefix("refs/heads/"));
     let branch = branch.and_then(|name| name.parse().ok()).ok_or(NotAPush::NoBranch)?;
     let after = payload.after.unwrap_or_default();
@@ -315,8 +325,10 @@ fn parse_push(payload: Payload) -> Result<Push, NotAPush> {
 
     let skipped = payload.commits.len().saturating_sub(PUSH_COMMITS_MAX);
     let commit_ids = payload.commits.into_iter().skip(skipped).map(|commit| commit.id).filter(|id| is_commit_id(id));
-    let names = [payload.repository, payload.project].into_iter().flatten();
-    let repo = names.filter_map(|repo| repo.full_name.or(repo.path_with_namespace)).next();
+
+    // GitLab has the repository's name in `project.path_with_namespace`, and the others in `repository.full_name`.
+    let repositories = [payload.repository, payload.project].into_iter().flatten();
+    let repo = repositories.filter_map(|repo| repo.full_name.or(repo.path_with_namespace)).next();
     Ok(Push {
         branch,
         repo,
@@ -340,7 +352,7 @@ pub(super) fn parse_time(text: &str) -> Option<Timestamp> {
 
 /// Decodes one value of a query or of an `application/x-www-form-urlencoded` body.
 pub fn from_form(text: &[u8]) -> Vec<u8> {
-    // An encoded `+` must stay, so spaces are restored first.
+    // `+` stands for a space, and `%2B` for a plus sign. Replacing after decoding would turn both into spaces.
     let with_spaces: Vec<u8> = text.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
     percent_encoding::percent_decode(&with_spaces).collect()
 }
@@ -372,11 +384,11 @@ mod tests {
         parse(headers(&[("x-github-event", event)]), body.to_string().as_bytes())
     }
 
-    fn parse_workflow_run(conclusion: Option<&str>, event: &str, head: &str) -> Result<Notification, NotAPush> {
+    fn parse_workflow_run(conclusion: Option<&str>, event: &str, head_repo: &str) -> Result<Notification, NotAPush> {
         let run = json!({
             "conclusion": conclusion, "event": event, "head_branch": "main", "head_sha": AFTER,
             "head_commit": {"id": AFTER, "message": "Fix it", "author": {"name": "Anna Berg"}},
-            "head_repository": {"full_name": head},
+            "head_repository": {"full_name": head_repo},
         });
         let body = json!({"workflow_run": run, "repository": {"full_name": "myorg/api"}});
         parse(headers(&[("x-github-event", "workflow_run")]), body.to_string().as_bytes())
@@ -429,6 +441,8 @@ mod tests {
             (push.commit.short(), push.commit.at.format_utc_minute().as_str()),
             ("2222222", "2026-01-02 02:04 UTC")
         );
+
+        // The same push as a form. Without an event header, it counts as a push.
         let mut form = b"payload=".to_vec();
         form.extend(json.bytes().flat_map(|byte| percent_encoding::percent_encode_byte(byte).bytes()));
         assert_eq!(parse(headers(&[]), &form), Ok(Notification::Push(push)));
@@ -492,10 +506,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_deliveries_cause_no_panic(body: Vec<u8>, name in 0..ID_HEADERS.len(), value in "\\PC*") {
-            let known = HMAC_HEADERS.into_iter().chain([TOKEN_HEADER]).nth(name).unwrap();
-            let event = EVENT_HEADERS[name % EVENT_HEADERS.len()];
-            let fields = [(known, value.as_str()), (event, "push"), (ID_HEADERS[name], value.as_str())];
+        fn arbitrary_deliveries_cause_no_panic(body: Vec<u8>, index in 0..ID_HEADERS.len(), value in "\\PC*") {
+            // `index` selects one header of each kind: a signature, an event type and a delivery ID.
+            let signature_header = HMAC_HEADERS.into_iter().chain([TOKEN_HEADER]).nth(index).unwrap();
+            let event = EVENT_HEADERS[index % EVENT_HEADERS.len()];
+            let fields = [(signature_header, value.as_str()), (event, "push"), (ID_HEADERS[index], value.as_str())];
             let _ = signature(headers(&fields), None);
             prop_assert!(id(headers(&fields)).is_none_or(|id| id.len() <= ID_LENGTH_MAX));
             let _ = parse(headers(&fields), &body);

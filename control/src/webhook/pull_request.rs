@@ -5,7 +5,7 @@
 //! shows that both branches are in one repository.
 //!
 //! The *head* of a pull request is its source branch with the newest commit. An event without a head means that the
-//! pull request was closed.
+//! pull request was closed. The *base* is its target branch.
 
 use orca_model::time::Timestamp;
 use orca_model::webhook::IgnoreReason;
@@ -21,8 +21,10 @@ use super::selection::{ChangeKind, EventCause, PullRequestDelivery};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
+    /// The delivery requires no action, and the sender gets a successful response.
     #[error(transparent)]
     Ignored(#[from] IgnoreReason),
+    /// The body is malformed. The error type is shared with the parser of pushes.
     #[error(transparent)]
     Invalid(#[from] NotAPush),
 }
@@ -102,6 +104,7 @@ struct MergeRequestChanges {
 
 #[derive(Deserialize)]
 struct MergeRequestFields {
+    /// The number of the merge request within its project.
     iid: u64,
     author_id: Option<i64>,
     title: Option<String>,
@@ -161,6 +164,7 @@ fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestDelivery
 
     let is_open = state.as_deref() == Some("open");
     let changes_target = payload.changes.is_some_and(|changes| changes.base.is_some() || changes.r#ref.is_some());
+    // `kind` is `None` if the pull request was closed. GitHub and Gitea have different names for some actions.
     let kind = match payload.action.as_str() {
         "opened" | "reopened" | "synchronize" | "synchronized" => Some(ChangeKind::Code),
         "edited" if is_open && changes_target => Some(ChangeKind::Target),
@@ -190,12 +194,14 @@ fn parse_merge_request(payload: MergeRequestPayload) -> Result<PullRequestDelive
     let changes = changes.unwrap_or_default();
     let is_author = account.id.is_some() && account.id == request.author_id;
     let has_new_code = request.oldrev.is_some();
+    // `kind` is `None` if the merge request was closed or merged.
     let kind = match (request.action.as_deref(), request.state.as_str()) {
         (Some("open" | "reopen"), "opened") => Some(ChangeKind::Code),
         (Some("update"), "opened") if has_new_code => Some(ChangeKind::Code),
-        // GitLab names only the account that made the change. If that is not the author, the author may be a bot, so
-        // a new target branch does not count. A label counts from any account, because it is an approval.
+        // The webhook's filter, which excludes bots, sees only the account that made the change. A new target branch
+        // therefore counts only if the author set it. Otherwise a bot's merge request could get a preview.
         (Some("update"), "opened") if is_author && changes.target_branch.is_some() => Some(ChangeKind::Target),
+        // A label counts from any account, because it is an approval.
         (Some("update"), "opened") if changes.labels.is_some() => Some(ChangeKind::Labels),
         (Some("close" | "merge"), _) => None,
         _ => return Err(IgnoreReason::NoChange.into()),
@@ -228,20 +234,24 @@ fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadE
         return Err(IgnoreReason::NoChange.into());
     }
     let at = parse_host_time(&run.updated_at.or(run.completed_at).unwrap_or_default())?;
+
+    // `Commit::new` is used only to validate the ID, so it gets no author and no message.
     let commit = Commit::new(&run.head_sha, "", "", at).ok_or_else(|| invalid("`head_sha` is not a commit ID"))?.id;
     Ok(PullRequestEvent { repo: repository.full_name, at, change: PullRequestChange::WorkflowSucceeded { commit } })
 }
 
-fn parse_head(name: &str, id: &str, author: &Account, title: Option<String>) -> Result<Head, PayloadError> {
+/// The author and the title of the pull request serve as those of its commit, whose time is unknown.
+fn parse_head(branch: &str, commit_id: &str, author: &Account, title: Option<String>) -> Result<Head, PayloadError> {
     // With Gitea's AGit workflow, any user who can read the repository opens a pull request without a fork or a branch.
-    if name.starts_with("refs/") {
+    // Its source is then a full reference, such as `refs/pull/7/head`, and its code is as untrusted as that of a fork.
+    if branch.starts_with("refs/") {
         return Err(IgnoreReason::Fork.into());
     }
-    let commit = Commit::new(id, author.name(), &title.unwrap_or_default(), Timestamp::default());
-    Ok(Head { branch: parse_branch(name)?, commit: commit.ok_or_else(|| invalid("the head is not a commit ID"))? })
+    let commit = Commit::new(commit_id, author.name(), &title.unwrap_or_default(), Timestamp::default());
+    Ok(Head { branch: parse_branch(branch)?, commit: commit.ok_or_else(|| invalid("the head is not a commit ID"))? })
 }
 
-/// An invalid name is not an error response, because GitLab disables a webhook after four of those.
+/// An event with an invalid name is ignored, not rejected, because GitLab disables a webhook after four errors.
 fn parse_branch(name: &str) -> Result<Branch, PayloadError> {
     name.parse().map_err(|_| IgnoreReason::InvalidBranch.into())
 }
@@ -273,6 +283,7 @@ mod tests {
             .map(|delivery| delivery.event)
     }
 
+    /// An event of a pull request from `branch` in the repository `source`, into repository 1.
     fn github_event(action: &str, branch: &str, source: &Value) -> Result<PullRequestEvent, PayloadError> {
         let request = json!({
             "number": 7, "title": "Fix it", "updated_at": "2026-01-02T03:04:05Z",
@@ -283,6 +294,7 @@ mod tests {
         parse_event("pull_request", &json!({ "action": action, "pull_request": request }))
     }
 
+    /// An event of a merge request from the project with the ID `source`, into project 1. `oldrev` marks new code.
     fn gitlab_event(
         action: &str,
         state: &str,
@@ -346,6 +358,7 @@ mod tests {
             assert_eq!(fork, Err(PayloadError::Ignored(IgnoreReason::Fork)));
         }
 
+        // The same run is accepted if repository 2 is the webhook's own.
         assert!(parse_event("workflow_run", &json!({ "workflow_run": run, "repository": repository(2) })).is_ok());
     }
 }

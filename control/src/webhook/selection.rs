@@ -38,7 +38,7 @@ pub enum ChangeKind {
 }
 
 impl PullRequestDelivery {
-    /// The event to store for a webhook with this filter and these pull requests.
+    /// Returns the event to store, or the reason to ignore it. `pull_requests` are those that the webhook knows.
     pub fn select(self, filter: &EventFilter, pull_requests: &PullRequests) -> Result<PullRequestEvent, IgnoreReason> {
         let PullRequestDelivery { mut event, cause } = self;
         if let EventCause::Workflow(identity) = &cause {
@@ -59,6 +59,7 @@ impl PullRequestDelivery {
 
         let needs_update = match kind {
             ChangeKind::Code => true,
+            // The pull request may now target the webhook's branch. A preview that exists already has the right code.
             ChangeKind::Target => !has_preview,
             // A label creates a preview only if the filter requires one. Otherwise a bot that labels old pull requests
             // as stale would use up the project's previews.
@@ -88,11 +89,12 @@ mod tests {
         pull_requests: PullRequests,
         /// The time of the last event. Each event is one second later than the previous one.
         second: u8,
-        /// The `changes` of GitHub's events.
+        /// The `changes` field of GitHub's events. By default it says that the target branch was `next` before.
         changes: Value,
     }
 
     impl Fixture {
+        /// A webhook whose filter requires one of these labels, or none if the list is empty.
         fn with_labels(labels: &[&str]) -> Fixture {
             let labels = labels.iter().map(ToString::to_string).collect();
             let filter = EventFilter { labels, ..EventFilter::default() };
@@ -100,7 +102,7 @@ mod tests {
             Fixture { filter, pull_requests: PullRequests::default(), second: 0, changes }
         }
 
-        /// Returns whether the pull request has a preview afterwards.
+        /// Parses, selects and stores an event of pull request 7. Returns whether it has a preview afterwards.
         fn deliver(&mut self, event_type: &str, body: &Value) -> Result<bool, IgnoreReason> {
             let header = |name: &str| (name == "x-github-event").then_some(event_type);
             let delivery = match parse(header, body.to_string().as_bytes()) {
@@ -118,6 +120,7 @@ mod tests {
             format!("2026-01-02T03:04:{:02}Z", self.second)
         }
 
+        /// An event of a pull request into `base`. `label` is its only label after the event.
         fn github(&mut self, action: &str, author: &str, base: &str, label: &str) -> Result<bool, IgnoreReason> {
             let repo = json!({ "id": 1, "full_name": "myorg/shop" });
             let request = json!({

@@ -62,6 +62,7 @@ pub fn for_type(text: &str) -> Value {
     }
 }
 
+/// `subschema_for` is called for its side effect: it adds a type, and the types in it, to the definitions.
 fn requests() -> Schemas {
     let mut generator = generator(SchemaSettings::draft2020_12().for_deserialize());
     generator.subschema_for::<Ask>();
@@ -153,8 +154,9 @@ fn name_service_outcomes(schemas: &mut Schemas) {
     schemas.insert("ServiceOutcome".to_owned(), outcome);
 }
 
-/// Rewrites a schema from schemars into the equivalent form that the OpenAPI documents of earlier releases use.
+/// Rewrites a schema from schemars into the equivalent form that Orca's published OpenAPI documents use.
 fn simplify(schema: &mut Schema) {
+    // The schema `false` matches nothing, as in `"additionalProperties": false`, and stays a Boolean.
     if schema.as_bool() == Some(false) {
         return;
     }
@@ -178,7 +180,7 @@ fn simplify(schema: &mut Schema) {
         schema.insert("oneOf".to_owned(), alternatives);
     }
 
-    // An enum without fields is one list of strings.
+    // The alternatives of an enum without fields become one list of strings.
     if let Some(Value::Array(variants)) = schema.get("oneOf").cloned()
         && variants.iter().all(|variant| variant["const"].is_string() || variant["enum"].is_array())
     {
@@ -188,12 +190,12 @@ fn simplify(schema: &mut Schema) {
         schema.insert("enum".to_owned(), variants.iter().flat_map(values).collect());
     }
 
-    // A map has `additionalProperties`, whatever the type of its keys.
+    // A map whose keys have a pattern, such as integers, becomes a map with any keys.
     if let Some(Value::Object(patterns)) = schema.remove("patternProperties") {
         schema.insert("additionalProperties".to_owned(), patterns.into_values().next().unwrap());
     }
 
-    // A tuple of one type is an array.
+    // A tuple whose items have one type becomes an array.
     if let Some(Value::Array(items)) = schema.get("prefixItems").cloned()
         && items.iter().all(|item| item["type"].is_string() && item["type"] == items[0]["type"])
     {
@@ -214,6 +216,8 @@ fn no_two_types_have_the_same_schema_name() {
 #[test]
 fn only_requests_may_omit_nullable_fields() {
     let schemas = all_schemas();
+    // `NewToken` is a request, so its nullable `project` is optional. `Pulling` is part of a response, so its nullable
+    // field is required.
     assert_eq!(schemas["NewToken"]["required"], json!(["name", "role"]));
     assert_eq!(schemas["Pulling"]["required"], json!(["bytes", "total"]));
     assert_eq!(schemas["Changed"]["required"], json!(["generation"]));

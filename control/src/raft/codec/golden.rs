@@ -1,5 +1,9 @@
 //! A sample of each value in its disk and wire format. If a golden file no longer decodes, existing stores no longer
 //! open. After an intended change of format, run `ORCA_GOLDEN=write cargo nextest run -p orca-control golden`.
+//!
+//! A value is encoded as a *frame*: a 4-byte checksum, one byte for the format version, one for the kind of value, and
+//! then JSON. A *change* is a command for the cluster state with its time and actor. It is one possible payload of a
+//! Raft log [`Entry`]. The numbers and names in the samples are arbitrary.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +12,7 @@ use orca_cluster::apply::Apply as _;
 use orca_config::toml;
 use orca_config::toml::SourceFile;
 use orca_model::command::put::PutServices;
-use orca_model::command::{Announcement, Command, CommandResult};
+use orca_model::command::{Announcement, Command, CommandResult, Entry as ChangeEntry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::limit::Limits;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
@@ -28,6 +32,7 @@ fn peer(id: u64) -> Peer {
     Peer { name: format!("n{id}"), address: format!("10.0.0.{id}:6880") }
 }
 
+/// A joint configuration, in which node 5 is becoming a voter. Node 9 is a learner.
 fn membership() -> Membership {
     let ids = [RaftId(2), RaftId(5), RaftId(9)];
     Membership {
@@ -36,10 +41,10 @@ fn membership() -> Membership {
     }
 }
 
-fn change() -> orca_model::command::Entry {
+fn change() -> ChangeEntry {
     let announcement =
         Announcement { kind: EventKind::ScheduleRan, service: None, replica: None, text: "it ran".into() };
-    orca_model::command::Entry {
+    ChangeEntry {
         at: Timestamp(1_700_000_000_000),
         actor: Actor::Orca,
         source: None,
@@ -51,8 +56,8 @@ fn ciphertext() -> Ciphertext {
     Ciphertext { nonce: OpaqueBytes(vec![1, 2]), bytes: OpaqueBytes(vec![3, 4]) }
 }
 
-/// Commands that came after the first version: one of each, with a secret's ciphertext in it.
-fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
+/// Further kinds of change, each with the name of its golden file.
+fn other_changes() -> Vec<(&'static str, ChangeEntry)> {
     let key = DataKeyId { scope: Scope::Global, version: 2 };
     let name: SecretName = "shop/A".parse().unwrap();
     let value = SealedValue { key: key.clone(), version: 3, value: ciphertext() };
@@ -68,7 +73,7 @@ fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
         ("entry-put-services", Command::PutServices(services())),
         ("entry-webhook", Command::Webhook(Box::new(webhook()))),
     ];
-    commands.into_iter().map(|(name, command)| (name, orca_model::command::Entry { command, ..change() })).collect()
+    commands.into_iter().map(|(name, command)| (name, ChangeEntry { command, ..change() })).collect()
 }
 
 /// A push that a webhook has accepted.
@@ -84,12 +89,16 @@ fn webhook() -> WebhookUpdate {
     WebhookUpdate::AcceptPush { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
 }
 
-/// One service with only the required fields, as the first version wrote it, and one with the fields added since.
+/// The service `old` lacks `response_timeout_secs`, as if it was stored before that key existed. `web` has the key.
 fn services() -> PutServices {
     let text = "[[service]]\nname = \"old\"\nimage = \"a\"\nport = 80\n\
                 [[service]]\nname = \"web\"\nimage = \"a\"\nport = 80\nresponse_timeout_secs = 90\n";
     let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-    let Project { name: project, services } = toml::project(&file, &"shop".parse().unwrap()).unwrap();
+    put_project(toml::project(&file, &"shop".parse().unwrap()).unwrap())
+}
+
+/// A deploy of this project without any options.
+fn put_project(Project { name: project, services }: Project) -> PutServices {
     PutServices {
         project,
         services,
@@ -133,9 +142,9 @@ fn sample<T: Framed + Serialize + DeserializeOwned>(name: &'static str, value: T
 }
 
 fn samples() -> Vec<Sample> {
-    let later = later_changes().into_iter().map(|(name, change)| sample(name, entry(Payload::Change(change.into()))));
+    let changes = other_changes().into_iter().map(|(name, change)| sample(name, entry(Payload::Change(change.into()))));
 
-    let first = vec![
+    let values = vec![
         sample("entry-blank", entry(Payload::Blank)),
         sample("entry-change", entry(Payload::Change(change().into()))),
         sample("entry-membership", entry(Payload::Membership(membership()))),
@@ -167,7 +176,7 @@ fn samples() -> Vec<Sample> {
         sample("response-refused", Response::Refused("this is another node".into())),
     ];
 
-    first.into_iter().chain(later).collect()
+    values.into_iter().chain(changes).collect()
 }
 
 fn path(name: &str) -> PathBuf {
@@ -226,7 +235,8 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
         service.source = Source::Image("NOT/an image".to_owned());
     }
 
-    let project = Project { name: name.clone(), services: services.clone() };
+    // The current validation rejects this project and these settings.
+    let project = Project { name, services };
     let sent = serde_json::to_string(&project).unwrap();
     assert!(
         serde_json::from_str::<check::ValidProject>(&sent).is_err(),
@@ -235,25 +245,11 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
     let settings = Settings { domain: Some("NOT a domain".to_owned()), ..Settings::default() };
     assert!(!check::settings(&settings).is_empty());
 
-    let put = PutServices {
-        project: name,
-        services,
-        prune: false,
-        replace: false,
-        if_generation: None,
-        settings: None,
-        cancels_removal: false,
-        allocates_addresses: false,
-        record: None,
-        secrets: None,
-        images: SortedMap::new(),
-        built_images: SortedMap::new(),
-        resolved_images: SortedMap::new(),
-    };
-
+    // Both values can nevertheless be read from a log entry, applied, and read from a snapshot.
+    let put = put_project(project);
     let mut state = State::default();
     for (index, command) in (1..).zip([Command::PutServices(put), Command::SetSettings(Box::new(settings))]) {
-        let entry = orca_model::command::Entry { command, ..change() };
+        let entry = ChangeEntry { command, ..change() };
         let stored = encode(&Entry { term: 1, index, payload: Payload::Change(entry.into()) });
         let Payload::Change(entry) = decode::<Entry>(&stored).unwrap().payload else { panic!("it was a change") };
         assert!(matches!(state.apply(index, entry.into_entry()), CommandResult::Done { .. }));
@@ -265,12 +261,14 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
 
 #[test]
 fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_know() {
+    // This build knows neither `later` nor `how`.
     let change = r#"{"later":[1, 2],"at":1,"actor":"orca","source":null,"command":{"stop":{"service":"a/b","how":0}}}"#;
     let received =
         frame::seal(Kind::Entry, format!(r#"{{"term":3,"index":7,"payload":{{"change":{change}}}}}"#).as_bytes());
     let stored = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
     assert_eq!(encode(&Entry::from(stored.clone())), received);
 
+    // The entry is also unchanged when it is replicated to another server.
     let append = RequestBody::Append { vote: VOTE, previous: None, committed: None, entries: vec![stored.into()] };
     let RequestBody::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().body else {
         panic!()
@@ -281,10 +279,11 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
 #[test]
 fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
     let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
-    let raise = orca_model::command::Entry { command, ..change() };
+    let raise = ChangeEntry { command, ..change() };
     let mut state = State::default();
     state.apply(LOG_ID.index, raise.clone());
 
+    // A frame can contain the entry or the resulting state, each on its own or in a request.
     let raise = entry(Payload::Change(raise.into()));
     let raised = Snapshot { state, ..snapshot() };
     let entries = vec![entry(Payload::Blank), raise.clone()];
@@ -297,6 +296,7 @@ fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
     // Byte 4 of a frame is its format version. An older release rejects a version that it does not know.
     assert_eq!(frames.map(|frame| frame[4]), [2; 4]);
 
+    // This build likewise rejects a frame of the next version.
     let future = State { version: ClusterVersion(frame::VERSION + 1), ..State::default() };
     let refused = decode::<Snapshot>(&encode(&Snapshot { state: future, ..raised })).unwrap_err();
     assert!(matches!(refused, CodecError::Newer { .. }), "{refused}");
@@ -355,6 +355,7 @@ proptest! {
 
         for kind in [Kind::Entry, Kind::Vote, Kind::Snapshot, Kind::Request, Kind::Response] {
             let sealed = frame::seal(kind, &payload);
+            // Any result is acceptable. Only a panic fails the test.
             let _ = reencode(&sealed);
             if let Ok(entry) = decode::<Entry>(&sealed) {
                 let _ = RaftEntry::try_from(entry);

@@ -11,6 +11,9 @@
 //! 3. Plan the deploy of every project. If one plan is refused, nothing is deployed.
 //! 4. Copy the *seeds*, which are the initial data of a Compose project's new volumes, and store the modules.
 //! 5. Deploy each project, and wait for the rollouts. A later push ends the wait, and *supersedes* this one.
+//!
+//! The webhook's `progress` in the cluster state has three fields that matter here. `pending` is the push that awaits a
+//! sync, `head` is the last commit whose files were applied, and `last` is the result that was last reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +92,8 @@ pub struct InfraSource {
 struct FetchInputs {
     /// The time of the push that is waiting to be deployed.
     pending_since: Option<Timestamp>,
-    rules: Option<GitOps>,
+    /// The `[gitops]` settings, which apply to every fetch.
+    gitops: Option<GitOps>,
     /// The version of the secret that holds the credential, and the time at which it was set.
     credential_version: Option<(u32, Timestamp)>,
 }
@@ -107,6 +111,7 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
         return Err(InfraError::NoRepository);
     };
 
+    // A dry run fetches into a temporary mirror, which is removed when `scratch` is dropped.
     let directory = mirrors_directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
     let scratch = ScratchDir(directory);
     let mirror = Mirror::new(scratch.0.clone());
@@ -128,7 +133,8 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
     let seed_plan = Box::pin(compose::plan_seeds(core, &caller, &config)).await?;
     actions.extend(seed_plan.seeds.iter().map(|seed| format!("copies {seed}")));
     actions.extend(seed_plan.warnings.iter().map(|warning| format!("warning: {warning}")));
-    actions.extend(plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err()));
+    let pruning_notes = plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err());
+    actions.extend(pruning_notes);
     if actions.is_empty() {
         actions.push("no changes: the cluster matches the files".to_owned());
     }
@@ -180,10 +186,16 @@ impl InfraSource {
             }
 
             let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
-            if timeout(pause, states.wait_for(|state| self.fetch_inputs(state) != initial_inputs)).await.is_ok() {
+            let inputs_change = states.wait_for(|state| self.fetch_inputs(state) != initial_inputs);
+            let have_inputs_changed = timeout(pause, inputs_change).await.is_ok();
+            if have_inputs_changed {
                 return None;
             }
         }
+    }
+
+    fn is_polled(&self) -> bool {
+        self.id == gitops_webhook_id()
     }
 
     fn fetch_inputs(&self, state: &State) -> FetchInputs {
@@ -191,7 +203,7 @@ impl InfraSource {
         let credential = self.webhook.credential.as_ref().and_then(|name| state.credential(name));
         FetchInputs {
             pending_since: pending.map(|pending| pending.since),
-            rules: state.settings.gitops.clone(),
+            gitops: state.settings.gitops.clone(),
             credential_version: credential.map(|(_, record)| (record.version, record.at)),
         }
     }
@@ -199,11 +211,11 @@ impl InfraSource {
     /// Deploys the head of the branch, unless it needs no deploy. `pushed` is the commit that the Git host announced.
     /// Fails if the repository cannot be read.
     pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
-        // `relation` compares the head of the branch with the commit that is recorded as deployed.
+        // `commit` is the head of the branch, and `relation` compares it with `progress.head`.
         let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
 
-        // A superseded push was applied, but its commit was not recorded. If the branch is then reset to the recorded
-        // commit, that commit must be deployed again to undo the push.
+        // A superseded push changes the cluster, but not `progress.head`. If the branch is then reset to that commit,
+        // it seems to be deployed already. It is treated as a new commit instead, so that the push is undone.
         let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.webhook);
         let relation = if is_reset { CommitRelation::Follows } else { relation };
 
@@ -214,9 +226,9 @@ impl InfraSource {
 
         let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
         let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
-            // Work that crashes the leader repeatedly is suspended; see `work`. For a webhook, the caller counts the
-            // crashes of the whole sync. Most polls find nothing to do, so for them only the deploy is counted.
-            Ok(tree) if self.id == gitops_webhook_id() => {
+            // `run_counted` suspends work that repeatedly crashes the leader. For a webhook, the whole sync already
+            // runs inside it. It writes to the Raft log, so a poll uses it only when there is something to deploy.
+            Ok(tree) if self.is_polled() => {
                 let deploying = Box::pin(self.deploy(core, &caller, tree));
                 let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
                 counted.unwrap_or(Err(InfraError::Suspended))
@@ -241,6 +253,8 @@ impl InfraSource {
         reason: &str,
     ) -> PushResult {
         let name = &self.webhook.name;
+
+        // A push was announced, but the branch has not moved.
         if relation == CommitRelation::Same
             && let Some(missing) = missing_commit
         {
@@ -274,6 +288,7 @@ impl InfraSource {
             let should_retry = match &fetched {
                 // After a burst of pushes, the host may have only the first ones so far.
                 Ok(fetched) => !fetched.contains_pushed_commit,
+                // A manual sync reports the failure at once.
                 Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Manual,
                 Err(_) => false,
             };
@@ -351,6 +366,7 @@ impl InfraSource {
             match retry_while_unavailable(|| deploy::plan(core, caller, deploy.clone())).await {
                 Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
                 Ok(_) => errors.push(format!("{}: the plan has an unexpected format", project.name)),
+                // The hint of a conflict is kept, because it tells the user how to resolve it.
                 Err(Refused { reason: Reason::Conflict, message, hint: Some(hint), .. }) => {
                     errors.push(format!("{}: {message}; {hint}", project.name));
                 }
@@ -377,12 +393,15 @@ impl InfraSource {
             module::store_bytes(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
         }
 
+        // `changes`, `errors` and `notes` are text for the report. `applied` has the deploys to wait for.
         let mut changes = Vec::new();
         let mut errors = Vec::new();
         let mut notes = Vec::new();
         let mut applied = Vec::new();
         for (deploy, planned) in plans {
-            notes.extend(may_prune_now(core, &deploy.project).err());
+            if let Err(pruning_note) = may_prune_now(core, &deploy.project) {
+                notes.push(pruning_note);
+            }
             let name = deploy.project.name.clone();
             let state = core.raft.state();
 
@@ -395,9 +414,10 @@ impl InfraSource {
                 continue;
             }
 
-            // An unchanged project is not deployed again. It is still awaited, because it may be rolling out or have
-            // failed.
-            if !planned.needs_applying() && deploy.inputs.is_none() {
+            // An unchanged project is not deployed again, but is awaited, because it may be rolling out or have failed.
+            // A Compose project is always deployed, because it also has `inputs` to store, which describe its files.
+            let is_compose_project = deploy.inputs.is_some();
+            if !planned.needs_applying() && !is_compose_project {
                 applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
                 continue;
             }
@@ -412,8 +432,8 @@ impl InfraSource {
             }
         }
 
-        let differs = config.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
-        if differs && !caller.rights().is_cluster_admin() {
+        let settings_differ = config.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
+        if settings_differ && !caller.rights().is_cluster_admin() {
             notes.push("cluster.toml differs from the cluster's settings; an administrator can deploy it".to_owned());
         }
 
@@ -422,15 +442,16 @@ impl InfraSource {
             false => format!("deployed {}", changes.join(", ")),
         };
         let results = Box::pin(self.wait_for_deploys(core, caller, &applied)).await;
-        let report = results.report(PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; ")));
-        Ok(report.with_refusals(&errors))
+
+        let report_on_success = PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; "));
+        Ok(results.report(report_on_success).with_refusals(&errors))
     }
 
     /// Waits until the deploys have finished, or until there is a later push.
     async fn wait_for_deploys(&self, core: &Core, caller: &Caller, deploys: &[AppliedDeploy]) -> DeployResults {
         loop {
             let later_push = outcome::wait_for_later_push(core, &self.id, &self.webhook);
-            if self.id != gitops_webhook_id() {
+            if !self.is_polled() {
                 return DeployResults::collect(core, deploys, later_push).await;
             }
 
@@ -442,7 +463,8 @@ impl InfraSource {
                 return results;
             }
 
-            // `push` identifies the commit for which a caller acts, so it differs if the branch has another head.
+            // The wait ends if the branch has a new head. `Caller::push` names the commit for which a caller acts, so
+            // this compares the head with the commit that is being deployed.
             if let Ok(head) = self.fetch(core, None).await
                 && webhook_caller(&self.id, &self.webhook, Some(&head.commit)).push != caller.push
             {

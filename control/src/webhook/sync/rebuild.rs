@@ -1,4 +1,6 @@
 //! Builds a service from a commit of its repository, and deploys the image. The rest of its specification is unchanged.
+//!
+//! A commit is *announced* when a delivery to the webhook names it, for a push or for a successful CI workflow.
 
 use orca_model::id::ServiceName;
 use orca_model::secret::TokenId;
@@ -46,8 +48,8 @@ pub async fn rebuild(
     // instead, so that the service does not return to older code.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
     let builder = webhook_caller(id, webhook, pushed);
-    let request = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
-    let (commit, missing_commit, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
+    let selector = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
+    let (commit, missing_commit, deploy_result) = match Box::pin(build_commit(core, &builder, name, selector)).await {
         Ok(BuiltCommit { commit, missing_commit, built }) => {
             // The deploy is attributed to the commit that was built, which may differ from the announced one.
             let deployer = webhook_caller(id, webhook, Some(&commit));
@@ -56,7 +58,7 @@ pub async fn rebuild(
         Err(refused) => (pushed.cloned(), None, Err(refused)),
     };
 
-    let report = match result {
+    let report = match deploy_result {
         Ok(applied) => {
             let success = match applied.outcome.changes_anything() {
                 true => format!("built and deployed {name}"),
@@ -73,7 +75,7 @@ pub async fn rebuild(
         ),
     };
 
-    // The push fails if its commit was not the one that was built, even if the deploy has succeeded.
+    // If another commit than the announced one was built, the push fails even if the deploy has succeeded.
     let report = match missing_commit {
         Some(missing_commit) => {
             let summary = format!("{}; the branch does not have the commit {}", report.summary, missing_commit.short());
@@ -90,7 +92,7 @@ async fn build_commit(
     core: &Core,
     caller: &Caller,
     name: &ServiceName,
-    request: CommitSelector<'_>,
+    selector: CommitSelector<'_>,
 ) -> Result<BuiltCommit, Refused> {
     let service = current_spec(&core.raft.state(), name)?;
     let is_dry_run = false;
@@ -101,7 +103,8 @@ async fn build_commit(
     let checkout = loop {
         // A host may not serve a commit that it has just announced yet, or may be briefly unreachable.
         let pause = pauses.next();
-        match (build.check_out(CommitSelector { is_last_attempt: pause.is_none(), ..request }).await, pause) {
+        let attempt = CommitSelector { is_last_attempt: pause.is_none(), ..selector };
+        match (build.check_out(attempt).await, pause) {
             (Err(Refused { reason: Reason::Failed | Reason::NoQuorum, .. }), Some(pause)) => sleep(pause).await,
             (result, _) => break result?,
         }
@@ -164,6 +167,8 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
     let deploy = Deploy { if_generation: None, ..deploy_request(name, service, &state) };
     let planned = Box::pin(deploy::plan(core, caller, deploy)).await?;
 
+    // This only checks the build, because it is a dry run. The next push will have new source, so the check must not
+    // rely on an image that the cluster already has.
     build.assume_new_source();
     let checkout = build.check_out(CommitSelector::default()).await?;
     Box::pin(build.build_commit(&checkout)).await?;

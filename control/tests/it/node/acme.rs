@@ -1,5 +1,8 @@
 //! Certificates from a real ACME CA, `pebble`. The test agent runs no proxy, so [`FakeProxy`] serves the challenges
-//! from the same tables.
+//! that the agent receives in its desired state.
+//!
+//! After a failed validation, the leader waits before it orders again. Meanwhile it runs a *reachability check*: it
+//! requests a challenge of its own from the host, and orders early if the cluster's proxy responds.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -54,6 +57,7 @@ impl FakeProxy {
         FakeProxy { http: http_port, tls: tls_port, _serving: serving }
     }
 
+    /// The settings with which Pebble validates every name at this proxy.
     fn setup(&self) -> Setup {
         Setup { address: Ipv4Addr::LOCALHOST, http: self.http, tls: self.tls, rejected_nonce_percent: 0 }
     }
@@ -118,7 +122,7 @@ impl ResolvesServerCert for ChallengeResolver {
     }
 }
 
-/// Deploys a service with this domain, and configures the CA.
+/// Configures the CA with this directory URL, and deploys a service with the domain [`HOST`].
 async fn deploy(node: &Node, directory: String) {
     deploy_with(node, directory, None).await;
 }
@@ -162,6 +166,7 @@ async fn start() -> (Node, Agent, FakeProxy) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_with_a_domain_gets_a_certificate() {
     let (node, mut agent, proxy) = start().await;
+    // The CA rejects some valid nonces, so the client has to retry.
     let pebble = Pebble::start(Setup { rejected_nonce_percent: 20, ..proxy.setup() });
     node.trust(&pebble.root());
     let started_at = std::time::Instant::now();
@@ -185,6 +190,7 @@ async fn a_service_with_a_domain_gets_a_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
     let (node, _agent, proxy) = start().await;
+    // The listener is dropped at once, which leaves its port closed.
     let closed = port(&bind_listener().await);
     let pebble = Pebble::start(Setup { http: closed, ..proxy.setup() });
     node.trust(&pebble.root());
@@ -201,6 +207,7 @@ async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_check() {
     let (node, mut agent, proxy) = start().await;
+    // This proxy knows no challenges, so it responds with 404.
     let elsewhere = FakeProxy::start(watch::channel(DesiredState::default()).1).await;
     let pebble = Pebble::start(Setup { http: elsewhere.http, ..proxy.setup() });
     node.trust(&pebble.root());
@@ -218,10 +225,11 @@ async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_ch
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
+    // Two servers use this socket in turn, so that the host's address stays the same.
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     socket.set_nonblocking(true).unwrap();
     let address = socket.local_addr().unwrap();
-    let http = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let clone_listener = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
     let root = Arc::new(tempfile::tempdir().unwrap());
     let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
     let node = Node::with_config(root, node_config).await.unwrap();
@@ -233,18 +241,19 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     node.trust(&pebble.root());
 
     // At first, another server responds at the host's address.
-    let other = tokio::spawn(serve_http_challenges(http(), watch::channel(DesiredState::default()).1));
+    let other = tokio::spawn(serve_http_challenges(clone_listener(), watch::channel(DesiredState::default()).1));
     deploy(&node, pebble.directory()).await;
     let record = wait_failures(&node, 1).await;
     assert_eq!(record.failures[0].problem, Problem::WrongResponse);
 
-    let scheduled = record.order_at(&pebble.directory(), crate::node::support::now()).unwrap();
+    let backoff_end = record.order_at(&pebble.directory(), crate::node::support::now()).unwrap();
     other.abort();
     assert!(other.await.unwrap_err().is_cancelled());
 
-    let _proxy = FakeProxy::with_listeners(http(), tls, agent.desired_states.clone());
+    // Then the cluster's proxy takes over the address, and the check passes.
+    let _proxy = FakeProxy::with_listeners(clone_listener(), tls, agent.desired_states.clone());
     wait_issued(&node).await;
-    assert!(crate::node::support::now() < scheduled);
+    assert!(crate::node::support::now() < backoff_end);
     node.stop().await;
 }
 
@@ -258,6 +267,8 @@ async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
     let (node, _agent, proxy) = start().await;
     let mut pebble = Pebble::start(proxy.setup());
     node.trust(&pebble.root());
+
+    // The first order fails while the CA is down, and succeeds once it is back.
     pebble.stop();
     deploy(&node, pebble.directory()).await;
     let failure = wait_failures(&node, 1).await.failures[0].clone();
@@ -269,6 +280,7 @@ async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
     let state = wait_issued(&node).await;
     let first = host_certificate(&state).issued.unwrap();
 
+    // Pebble forgets its accounts when it restarts.
     pebble.stop();
     pebble.resume();
     retry(&node).await;
@@ -299,7 +311,7 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
 
-    // The CA starts validating and gets no response yet.
+    // The CA starts validating and gets no response, so the order is still in progress when the node stops.
     let validation_connection = http.accept().await.unwrap();
     drop(agent);
     let root = node.stop().await;
@@ -309,6 +321,7 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
     let failures = wait_failures(&node, 1).await.failures;
     assert_eq!(failures.iter().map(|failure| failure.problem).collect::<Vec<_>>(), [Problem::Interrupted]);
 
+    // The proxy now responds, so the next order succeeds.
     let _proxy = FakeProxy::with_listeners(http, tls, agent.desired_states.clone());
     drop(validation_connection);
     wait_issued(&node).await;
@@ -319,6 +332,8 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
 async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
     const RATE_LIMITED: &str =
         "{\"type\":\"urn:ietf:params:acme:error:rateLimited\",\"detail\":\"too many certificates\"}";
+
+    // A fake CA responds to every request with a rate limit of 7200 seconds.
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
@@ -355,6 +370,7 @@ async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
     assert_eq!(failure.problem, Problem::RateLimited, "{}", failure.detail);
     assert!(failure.detail.ends_with("429 Too Many Requests: too many certificates"), "{}", failure.detail);
 
+    // The lower bound allows for the time between the response and the recording of the failure.
     let wait = failure.retry_at.unwrap().since(failure.at).as_secs();
     assert!((7_190..=7_200).contains(&wait), "{wait}");
     node.stop().await;
@@ -362,11 +378,14 @@ async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_account_is_bound_to_an_external_one() {
+    // An arbitrary HMAC key in base64, without padding.
     const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY";
     let (node, _agent, proxy) = start().await;
     let mut pebble = Pebble::start(proxy.setup());
     pebble.require_external_account("customer-1", KEY);
     node.trust(&pebble.root());
+
+    // The settings refer to a secret that is not set. The order fails, and a plan of the settings warns about it.
     let eab = ExternalAccount { key_id: "customer-1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
     deploy_with(&node, pebble.directory(), Some(Acme { eab: Some(eab), dns: Vec::new() })).await;
     let failure = wait_failures(&node, 1).await.failures[0].clone();
@@ -377,6 +396,7 @@ async fn an_account_is_bound_to_an_external_one() {
     let Response::Planned { outcome, .. } = planned else { panic!("no plan") };
     assert!(outcome.warnings.iter().any(|text| text.contains("secret EAB")), "{:?}", outcome.warnings);
 
+    // The value has padding and a newline, which must be accepted.
     let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().to_settings_scope();
     let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
     let set = node.admin().await.request(Request::SetSecrets { secrets }).await;
@@ -407,6 +427,7 @@ async fn an_unusable_custom_certificate_is_refused_before_it_is_served() {
         "no service uses the secrets yet"
     );
 
+    // A deploy is refused until both the certificate and the key are right. An empty message means success.
     let refused = deploy_custom_certificate(&admin).await;
     let expected = "the certificate provided by shop/web cannot be used: the certificate is not valid for \
                     shop.example.test; it covers other.example.test";
@@ -418,6 +439,7 @@ async fn an_unusable_custom_certificate_is_refused_before_it_is_served() {
     set_secrets(&admin, &[("KEY", &key)]).await;
     assert_eq!(deploy_custom_certificate(&admin).await, "");
 
+    // Once a service uses the secrets, they can be replaced only together.
     let [next_chain, next_key] = self_signed_pair(HOST);
     assert!(set_secrets(&admin, &[("KEY", &next_key)]).await.contains("the key does not belong to the certificate"));
     assert_eq!(set_secrets(&admin, &[("KEY", &next_key), ("CERT", &next_chain)]).await, "");

@@ -126,7 +126,8 @@ async fn quic_and_http_require_the_same_role_and_give_the_same_refusal() {
         }
     }
 
-    // Refusals are recorded as events with their source address, but repetitions must not flood the history.
+    // Refusals are recorded as events with their source address, but repetitions must not flood the history. At
+    // most 10 are recorded in a minute.
     let state = node.handle.state().borrow().clone();
     let refused: Vec<_> = state.events.iter().filter(|event| event.kind == EventKind::Refused).collect();
     assert!(!refused.is_empty() && refused.len() <= 10, "announced, and not too often: {refused:?}");
@@ -142,7 +143,9 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
     node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     // No such replica or node exists, so a caller who may rebalance gets a conflict.
-    let stale = Request::Rebalance { targets: [("r1".parse().unwrap(), "n9".parse().unwrap())].into() };
+    let outdated = Request::Rebalance { targets: [("r1".parse().unwrap(), "n9".parse().unwrap())].into() };
+
+    // Each row has a caller, its refusal for the two reads, and its refusal for starting a rebalance.
     let denied = Some(Reason::Unauthorised);
     for (role, project, read_refusal, start_refusal) in [
         (Role::Viewer, None, None, denied),
@@ -152,7 +155,7 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
     ] {
         let (client, _) = node.create_user(role, project).await;
         for (request, expected) in
-            [(Request::PlanRebalance, read_refusal), (Request::Moves, read_refusal), (stale.clone(), start_refusal)]
+            [(Request::PlanRebalance, read_refusal), (Request::Moves, read_refusal), (outdated.clone(), start_refusal)]
         {
             let refused = match client.request(request.clone()).await {
                 Response::Refused(refused) => Some(refused.reason),
@@ -249,25 +252,28 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
 
 #[tokio::test]
 async fn host_access_requires_an_admin_and_an_allowed_path() {
-    let host =
+    let host_mount =
         "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[[service.volume]]\nhost = \"/srv/data\"\npath = \"/data\"\n";
     let node = Node::bootstrap().await;
     let admin = node.admin().await;
     let (deployer, _) = node.create_user(Role::Deployer, None).await;
-    expect_unauthorized(deployer.deploy(host).await);
 
-    let hint = expect_unauthorized(admin.deploy(host).await).hint.unwrap();
+    // While no path is allowed, even an admin is refused.
+    expect_unauthorized(deployer.deploy(host_mount).await);
+    let hint = expect_unauthorized(admin.deploy(host_mount).await).hint.unwrap();
     assert!(hint.contains("/srv/data") && hint.contains("allow_host"), "{hint}");
 
+    // An allowed path must be a parent directory, not just a prefix of the text. It applies only to admins.
     for (allowed_path, is_allowed) in [("/srv/dat", false), ("/srv", true)] {
         let settings = Settings { allow_host: [allowed_path.to_owned().into()].into(), ..Settings::default() };
         admin.request(Request::SetSettings(settings)).await;
-        expect_unauthorized(deployer.deploy(host).await);
-        let response = admin.deploy(host).await;
+        expect_unauthorized(deployer.deploy(host_mount).await);
+        let response = admin.deploy(host_mount).await;
         assert_eq!(matches!(response, Response::Deployed { .. }), is_allowed, "{allowed_path}: {response:?}");
     }
 
-    // A deployer may include unchanged settings in a deploy, but may not change them.
+    // A deployer may include unchanged settings in a deploy, but may not change them. The service `plain`
+    // mounts nothing, and the current settings allow /srv.
     let deploy_allowing = |allowed_path: &str| {
         let settings = Settings { allow_host: [allowed_path.to_owned().into()].into(), ..Settings::default() };
         Deploy {
@@ -291,8 +297,10 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     }
 
     // Settings in the files apply to the services in the same files, in both plans and deploys.
-    let deploy_home =
-        |settings| Deploy { settings, ..deploy_request(&host.replace("/srv", "/home").replace("\"web\"", "\"home\"")) };
+    let deploy_home = |settings| Deploy {
+        settings,
+        ..deploy_request(&host_mount.replace("/srv", "/home").replace("\"web\"", "\"home\""))
+    };
     expect_unauthorized(admin.request(Request::Plan(deploy_home(None))).await);
 
     let planned = admin.request(Request::Plan(deploy_home(deploy_allowing("/home").settings))).await;
@@ -303,10 +311,10 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     assert!(matches!(response, Response::Deployed { .. }), "{response:?}");
 
     // A deployer's deploy may include an existing service that is unchanged.
-    let response = deployer.deploy(host).await;
+    let response = deployer.deploy(host_mount).await;
     assert!(matches!(response, Response::Deployed { .. }), "{response:?}");
 
-    // Other roles still cannot enter the service or re-resolve its image name.
+    // A deployer still cannot run a command in that service, or pull its image again. An admin passes the check.
     for request in [exec_request(service(), &["sh"]), Request::Redeploy { service: service() }] {
         expect_unauthorized(deployer.request(request.clone()).await);
         let response = admin.request(request).await;
@@ -342,13 +350,15 @@ async fn revoking_a_token_takes_effect_immediately_over_quic_and_http() {
 async fn an_invalid_token_reveals_nothing_and_repeated_attempts_are_blocked() {
     let node = Node::bootstrap().await;
     let valid = node.token();
+
+    // The first attempt has an unknown ID. The second has the ID of a real token, with a wrong secret.
     let mut invalid = Token::create(valid.authority);
     let unknown = Client::dial(&node, Access::Token(invalid.clone())).await.err().unwrap();
     invalid.id = valid.id.clone();
     let known = Client::dial(&node, Access::Token(invalid.clone())).await.err().unwrap();
     assert_eq!(unknown.to_string(), known.to_string(), "the error does not reveal whether the token exists");
 
-    // These are more failures than an address is allowed.
+    // An address is blocked after 20 failures, and the two attempts above count too.
     let mut last_status = 0;
     for _ in 0..20 {
         last_status = http(&node, Some(&invalid), "GET", "/api/v1/status", "").await.status;
@@ -362,9 +372,10 @@ async fn an_invalid_token_reveals_nothing_and_repeated_attempts_are_blocked() {
     // A certificate cannot be guessed, so its holder is not blocked with other clients at the same address.
     assert!(matches!(node.admin().await.request(Request::Whoami).await, Response::Whoami { .. }));
 
-    let state =
-        node.wait_until("the refusal event", |state| state.events.iter().any(|event| event.kind == EventKind::Refused));
-    let state = state.await;
+    // All of these failures are recorded as one event.
+    let state = node
+        .wait_until("the refusal event", |state| state.events.iter().any(|event| event.kind == EventKind::Refused))
+        .await;
     assert_eq!(state.events.iter().filter(|event| event.kind == EventKind::Refused).count(), 1);
     node.stop().await;
 }
@@ -376,6 +387,7 @@ async fn a_refused_plan_shows_a_project_no_values_of_the_settings() {
     node.admin().await.request(Request::SetSettings(settings)).await;
     let deploy = Deploy { settings: Some(Settings::default()), ..deploy_request(&web_service_file("web:1")) };
 
+    // The deploy would remove the path from the settings. Only a caller who is not limited to a project sees its name.
     for (role, project) in [(Role::Viewer, Some("shop")), (Role::Admin, Some("shop")), (Role::Viewer, None)] {
         let (client, _) = node.create_user(role, project).await;
         let refused = expect_unauthorized(client.request(Request::Plan(deploy.clone())).await);

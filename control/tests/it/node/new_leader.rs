@@ -1,4 +1,8 @@
 //! Tests requests that reach a leader without a current report of a node's replicas and volumes.
+//!
+//! The agents' reports are kept only in memory, so a new leader has none. A request that depends on one must wait for
+//! it. For example, scaling a service whose image has a volume at `/data` is refused, with that path in the message,
+//! but only the agent's *scan* of its replicas reveals the volume.
 
 use std::time::Instant;
 
@@ -16,13 +20,15 @@ use crate::node::support::{Client, IMAGE_WITH_VOLUME, Node, WAIT_TIMEOUT};
 struct PendingRequest {
     node: Node,
     admin: Client,
+    /// The stream on which the response will arrive.
     stream: Stream,
+    /// What the agent was running before the restart.
     desired: DesiredState,
     restarted: Instant,
 }
 
 impl PendingRequest {
-    /// Deploys `shop/db`, restarts the node, and sends the request.
+    /// Deploys `shop/db`, restarts the node, and sends the request. `service_keys` is more TOML for the service.
     async fn send(node: Node, service_keys: &str, request: Request) -> PendingRequest {
         let agent = node.agent().await;
         deploy_database(&node, service_keys).await;
@@ -34,13 +40,14 @@ impl PendingRequest {
         let node = Node::open(root).await.unwrap();
         let admin = node.admin().await;
         let stream = admin.open(request).await;
-        admin.request(Request::Status { service: None }).await;
+        round_trip(&admin).await;
         PendingRequest { node, admin, stream, desired, restarted }
     }
 
+    /// Asserts that the response contains `expected`.
     async fn expect_response(&mut self, expected: &str) {
-        // Another response is correct only if the agent was late enough to count as unreachable.
-        self.admin.request(Request::Status { service: None }).await;
+        round_trip(&self.admin).await;
+        // On a slow machine, the agent may be late enough to count as unreachable. Another response is then correct.
         let is_agent_late = self.restarted.elapsed() >= SUSPECT_AFTER;
 
         let mut response = String::new();
@@ -49,6 +56,11 @@ impl PendingRequest {
         }
         assert!(response.contains(expected) || is_agent_late, "{response}");
     }
+}
+
+/// Waits for the response to an unrelated request, which gives the server time to handle what was sent before.
+async fn round_trip(client: &Client) {
+    client.request(Request::Status { service: None }).await;
 }
 
 async fn deploy_database(node: &Node, service_keys: &str) {
@@ -60,6 +72,7 @@ fn scale_request(allow_empty_volumes: bool) -> Request {
     Request::Scale { service: "shop/db".parse().unwrap(), replicas: 2, allow_empty_volumes }
 }
 
+/// A pending request to scale a service whose image has a volume at `/data`.
 async fn pending_scale() -> PendingRequest {
     let keys = format!("image = \"{IMAGE_WITH_VOLUME}\"");
     PendingRequest::send(Node::bootstrap().await, &keys, scale_request(false)).await
@@ -80,7 +93,8 @@ async fn scaling_waits_for_the_first_scan_of_a_restarted_agent() {
     let mut agent = pending.node.agent().await;
     agent.is_scanning.send_replace(true);
     agent.wait_until("a replica", |desired| !desired.replicas.is_empty()).await;
-    pending.admin.request(Request::Status { service: None }).await;
+    // The leader gets time to see the unfinished scan before it ends.
+    round_trip(&pending.admin).await;
     agent.is_scanning.send_replace(false);
 
     pending.expect_response("/data").await;
@@ -107,6 +121,7 @@ async fn a_volume_that_cannot_be_measured_does_not_count_as_empty() {
     let agent = node.agent().await;
     let admin = node.admin().await;
     deploy_database(&node, &format!("image = \"{IMAGE_WITH_VOLUME}\"")).await;
+    // The agent has reported the volume as empty, but without the agent the leader cannot confirm that.
     drop(agent);
 
     let response = admin.request(scale_request(false)).await;
@@ -127,17 +142,19 @@ async fn a_backup_runs_its_pre_backup_command() {
     let backup = Request::CreateBackup { service: Some("shop/db".parse().unwrap()), exclude: Vec::new() };
     let keys = "image = \"db:1\"\nvolume = { name = \"data\", path = \"/data\" }\nbackup.before = [\"dump\"]";
     let mut pending = PendingRequest::send(node, keys, backup).await;
-    // The backup is planned only after this event is committed.
+
+    // The backup must not start without a report. It would be planned right after this event is committed.
     let node = &pending.node;
     node.wait_until("the request", |state| state.events.iter().any(|event| event.kind == EventKind::BackupRequested))
         .await;
-    // A backup that did not wait for the report would be recorded before this write.
+    // Writing the same settings again orders the check after the planning: a backup that did not wait for the report
+    // would be recorded before this write.
     pending.admin.request(Request::SetSettings(settings)).await;
     let has_started = node.handle.state().borrow().operations.records.values().any(|record| !record.is_scheduled());
     assert!(!has_started || pending.restarted.elapsed() >= SUSPECT_AFTER);
 
+    // With the report, the backup finds the replica in which to run the command.
     let _agent = node.reconnected_agent(&pending.desired).await;
-
     pending.expect_response("the agent ran dump").await;
     pending.node.stop().await;
 }

@@ -48,7 +48,8 @@ use tokio::time::timeout;
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// An image whose volume the agent reports as empty, and measures as not empty.
+/// An image with a volume at `/data`. The agent's periodic report calls that volume empty, but a request to measure it
+/// finds one byte, as if it had been written to since.
 pub const IMAGE_WITH_VOLUME: &str = "with-volume:1";
 
 /// The file with the root certificate of an ACME CA. It exists once a test trusts that CA.
@@ -111,6 +112,7 @@ impl Node {
         Ok(Node { handle, root, bootstrap_info, running })
     }
 
+    /// Shuts the node down, and returns its directory, with which [`Node::open`] restarts it.
     pub async fn stop(self) -> Arc<TempDir> {
         self.handle.shutdown();
         timeout(WAIT_TIMEOUT, self.running).await.unwrap().unwrap().unwrap();
@@ -126,6 +128,7 @@ impl Node {
         std::fs::copy(root, self.root.path().join(ACME_ROOT)).unwrap();
     }
 
+    /// The admin token that bootstrapping created.
     pub fn token(&self) -> Token {
         self.bootstrap_info.as_ref().unwrap().token.parse().unwrap()
     }
@@ -292,13 +295,14 @@ impl Agent {
         let stream = connection.open(&attach).await.unwrap();
 
         let (desired_sender, desired_states) = watch::channel(DesiredState::default());
-        let (is_scanning, scan_state) = watch::channel(false);
+        let (is_scanning, scanning_receiver) = watch::channel(false);
         let task = tokio::spawn(async move {
-            let rpc_handler = connection.clone();
+            let rpc_connection = connection.clone();
             tokio::select! {
-                () = run_session(stream, desired_sender, scan_state, http_addresses, first_report) => {}
-                _ = rpc_handler.serve(handle_rpc) => {}
+                () = run_session(stream, desired_sender, scanning_receiver, http_addresses, first_report) => {}
+                _ = rpc_connection.serve(handle_rpc) => {}
             }
+            // This moves the endpoint into the task, so that it stays open as long as the agent runs.
             drop(endpoint);
         });
         Agent { desired_states, is_scanning, task }
@@ -333,34 +337,36 @@ async fn run_session(
     desired_sender: watch::Sender<DesiredState>,
     is_scanning: watch::Receiver<bool>,
     http_addresses: Vec<SocketAddr>,
-    mut last: NodeReport,
+    mut last_report: NodeReport,
 ) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
-    let mut current = DesiredState::default();
+    let mut current_desired = DesiredState::default();
     loop {
         tokio::select! {
             message = stream.receiver.next::<ToAgent>() => {
                 match message {
-                    Ok(Some(ToAgent::DesiredState(desired))) => current = *desired,
+                    Ok(Some(ToAgent::DesiredState(desired))) => current_desired = *desired,
                     Ok(Some(ToAgent::DesiredStateDelta(changes))) => {
-                        assert!(changes.apply_to(&mut current), "the changes are for another desired state");
+                        assert!(changes.apply_to(&mut current_desired), "the changes are for another desired state");
                     }
                     Ok(Some(ToAgent::BecameLeader | ToAgent::BecameFollower | ToAgent::Servers(_))) => continue,
                     Ok(None) | Err(_) => return,
                 }
-                last = build_report(&current, &last);
-                desired_sender.send_replace(current.clone());
+                last_report = build_report(&current_desired, &last_report);
+                desired_sender.send_replace(current_desired.clone());
             }
             _ = interval.tick() => {}
         }
 
-        last.at = now();
-        last.traffic.at = now();
-        last.facts.http_addresses.clone_from(&http_addresses);
-        let mut report = last.clone();
+        last_report.at = now();
+        last_report.traffic.at = now();
+        last_report.facts.http_addresses.clone_from(&http_addresses);
+        let mut report = last_report.clone();
         if *is_scanning.borrow() {
-            report.volumes =
-                VolumeReport { unscanned: current.replicas.keys().copied().collect(), ..VolumeReport::default() };
+            report.volumes = VolumeReport {
+                unscanned: current_desired.replicas.keys().copied().collect(),
+                ..VolumeReport::default()
+            };
         }
         if stream.sender.send(&FromAgent::Report(Box::new(report))).await.is_err() {
             return;
@@ -429,7 +435,8 @@ fn image_volumes(desired: &DesiredState) -> VolumeReport {
     report
 }
 
-/// `shop/leaky` has logged errors for a minute, which makes the diagnosis read its log.
+/// `shop/leaky` has logged errors for a minute, which makes the diagnosis read its log. The numbers are arbitrary, but
+/// tests of the metrics expect them: for example, 2 + 1 abandoned requests.
 fn leaky_symptoms(desired: &DesiredState) -> Option<Arc<Symptoms>> {
     let (id, replica) = desired.replicas.iter().find(|(_, replica)| replica.service.service.as_str() == "leaky")?;
     let since = now() - Duration::from_secs(60);
@@ -462,7 +469,8 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED_SECRET}");
             let replica = rpc.replica;
             let node = orca_model::id::NodeId(2);
-            // Only lines after the replica became ready count, and a delayed report moves that time forward.
+            // The diagnosis ignores lines from before the replica became ready. A delayed report makes that time later,
+            // so the line is dated in the future.
             let at = now() + WAIT_TIMEOUT;
             stream.send(&LogLine { at, replica, node, stream: LogStream::Stderr, text }).await.unwrap();
             stream.finish().await.unwrap();
@@ -470,6 +478,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
         AgentRpc::Logs(rpc) => {
             for index in 0..3 {
                 let line = LogLine {
+                    // A replica's lines are 10 ms apart, and are offset by the last digit of its ID.
                     at: Timestamp(1_000 + index * 10 + rpc.replica.0 % 10),
                     replica: rpc.replica,
                     node: orca_model::id::NodeId(2),
@@ -481,11 +490,12 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
                 }
             }
 
-            if rpc.service.service.as_str() == "cut" && rpc.replica.0 % 2 == 1 {
+            let has_odd_id = rpc.replica.0 % 2 == 1;
+            if rpc.service.service.as_str() == "cut" && has_odd_id {
                 // Dropping the stream aborts it, which may discard data already sent.
                 return;
             }
-            if rpc.service.service.as_str() == "torn" && rpc.replica.0 % 2 == 1 {
+            if rpc.service.service.as_str() == "torn" && has_odd_id {
                 let failed = LogRead::Failed { reason: "too many open files".to_owned() };
                 return stream.respond(&failed).await.unwrap();
             }
@@ -493,6 +503,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
         }
         AgentRpc::SearchLogs(request) => {
             let text = serde_json::to_string(&request).unwrap();
+            // The notice only supplies the remaining fields of the record.
             let notice = LogRecord::notice(now(), orca_model::id::NodeId(2), "");
             let record = LogRecord { text, role: RecordRole::Match, ..notice };
             stream.respond(&NodeLogItem::Records(vec![record])).await.unwrap();
@@ -535,7 +546,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
     }
 }
 
-/// Accepts the transfer of a volume to this node, but never completes it.
+/// Accepts the transfer of a volume to this node, but never completes it. Every volume measures one byte.
 async fn handle_transfer(rpc: TransferRpc, mut stream: Stream) {
     if matches!(rpc, TransferRpc::Prepare { .. }) {
         stream.respond(&TransferReply::Prepared { locations: SortedMap::new(), free_bytes: 1 << 40 }).await.unwrap();
@@ -564,6 +575,7 @@ pub async fn http(node: &Node, token: Option<&Token>, method: &str, path: &str, 
     http_with(node, token, method, path, body, None).await
 }
 
+/// Like [`http`], but sends `media` as both the `Content-Type` and the `Accept` header.
 pub async fn http_with(
     node: &Node,
     token: Option<&Token>,
@@ -577,7 +589,7 @@ pub async fn http_with(
     response
 }
 
-/// Also returns whether the body was complete.
+/// Like [`http_with`], but the server may abort the body. Also returns whether the body was complete.
 pub async fn http_allow_incomplete(
     node: &Node,
     token: Option<&Token>,
@@ -590,7 +602,7 @@ pub async fn http_allow_incomplete(
     timeout(WAIT_TIMEOUT, exchange).await.unwrap()
 }
 
-/// Reads the body only of an error, because the response to a successful request may be a stream that never ends.
+/// Like [`http`], but reads the body only if the request fails. A successful response may be a stream that never ends.
 pub async fn http_head(node: &Node, token: &Token, method: &str, path: &str, body: &str) -> HttpResponse {
     let response = timeout(WAIT_TIMEOUT, send_http(node, Some(token), method, path, body, None)).await.unwrap();
     if response.status().is_success() {
@@ -623,6 +635,7 @@ async fn send_http(
     sender.send_request(request).await.unwrap()
 }
 
+/// Returns the response, and whether its body was complete.
 async fn read_http(response: hyper::Response<Incoming>) -> (HttpResponse, bool) {
     let status = response.status().as_u16();
     let mut body = response.into_body();

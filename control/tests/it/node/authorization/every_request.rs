@@ -1,5 +1,5 @@
-//! The minimum role of every request. The roles here are the specification, so they are not derived from the table of
-//! requests.
+//! The minimum role of every request. The roles here are the specification. They are written out, and not derived from
+//! [`Request::minimum_role`], so that an accidental change of that function fails a test.
 //!
 //! A sample only has to reach the permission check. Most samples therefore name a service, node or volume that does not
 //! exist, and leave the test node unchanged.
@@ -68,6 +68,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::PutModule { .. } => (Deployer, Request::PutModule { digest: unknown_name(), size: 0 }),
         Request::PushImage { .. } =>
             (Admin, Request::PushImage { name: "orca.invalid/web:1".to_owned(), project: None }),
+        // A viewer may request a build only as a dry run, which the argument selects.
         Request::Build(_) => (Viewer, build(true)) and (Deployer, build(false)),
         Request::Cleanup { .. } => (Admin, Request::Cleanup { dry_run: true, recent: false }),
 
@@ -83,11 +84,12 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Logs(_) => (Viewer, logs()),
         Request::SearchLogs(_) =>
             (Viewer, search_logs(LogSource::Output(vec![LogTarget::Service(service())])))
-            and (Viewer, search_logs(LogSource::Requests(vec![LogTarget::Project(label())])))
+            and (Viewer, search_logs(LogSource::Requests(vec![LogTarget::Project(unknown_label())])))
             and (Admin, search_logs(LogSource::Node(unknown_name()))),
         Request::Doctor => (Viewer, Request::Doctor),
         Request::Ask(_) => (Viewer, Request::Ask(Box::new(Ask { without_model: true, ..Ask::default() }))),
         Request::Generate(_) => (Viewer, generate()),
+        // `Stale` wraps a read that may use an outdated state. It requires the role of that read.
         Request::Stale(_) =>
             (Viewer, Request::Stale(Box::new(Request::Nodes)))
             and (Admin, Request::Stale(Box::new(Request::SaveSnapshot))),
@@ -103,13 +105,13 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Redeploy { .. } => (Deployer, Request::Redeploy { service: service() }),
         Request::Promote { .. } => (Deployer, Request::Promote { service: service() }),
         Request::RollbackProject { .. } =>
-            (Deployer, Request::RollbackProject { project: label(), allow_empty_volumes: false }),
+            (Deployer, Request::RollbackProject { project: unknown_label(), allow_empty_volumes: false }),
         Request::Rollback { .. } =>
             (Deployer, Request::Rollback { service: service(), to: None, allow_empty_volumes: false }),
         Request::PlanRollback { .. } =>
             (Deployer, Request::PlanRollback { service: service(), to: None, allow_empty_volumes: false }),
         Request::PlanProjectRollback { .. } =>
-            (Deployer, Request::PlanProjectRollback { project: label(), allow_empty_volumes: false }),
+            (Deployer, Request::PlanProjectRollback { project: unknown_label(), allow_empty_volumes: false }),
         Request::SetMaintenance { .. } => (Deployer, Request::SetMaintenance { service: service(), enabled: true }),
         Request::SwitchOver { .. } => (Deployer, Request::SwitchOver { service: service(), epoch: 1 }),
         Request::ForcePromotion { .. } => (Admin, Request::ForcePromotion { service: service(), epoch: 1 }),
@@ -119,6 +121,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::StopAttempt { .. } => (Deployer, Request::StopAttempt { service: service(), attempt: 1 }),
         Request::Attempts { .. } => (Viewer, Request::Attempts { service: None }),
 
+        // A deployer manages the secrets of projects. Those of the settings require an admin.
         Request::SetSecrets { .. } =>
             (Deployer, set_secrets([project_secret()]))
             and (Admin, set_secrets([project_secret(), settings_secret()])),
@@ -136,7 +139,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Whoami => (Viewer, Request::Whoami),
 
         Request::Nodes => (Viewer, Request::Nodes),
-        // Without a join token it is invalid, regardless of the role.
+        // No role is refused as unauthorized: without a join token, the request is refused as invalid instead.
         Request::Join(_) => (Viewer, join()),
         Request::CreateJoinToken { .. } =>
             (Admin, Request::CreateJoinToken { role: None, expires: now() + Duration::from_secs(60) }),
@@ -165,7 +168,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
             and (Admin, Request::TestWebhook { webhook: unknown_name(), deploy: true }),
         Request::Previews => (Viewer, Request::Previews),
         Request::PutPreview(_) => (Deployer, put_preview()),
-        Request::RemovePreview { .. } => (Deployer, Request::RemovePreview { project: label() }),
+        Request::RemovePreview { .. } => (Deployer, Request::RemovePreview { project: unknown_label() }),
         Request::TestNotify => (Admin, Request::TestNotify),
 
         Request::Operations => (Viewer, Request::Operations),
@@ -175,7 +178,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Volume(VolumeRequest::List) => (Viewer, Request::Volume(VolumeRequest::List)),
         Request::Volume(VolumeRequest::Remove(_)) => (Deployer, remove_volume()),
         Request::Volume(VolumeRequest::Rename { .. }) =>
-            (Deployer, Request::Volume(VolumeRequest::Rename { volume: volume(), to: label() })),
+            (Deployer, Request::Volume(VolumeRequest::Rename { volume: volume(), to: unknown_label() })),
         Request::Volume(VolumeRequest::Use { .. }) =>
             (Deployer, Request::Volume(VolumeRequest::Use { volume: volume(), copies: Vec::new() })),
         Request::Volume(VolumeRequest::PlanMove { .. }) =>
@@ -184,6 +187,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
             (Deployer, Request::Volume(VolumeRequest::Move { volume: volume(), to: unknown_name() })),
         Request::Volume(VolumeRequest::Find { .. }) =>
             (Viewer, Request::Volume(VolumeRequest::Find { names: [unknown_name()].into() })),
+        // Filling a volume from data that is already on a node requires an admin.
         Request::Volume(VolumeRequest::Seed(_)) =>
             (Deployer, seed_volume(None))
             and (Admin, seed_volume(Some(NodeVolume { node: unknown_name(), name: unknown_name(), subpath: String::new() }))),
@@ -246,7 +250,9 @@ pub(super) async fn first_refusal(client: &Client, request: &Request) -> Option<
     }
 
     let received = timeout(WAIT_TIMEOUT, stream.next::<Value>()).await;
+    // The outer error is the timeout, and the inner one a failure of the stream.
     let Ok(Ok(message)) = received else { panic!("no response to {request:?}: {received:?}") };
+
     // A stream that ends without a message was not refused.
     let refused = message?.get("refused")?.clone();
     Some(serde_json::from_value(refused).unwrap())
@@ -257,7 +263,7 @@ fn unknown_name() -> String {
     "missing".to_owned()
 }
 
-fn label() -> Label {
+fn unknown_label() -> Label {
     unknown_name().parse().unwrap()
 }
 
@@ -312,7 +318,7 @@ fn search_logs(source: LogSource) -> Request {
 }
 
 fn generate() -> Request {
-    Request::Generate(Generate { description: "redis".to_owned(), project: label(), without_model: true })
+    Request::Generate(Generate { description: "redis".to_owned(), project: unknown_label(), without_model: true })
 }
 
 fn run_once(command: Vec<String>) -> Request {
@@ -364,8 +370,8 @@ fn edit_webhook() -> Request {
 
 fn put_preview() -> Request {
     let params = PreviewParams {
-        from: label(),
-        name: label(),
+        from: unknown_label(),
+        name: unknown_label(),
         lifetime: Duration::from_secs(60 * 60),
         images: Default::default(),
         schedules: false,

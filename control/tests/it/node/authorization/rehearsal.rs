@@ -112,7 +112,8 @@ async fn a_rehearsal_refuses_the_same_requests_over_both_transports() {
         let response = http_head(&node, &token, method, &format!("/api/v1/{path}"), body).await;
         let http_refusal = (response.status != 200).then(|| response.json()["detail"].as_str().unwrap().to_owned());
 
-        // A request that cannot be decoded would not reach the check.
+        // An entry of `ROUTES` with a malformed path, query or body would not reach the check for a rehearsal. The
+        // errors for those contain one of these phrases.
         let is_undecodable =
             ["the path is", "the query is", "the body is"].iter().any(|part| response.body.contains(part));
         assert!(!is_undecodable, "{method} {path}: {}", response.body);
@@ -154,7 +155,7 @@ fn matches_pattern(path: &str, pattern: &str) -> bool {
         && parts.iter().zip(&expected).all(|(part, expected)| part == expected || expected.starts_with('{'))
 }
 
-/// Restores the snapshot of a new cluster as a rehearsal. Only the command line would also isolate the machine.
+/// Restores the snapshot of a new cluster as a rehearsal. Unlike the CLI's restore, this does not isolate the machine.
 async fn start_rehearsal() -> Node {
     let original = Node::bootstrap().await;
     let admin = original.admin().await;
