@@ -35,7 +35,7 @@ use crate::volumes::{backup, transfer};
 
 /// The size of one read from a replica.
 const CHUNK_SIZE: usize = 32 * 1024;
-/// The newest replicas that a list of stored logs names, because the caller opens a stream for each.
+/// The most replicas in a list of stored logs. The list is limited because the caller opens a stream for each.
 const PAST_LOGS_MAX: usize = 64;
 
 /// Handles requests from control nodes; cheap to clone.
@@ -57,6 +57,7 @@ impl RpcHandler {
         // no stall timeout. The client closes it when it is done.
         stream.allow_long_pauses();
         let result = match rpc {
+            // A Wasm module has no container, so its lines are only in the log store.
             AgentRpc::Logs(rpc) if rpc.module => self.stored_logs(rpc, stream).await,
             AgentRpc::Logs(rpc) => self.container_logs(rpc, stream).await,
             AgentRpc::PastLogs(service) => self.past_logs(service, stream).await,
@@ -165,10 +166,13 @@ impl RpcHandler {
     /// Lists the newest replicas of a service that have lines in the node's log store.
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
-        let response = match orca_task::spawn_blocking(move || logs.replicas(&service)).await {
-            Ok(Ok(replicas)) => PastLogs::Found(replicas.into_iter().rev().take(PAST_LOGS_MAX).collect()),
-            Ok(Err(error)) => PastLogs::Failed { reason: error.to_string() },
-            Err(error) => PastLogs::Failed { reason: error.to_string() },
+        let listed = match orca_task::spawn_blocking(move || logs.replicas(&service)).await {
+            Ok(listed) => listed.map_err(|error| error.to_string()),
+            Err(panicked) => Err(panicked.to_string()),
+        };
+        let response = match listed {
+            Ok(replicas) => PastLogs::Found(replicas.into_iter().rev().take(PAST_LOGS_MAX).collect()),
+            Err(reason) => PastLogs::Failed { reason },
         };
         stream.respond(&response).await
     }
@@ -191,7 +195,8 @@ impl RpcHandler {
 
     /// Runs a command in a replica's container, and relays its input and output until it exits.
     async fn exec(&self, rpc: ExecRpc, mut stream: Stream) -> Result<(), StreamError> {
-        // If the command cannot start, Docker writes its error to standard output. The filter separates the two.
+        // If the command cannot start, Docker writes the error to standard output. The filter holds back output that
+        // may be such an error until the exit code shows whether it is one.
         let mut filter = docker::StartErrorFilter::new(rpc.terminal.is_some());
         let request = docker::ExecRequest {
             argv: rpc.command,
@@ -237,13 +242,13 @@ impl RpcHandler {
                 }
             }
 
-            // The filter may still hold output, which is sent even if the exit code is unknown.
-            let code = control.exit_code().await;
-            let (last, exit_code) = filter.end(*code.as_ref().unwrap_or(&0));
-            if let Some(last) = last {
-                sender.send(&exec_output(last)).await?;
+            // If the exit code is unknown, the filter receives 0, so that it releases the held output unchanged.
+            let docker_code = control.exit_code().await;
+            let (held_output, exit_code) = filter.end(*docker_code.as_ref().unwrap_or(&0));
+            if let Some(chunk) = held_output {
+                sender.send(&exec_output(chunk)).await?;
             }
-            let end = match code {
+            let end = match docker_code {
                 Ok(_) => ExecOutput::Exit { code: exit_code },
                 Err(error) => ExecOutput::Failed { reason: error_chain(&error) },
             };
@@ -379,6 +384,7 @@ mod tests {
         let mut control_stream = listener.accept().await.unwrap().open(&()).await.unwrap();
         control_stream.allow_long_pauses();
         let mut agent_stream = dialed.accept().await.unwrap();
+        // Consume the empty message with which the stream was opened.
         agent_stream.next_with_timeout::<()>(TIMEOUT).await.unwrap();
 
         let rpc_handler = RpcHandler {
@@ -399,6 +405,12 @@ mod tests {
         AgentRpc::Logs(LogsRpc { replica: REPLICA, service, module, since: None, tail: None, follow })
     }
 
+    /// Requests the lines that a Wasm module has written so far.
+    fn module_logs_request() -> AgentRpc {
+        let (module, follow) = (true, false);
+        logs_request(module, follow)
+    }
+
     #[tokio::test]
     async fn a_paused_reader_receives_every_line_when_it_resumes() {
         // More than can be in transit without being read.
@@ -411,7 +423,7 @@ mod tests {
 
         // The handler would exceed this timeout almost immediately if it did not allow long pauses.
         agent_stream.sender.set_stall_timeout(Duration::from_millis(1));
-        let mut running = tokio::spawn(rpc_handler.run(logs_request(true, false), agent_stream));
+        let mut running = tokio::spawn(rpc_handler.run(module_logs_request(), agent_stream));
         let early = timeout(Duration::from_millis(500), &mut running).await;
         assert!(early.is_err(), "the handler must wait for a paused reader");
 
@@ -435,7 +447,7 @@ mod tests {
     async fn an_unreadable_log_is_an_error() {
         for (module, follow) in [(true, false), (true, true), (false, false), (false, true)] {
             let Fixture { directory, rpc_handler, control_stream, agent_stream, _connection } = start_fixture().await;
-            // The store is not a directory, and Docker's socket does not exist.
+            // A module's log fails because the store is a file, and a container's because Docker's socket is missing.
             std::fs::write(directory.path().join("logs"), "").unwrap();
             rpc_handler.run(logs_request(module, follow), agent_stream).await;
             let read = read_all(control_stream).await;
@@ -448,7 +460,7 @@ mod tests {
     async fn a_module_that_never_printed_has_an_empty_log() {
         let Fixture { directory: _directory, rpc_handler, control_stream, agent_stream, _connection } =
             start_fixture().await;
-        rpc_handler.run(logs_request(true, false), agent_stream).await;
+        rpc_handler.run(module_logs_request(), agent_stream).await;
         assert_eq!(read_all(control_stream).await, []);
     }
 }

@@ -1,6 +1,10 @@
 //! Starts the agent: creates its parts, connects them to each other, and spawns their tasks.
 //!
-//! The proxy calls into some of these parts, so the start has two steps. [`Agent::modules`] creates those parts, the
+//! The central parts are the [`Session`], which receives desired states from the cluster's leader, the [`Reconciler`],
+//! which decides what to do about them, the [`Executor`], which does it, and the [`Driver`], the event loop that
+//! connects the three. The *checkpoint* is the file with the last desired state. The *data plane* is the node's proxy.
+//!
+//! The proxy calls into some of the parts, so the start has two steps. [`Agent::modules`] creates those parts, the
 //! caller starts the proxy with them, and [`Agent::start`] creates the rest.
 //!
 //! During a *handover*, such as an upgrade, two Orca processes run on the node: the *predecessor* keeps serving until
@@ -139,7 +143,9 @@ pub struct Modules {
 pub struct Agent {
     tasks: JoinSet<()>,
     session: Session,
+    /// Asks the driver to stop the replicas, and tells when it has done so.
     shutdown: MachineShutdown,
+    /// An IP address that one node holds at a time, and that moves to another when the holder stops.
     floating_address: FloatingAddress,
     resolver: Resolver,
     /// When the agent is dropped, this resumes the containers that a backup has paused.
@@ -230,6 +236,7 @@ impl Agent {
             sockets,
             connections,
         } = config;
+        // Only a process that starts in a handover has a predecessor.
         let is_successor = predecessor_counters.is_some();
 
         let mut identity_updates = identity.subscribe();
@@ -241,8 +248,9 @@ impl Agent {
 
         let Modules { engine, replicas, mesh } = modules;
         let sealing_key = SealingKey::load_or_create(&keys)?;
-        if let Some(config) = mesh_config
-            && let Err(error) = mesh.open(config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
+        if let Some(mesh_config) = mesh_config
+            && let Err(error) =
+                mesh.open(mesh_config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
         {
             // The agent starts without the mesh, because the proxy can still serve the replicas on this node.
             error!(
@@ -267,7 +275,7 @@ impl Agent {
         docker.containers().set_roles_directory(&directory.join("roles"));
 
         // The previous process may have stopped during a restore or a backup, and left volumes partly replaced or
-        // containers paused.
+        // containers paused. It may also have left spools, which hold PostgreSQL's WAL until it is uploaded.
         if let Err(reason) = docker::storage::renames::undo(docker.storage().restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
@@ -275,6 +283,7 @@ impl Agent {
         orca_task::spawn(backup::remove_unused_spools(docker.clone()));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
+        // The fence stops the replicas if this node turns out to be removed from the cluster, or a clone of another.
         let fence = Fence::new(&keys);
         let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
 
@@ -282,12 +291,16 @@ impl Agent {
         let mut network_tasks = JoinSet::new();
         let handed_over = CancellationToken::new();
         let forwarded = ForwardedConnections::start(dataplane.services(), connections, &directory, is_successor);
+        // The switch is the setting of `orca dataplane off`. It also names the paths at which eBPF objects are pinned.
         let switch = EbpfSwitch::in_directory(directory.clone());
-        let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
+        let kernel_forwarder = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
 
+        // This task restores Orca's nftables tables and route when another program changes them.
         let repairs = Box::pin(host_repair::maintain(docker.clone(), switch.bridge_table()));
         network_tasks.spawn_boxed(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
 
+        // The tunnel carries container traffic between nodes. `direct` connects containers to replicas in the kernel,
+        // also through the tunnel. `discovery` resolves service names, and forwards the remaining connections.
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
         let direct = DirectConnections::start(
@@ -306,6 +319,7 @@ impl Agent {
         let discovery =
             Discovery::start(direct, switch.clone(), docker.clone(), forwarders, previous, &mut network_tasks);
 
+        // Exposed ports are the node's TCP and UDP ports that lead to a service.
         let ports = expose::Config {
             own_ports: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             port_holders_file: Some(directory.join("port-holders.json")),
@@ -315,7 +329,7 @@ impl Agent {
             forwarded: forwarded.clone(),
             switch: Some(switch),
         };
-        let exposed_ports = ExposedPorts::start(dataplane.services(), kernel, ports, &mut network_tasks);
+        let exposed_ports = ExposedPorts::start(dataplane.services(), kernel_forwarder, ports, &mut network_tasks);
         let resolver = Resolver { discovery: discovery.clone(), network_tasks, handed_over, forwarded };
 
         // The RPC handler serves the requests of users, and the executor runs the actions of the reconciler.
@@ -356,7 +370,8 @@ impl Agent {
         let resume_guard = docker::ResumeGuard(docker.clone());
         let log_export = log_exporter.run(docker.clone(), logs, directory.join("forwarded.json"));
 
-        // Desired states go from the session to the driver. Reports go back, and include the symptoms and the GPUs.
+        // Desired states go from the session to the driver. Reports go back. They include the GPUs and the
+        // *symptoms*, such as failed requests and OOM kills, which the sampler collects.
         let (desired_states, desired_receiver) = mpsc::channel(DESIRED_STATES_MAX);
         let (reports, report_receiver) = watch::channel(None);
         let (symptom_sender, symptoms) = watch::channel(None);
@@ -421,6 +436,7 @@ impl Agent {
             tasks.spawn_boxed(renew_certificate_periodically(session.clone(), identity, keys));
         }
 
+        // A witness runs no containers, so it monitors neither GPUs nor Docker, and its reports are filtered.
         let report_receiver = if is_witness {
             let (filtered, receiver) = watch::channel(None);
             tasks.spawn_boxed(report_as_witness(report_receiver, filtered));
@@ -459,7 +475,8 @@ impl Agent {
         self.shutdown.completed.cancelled().await;
     }
 
-    /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.
+    /// Completes when this process listens at the virtual addresses, to which service names resolve. A predecessor must
+    /// serve them until then.
     pub fn listening_at_virtual_addresses(&self) -> impl Future<Output = ()> + use<> {
         self.resolver.discovery.wait_until_listening()
     }
@@ -489,7 +506,7 @@ impl Agent {
 }
 
 /// A witness runs no workloads. Its reports omit the HTTP addresses and show Docker as unreachable, so that no client
-/// of any release relies on them.
+/// relies on them, including one from an Orca release that does not know witnesses.
 async fn report_as_witness(
     mut reports: watch::Receiver<Option<Arc<NodeReport>>>,
     filtered: watch::Sender<Option<Arc<NodeReport>>>,
@@ -565,6 +582,7 @@ mod tests {
     async fn the_next_connection_presents_a_renewed_certificate() {
         let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
         let ca = CertificateAuthority::create(ClusterId(7), now);
+        // Issues the identity of a node. Only a server has a Raft ID.
         let node = |number, raft| {
             let request = KeyRequest::generate();
             let issued = ca.issue_node(&request.request(), NodeId(number), raft, now).unwrap();
@@ -577,7 +595,8 @@ mod tests {
         let endpoint = Endpoint::client(Access::Certificate(node(2, None))).unwrap();
         tokio::spawn(apply_renewed_certificates(endpoint.clone(), identity));
 
-        // Uses another node's identity, to distinguish it from the first.
+        // The renewed identity is that of node 3, so that the server can tell it from the first. It is applied in the
+        // background, so the test connects until the server sees it.
         renewed.send_replace(node(3, None));
         let presented = async {
             loop {

@@ -33,7 +33,8 @@ use crate::docker::Docker;
 use crate::network::discovery::Discovery;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The two clocks are not read at the same instant. Without rounding, their difference would change the report.
+/// The wall clock and the monotonic clock are not read at the same instant. Without rounding, the jitter of their
+/// difference would change every report.
 const CLOCK_RESOLUTION_MS: i128 = 100;
 
 #[derive(Debug)]
@@ -54,14 +55,14 @@ impl Sampler {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let mut window = Window::new(monotonic_now());
-        let mut meter = ReplicaMeter::default();
+        let mut replica_meter = ReplicaMeter::default();
         let mut request_file = RequestFile::in_directory(&self.directory);
         let mut request_meter = RequestMeter::new(request_file.read());
         let mut error_lines = ErrorLineHistory::default();
         let mut previous = Traffic::default();
         loop {
-            // The proxy provides counts of all requests and a sample of individual ones. The diagnosis subtracts the
-            // sampled requests from the counts, so both receive the same time, and expire together.
+            // The proxy provides counts of all requests and a sample of individual ones. The reader of the report
+            // subtracts the sampled requests from the counts. Both get the same time, so that they expire together.
             let sampled_at = monotonic_now();
             let mut observations = self.dataplane.take_observations();
             let current = self.dataplane.traffic(sampled_at);
@@ -75,12 +76,12 @@ impl Sampler {
             let lines = self.lines.take(now());
             let series = error_lines.advance(&replica_outputs(report.as_deref(), &lines), sampled_at);
             if let Some(report) = &report {
-                meter.sample(&self.docker, report, &mut observations).await;
+                replica_meter.sample(&self.docker, report, &mut observations).await;
             }
 
             // The window turns the observations of the recent samples into symptoms. The other fields are added here.
             let mut symptoms = window.advance(observations, sampled_at);
-            meter.mark_measured(&mut symptoms.replicas);
+            replica_meter.mark_measured(&mut symptoms.replicas);
             symptoms.requests = requests;
             symptoms.error_lines = series.errors;
             symptoms.warning_lines = series.warnings;
@@ -149,6 +150,7 @@ mod tests {
     fn a_sample_has_the_requests_since_the_previous_one() {
         let web: ServiceName = "shop/web".parse().unwrap();
         let totals_of = |ok, failed| {
+            // `statuses` counts the responses from 1xx to 5xx. The total of a service includes its `retired` counters.
             let retired = Counters { requests: ok + failed, statuses: [0, ok, 0, 0, failed], ..Counters::default() };
             let service = Arc::new(ServiceTraffic { retired, ..ServiceTraffic::default() });
             Traffic { services: [(web.clone(), service)].into(), ..Traffic::default() }

@@ -5,8 +5,8 @@
 //! tunnel, and such a container must be *attached*, which connects its network device to the tunnel's programs.
 //!
 //! Each node decides alone: it uses the tunnel to a peer while its own [probes](probe) of that peer pass. For all other
-//! peers, the driver clears `Backend::overlay_address` before the tables are applied, which selects the mesh.
-//! Applying tables never waits for the tunnel.
+//! peers, the agent's [event loop](crate::driver) clears `Backend::overlay_address` in the routing tables before it
+//! applies them, which selects the mesh. Applying tables never waits for the tunnel.
 //!
 //! The device, the routes and the programs outlive the process. The next process adopts them, and starts from the
 //! [stored](store) results of the probes, so a restart moves no traffic.
@@ -45,6 +45,7 @@ use crate::network::namespace::Namespace;
 #[derive(Debug, Clone, Default)]
 pub struct TunnelHandle {
     channels: Arc<Channels>,
+    /// Carries the containers of [`TunnelHandle::attach`] to the task. It is `None` in the default handle.
     requests: Option<mpsc::Sender<StartedContainer>>,
 }
 

@@ -6,6 +6,9 @@
 //! therefore fails, and the client reports the loss, if the container has meanwhile written more than the history
 //! holds.
 //!
+//! A [`Reader`] runs beside each relay. It holds the connection to Docker, passes the container's output to the relay
+//! as [`Event`]s, and writes the client's input from the [`InputQueue`] to the container.
+//!
 //! A command whose client is gone before the end of its input is killed. If its input were closed instead, it would
 //! treat partial input as complete, and a shell on a terminal would never exit.
 
@@ -47,6 +50,7 @@ pub struct Attachments {
 #[derive(Debug)]
 struct Client {
     stream: Stream,
+    /// The position in the output at which this client continues.
     offset: u64,
 }
 
@@ -66,7 +70,8 @@ struct Relay<'a> {
 }
 
 impl Attachments {
-    /// Passes the stream to the container's relay, which is started for the first client.
+    /// Passes the stream to the container's relay, which is started for the first client. `resume_at` is the offset of
+    /// a client that has been attached before.
     pub async fn serve(
         self,
         docker: Docker,
@@ -79,6 +84,7 @@ impl Attachments {
         let relay = match (existing, resume_at) {
             (Some(relay), _) => relay,
             (None, None) => self.start(docker, replica, node),
+            // The relay that this client used is gone, and so is its history.
             (None, Some(_)) => {
                 let reason =
                     "Orca restarted on the container's node, or the connection was lost for too long".to_owned();
@@ -124,8 +130,8 @@ impl Attachments {
 }
 
 impl Relay<'_> {
-    /// Serves each client until the next one replaces it. It also waits for a client after the last message, because a
-    /// server may lose that message.
+    /// Serves each client until the next one replaces it, or until none has resumed within [`RESUME_TIMEOUT`]. It waits
+    /// for a client even after the last message, because the control node that forwards that message may lose it.
     async fn run(mut self, docker: &Docker, mut clients: mpsc::Receiver<Client>) {
         let mut next = clients.recv().await;
         while let Some(client) = next {
@@ -145,8 +151,10 @@ impl Relay<'_> {
             };
         }
 
-        // No client has resumed in time. Only a running command that reads input needs more work.
+        // No client has resumed in time.
         drop(clients);
+
+        // A command that has finished, or that takes no input, no longer needs the connection to Docker.
         if self.last_message.is_some() || !self.input.is_in_use() {
             return;
         }
@@ -195,7 +203,7 @@ impl Relay<'_> {
             send_chunk(stream, chunk).await?;
         }
 
-        let mut input = self.input.subscribe();
+        let mut input_progress = self.input.subscribe();
         let mut disconnected = pin!(stream.closed());
         loop {
             if let Some(last_message) = &self.last_message {
@@ -204,8 +212,8 @@ impl Relay<'_> {
             }
             let event = tokio::select! {
                 event = self.record_next_event() => event,
-                Ok(()) = input.changed() => {
-                    let progress = *input.borrow_and_update();
+                Ok(()) = input_progress.changed() => {
+                    let progress = *input_progress.borrow_and_update();
                     stream.send(&AttachOutput::Input(progress)).await?;
                     continue;
                 }
@@ -214,6 +222,7 @@ impl Relay<'_> {
             match event {
                 Event::Attached => stream.send(&attached).await?,
                 Event::Output(chunk) => send_chunk(stream, chunk).await?,
+                // This has set `last_message`, which the next iteration sends.
                 Event::Finished(_) => {}
             }
         }
@@ -225,7 +234,7 @@ impl Relay<'_> {
         }
     }
 
-    /// Receives and records the next event.
+    /// Receives the next event from the reader, applies it to the relay's state and history, and returns it.
     async fn record_next_event(&mut self) -> Event {
         let Some(event) = self.events.recv().await else { return std::future::pending().await };
         match &event {

@@ -6,6 +6,9 @@
 //! to the controller and performs the resulting action, which is an SQL statement or a [`Job`] that runs in the
 //! background. The third passes the time to the controller, so that the report changes even while a check hangs.
 //!
+//! A finding is what one check has learned, such as the server's state or that it is down. The controller makes all
+//! decisions and produces the *report*, which tells the cluster's leader the condition of the server.
+//!
 //! The checks share one `psql` session, so an idle server starts no process. Storing a role does not depend on that
 //! session, because commits may be waiting for the new role.
 
@@ -34,10 +37,10 @@ use crate::volumes::backup::postgres::{Connection, ConnectionError, ReadyServer}
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Ends a session whose server hangs. The controller has reported that long before.
+/// Ends a session whose server hangs. It can be long, because the controller reports the hang much earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Keeps a slow engine from counting as an unresponsive server.
+/// Limits a request to Docker, so that a slow Docker engine does not count as an unresponsive server.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,8 +51,9 @@ pub struct Monitor {
     assigned: watch::Sender<Assignment>,
     /// The assignment that is on disk.
     stored: watch::Sender<Option<Assignment>>,
-    /// Keeps a write of an earlier assignment from following that of a later one.
+    /// Serializes the writes, so that an earlier assignment cannot overwrite a later one.
     store_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The server's directories on this node, as far as they have been found.
     location: Mutex<DataLocation>,
     controller: Mutex<Controller>,
     reports: watch::Sender<PostgresReports>,
@@ -60,7 +64,7 @@ pub struct Monitor {
 struct Checks {
     connection: Option<Connection>,
     job: Option<BoxFuture<'static, JobResult>>,
-    /// The last replication login and its password verifier, which is slow to compute.
+    /// The last replication login and its *verifier*, the password hash that PostgreSQL stores. It is slow to compute.
     verifier: Option<(Login, String)>,
     /// The value that [`Monitor::store_accepted_start`] last tried to write.
     stored_start: Option<String>,
@@ -73,6 +77,7 @@ impl Monitor {
         assignment: Assignment,
         reports: watch::Sender<PostgresReports>,
     ) -> Monitor {
+        // The previous Orca process may have allowed the running server to accept clients; see `store_accepted_start`.
         let accepted_start =
             docker.containers().role_directory(replica).and_then(|directory| directory.accepted_start());
         Monitor {
@@ -167,6 +172,7 @@ impl Monitor {
             let assignment = assignments.borrow_and_update().clone();
             let delay = match assignment {
                 Some(assignment) => Box::pin(self.check_once(&assignment, &mut checks)).await,
+                // The checks begin when the first assignment is on disk.
                 None => STORE_RETRY_DELAY,
             };
 
@@ -201,12 +207,14 @@ impl Monitor {
     /// cluster state is later restored from a backup, only that label shows that this copy has commits which the former
     /// primary's copy lacks.
     async fn promote(&self, assignment: &Assignment, checks: &mut Checks) {
-        match timeout(ENGINE_TIMEOUT, self.docker.storage().label_copy(&assignment.location)).await {
-            Ok(Ok(())) => execute(&Statement::Promote, &mut checks.connection).await,
-            Ok(Err(cause)) => {
-                warn!(error = cause_message(&cause), "cannot label the standby's copy before its promotion")
-            }
-            Err(_) => warn!("Docker does not respond, which delays the promotion of a standby"),
+        let response = timeout(ENGINE_TIMEOUT, self.docker.storage().label_copy(&assignment.location)).await;
+        let Ok(labelled) = response else {
+            return warn!("Docker does not respond, which delays the promotion of a standby");
+        };
+
+        match labelled {
+            Ok(()) => execute(&Statement::Promote, &mut checks.connection).await,
+            Err(cause) => warn!(error = cause_message(&cause), "cannot label the standby's copy before its promotion"),
         }
     }
 
@@ -243,6 +251,7 @@ impl Monitor {
         Ok(session)
     }
 
+    /// Converts the failure of a session into a finding. A failure of Docker says nothing about the server.
     fn classify(&self, error: ConnectionError) -> Finding {
         debug!(%error, "the session with the server has failed");
         match error {
@@ -282,7 +291,8 @@ impl Monitor {
         // The volume's directory on this node is looked up once.
         if !has_root {
             let found = timeout(ENGINE_TIMEOUT, self.docker.storage().directory_of(&assignment.location)).await;
-            let Ok(Ok(root)) = found else { return Err(Finding::Unknown) };
+            let looked_up = found.map_err(|_elapsed| Finding::Unknown)?;
+            let root = looked_up.map_err(|_cause| Finding::Unknown)?;
             self.location.lock().root = Some(root);
         }
         self.inspect_process(pid).await
@@ -309,8 +319,11 @@ impl Monitor {
                 let assignment = self.assigned.borrow().clone();
                 let server = self.find_server(&assignment).await.ok();
                 let task = in_span::spawn(Box::pin(checkpoint(docker, server)));
-                let task = task.map(|joined| joined.map_err(|error| ConnectionError::Failed(error.to_string())));
-                task.map(|joined| JobResult::Checkpoint(joined.and_then(|result| result))).boxed()
+                let result = task.map(|joined| match joined {
+                    Ok(result) => JobResult::Checkpoint(result),
+                    Err(panicked) => JobResult::Checkpoint(Err(ConnectionError::Failed(panicked.to_string()))),
+                });
+                result.boxed()
             }
             Job::IdentifyPrimary => {
                 let task = in_span::spawn(Box::pin(identify_primary(docker, self.replica)));
@@ -324,11 +337,16 @@ impl Monitor {
     /// standby has confirmed all of its WAL again.
     async fn store_accepted_start(&self, stored_start: &mut Option<String>) {
         let accepted = self.controller.lock().accepted_start().map(str::to_owned);
-        let Some(accepted) = accepted.filter(|accepted| stored_start.as_ref() != Some(accepted)) else { return };
+        let Some(accepted) = accepted else { return };
+        if stored_start.as_ref() == Some(&accepted) {
+            return;
+        }
         let Some(directory) = self.docker.containers().role_directory(self.replica) else { return };
 
         *stored_start = Some(accepted.clone());
-        if let Ok(Err(error)) = in_span::spawn_blocking(move || directory.write_accepted_start(&accepted)).await {
+        let joined = in_span::spawn_blocking(move || directory.write_accepted_start(&accepted)).await;
+        let Ok(written) = joined else { return };
+        if let Err(error) = written {
             warn!(%error, "cannot record that the server accepts clients");
         }
     }
@@ -363,7 +381,7 @@ async fn request(session: &mut Connection, statements: &str, limit: Duration) ->
     response.unwrap_or_else(|_| Err(ConnectionError::Failed("the server did not respond in time".to_owned())))
 }
 
-/// The next check shows whether the statement had its effect.
+/// Executes a statement, and closes the session if that fails. The next check shows whether it had its effect.
 async fn execute(statement: &Statement, connection: &mut Option<Connection>) {
     let Some(session) = connection else { return };
     if let Err(error) = request(session, &statement::text(statement), REQUEST_TIMEOUT).await {

@@ -44,6 +44,7 @@ impl ReplicaMeter {
         });
 
         let now = Instant::now();
+        // A container that the first sample finds may be of any age. One that appears later has just started.
         let is_new = self.has_sampled;
         self.has_sampled = true;
         let deadline = now + LOOKUP_TIME_MAX;
@@ -64,7 +65,7 @@ impl ReplicaMeter {
                 let response = timeout_at(deadline, docker.containers().process(*id)).await;
                 if let Ok(inspected) = response {
                     match inspected {
-                        Ok(Some((pid, _))) => {
+                        Ok(Some((pid, _is_on_host_network))) => {
                             container.cgroups = Cgroups::of_process(pid);
                             container.lookup_due = None;
                         }
@@ -80,7 +81,8 @@ impl ReplicaMeter {
         }
     }
 
-    /// Sets the values that were read and have no recent counts to zero, which distinguishes them from unknown ones.
+    /// Reports zero for each counter that can be read but has not increased recently. `None` then means that the
+    /// counter is unknown.
     pub(super) fn mark_measured(&self, replicas: &mut SortedMap<ReplicaId, ReplicaSymptoms>) {
         for (id, Container { counters, .. }) in &self.containers {
             if counters.cpu_periods.is_some() && counters.throttled_periods.is_some() {
@@ -127,8 +129,8 @@ mod tests {
     #[test]
     fn kills_from_before_the_agent_started_are_not_recent() {
         let id = ReplicaId(1);
-        // The readings are 3 and then 4. All four kills are recent in a new container, and only the last in an older
-        // one.
+        // The first reading fails, and the next are 3 and 4. All four kills are recent in a new container, and only the
+        // last in an older one.
         for (is_new, expected) in [(false, 1), (true, 4)] {
             let counters = CgroupCounters::default();
             let mut container =

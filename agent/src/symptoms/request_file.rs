@@ -1,5 +1,5 @@
 //! Stores the latest requests of each service for the next Orca process. Without them, a broken site with few visitors
-//! would look healthy after a reload. The file is only informational, so a missing or corrupt one is ignored.
+//! would look healthy after Orca restarts. The file is only informational, so a missing or corrupt one is ignored.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,6 +23,7 @@ const FILE: &str = "recent-requests.json";
 const FILE_BYTES_MAX: u64 = 32 << 20;
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
+/// The latest requests of each service. Clones share their storage until one of them changes.
 type Reported = CowMap<ServiceName, Arc<ServiceRequests>>;
 
 #[derive(Debug)]
@@ -30,6 +31,7 @@ pub(super) struct RequestFile {
     path: PathBuf,
     written: Reported,
     written_at: Timestamp,
+    /// The last write, which may still be running.
     write: Option<BlockingTask<()>>,
 }
 

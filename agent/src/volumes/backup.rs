@@ -1,13 +1,14 @@
-//! Runs backup and restore tasks for this node's volumes at the request of a control node. The [`orca_backup`] process
-//! reads and writes the repository; this module manages the volumes.
+//! Runs backup and restore tasks for this node's volumes at the request of a control node. A child process, the
+//! *worker* from [`orca_backup`], reads and writes the repository. This module manages the volumes and containers.
 //!
 //! A restore takes two requests, so that no volume is modified until all data is available. The first *stages* the
 //! backup: it writes it next to the volume, on the same file system. The second exchanges the two directories
 //! atomically. The requests are `Stage` and `Swap`, or `StageCopies` and `Commit` for a restore into
 //! [new copies](copies). A *drill* is a test restore, whose data is deleted afterwards.
 //!
-//! Several operations can run at once. A request therefore *claims* a volume in its [`Workspace`] before it writes
-//! temporary data there, and a cleanup deletes only the temporary data that nobody claims.
+//! An *operation*, such as one restore, consists of one or more requests, and several operations can run at once. A
+//! request therefore *claims* a volume in its [`Workspace`] before it writes temporary data there, and a cleanup
+//! deletes only the temporary data that nobody claims.
 //!
 //! A request responds with a stream of *steps* ([`BackupStep`]), which report its progress and its results.
 
@@ -62,7 +63,8 @@ const OWN_BINARY: &str = "/proc/self/exe";
 const QUEUED_STEPS_MAX: usize = 16;
 /// A longer listing is split into several messages.
 const SNAPSHOTS_PER_MESSAGE_MAX: usize = 1_000;
-/// Dumping a large database is slow, but other operations on its volumes wait for it.
+/// A pre-backup command may dump a large database, which is slow. It needs a limit, because other operations on the
+/// same volumes wait for it.
 const PRE_BACKUP_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The directory next to a volume that stages its replacement.
 const STAGING_DIRECTORY: &str = ".orca-restore";
@@ -119,6 +121,9 @@ pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream:
         }
         stream.finish().await
     };
+
+    // `execute` consumes the sender of the steps, so the forwarding ends after it. The result is `None` if the client
+    // disconnects first, which cancels both.
     let result = tokio::select! {
         ((), sent) = async { tokio::join!(backups.execute(task), forward_steps) } => Some(sent),
         () = disconnected => None,
@@ -189,11 +194,12 @@ struct Backups<'a> {
 
 impl Backups<'_> {
     async fn execute(self, task: BackupTask) {
-        // Leftovers of an aborted request or a previous process may use the disk space that this task needs. The three
-        // excluded tasks act on the data that the previous request has staged, so it must stay claimed.
-        if let Some(workspace) = self.workspace
-            && !matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard)
-        {
+        // These tasks act on the data that the previous request has staged, so it must stay claimed.
+        let follows_staging = matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard);
+
+        // Any other task with a workspace starts with a cleanup, unless one is running. Leftovers of an aborted request
+        // or a previous process may use the disk space that it needs.
+        if !follows_staging && let Some(workspace) = self.workspace {
             workspace.release_claims();
             if let Ok(_cleanup) = CLEANUP_LOCK.try_lock() {
                 self.with_heartbeats(remove_unclaimed_data(self.docker)).await;
@@ -215,6 +221,8 @@ impl Backups<'_> {
                 wal_sources,
             } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
+                // `create` fills in `volumes` and `lacks_database_files`. A command that was skipped because its
+                // service has no running replica counts as failed.
                 let creation = CreateRequest {
                     volumes: Vec::new(),
                     host,
@@ -288,16 +296,20 @@ impl Backups<'_> {
         self.run_job_with_locations(volume.cloned(), &[], task).await
     }
 
-    /// Runs a task in the backup process, and reports its progress for `volume`. The process can request a pause of the
-    /// containers that write to `locations`, and PostgreSQL's backup mode for the servers among them.
+    /// Runs a task in a worker, and reports its progress for `volume`, until the worker names another one.
+    ///
+    /// While it creates a backup, the worker can request a pause of the containers that write to `locations`, and
+    /// PostgreSQL's [backup mode](postgres) for the servers among them. Each request receives one response.
     async fn run_job_with_locations(
         &self,
         mut volume: Option<VolumeName>,
         locations: &[Location],
         task: Task,
     ) -> Result<Outcome, BackupError> {
-        let pause_limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
-        let members = if let Task::Create(creation) = &task { creation.volumes.clone() } else { Vec::new() };
+        let (pause_limit, members) = match &task {
+            Task::Create(creation) => (creation.pause, creation.volumes.clone()),
+            _ => (Duration::ZERO, Vec::new()),
+        };
         let job = Job { access: self.access.clone(), task };
         let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await?;
 
@@ -314,42 +326,41 @@ impl Backups<'_> {
                 Some(writers) => match timeout_at(writers.deadline, worker.next()).await {
                     Ok(message) => message,
                     Err(_late) => {
-                        // The pause has reached its limit, and clients are waiting for the containers. The backup
-                        // process is told that the pause ended early when it sends `Resume`.
+                        // The pause has reached its limit, and clients are waiting for the containers. The worker
+                        // is told that the pause ended early when it sends `Resume`.
                         let _ = paused.take().expect("they are paused").resume().await;
                         continue;
                     }
                 },
             };
 
-            let step = match (message?, volume.clone()) {
-                (WorkerMessage::Ended(outcome), _) => return Ok(backup_mode.add_failures_to(outcome)),
-                (WorkerMessage::Failed(reason), _) => return Err(BackupError::JobFailed(reason)),
-                (WorkerMessage::Progress { done, total }, Some(volume)) => BackupStep::Progress { volume, done, total },
-                (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
-                    BackupStep::KeepAlive
+            // Progress is sent with `try_send`, because the next report supersedes one that is dropped.
+            match message? {
+                WorkerMessage::Ended(outcome) => return Ok(backup_mode.add_failures_to(outcome)),
+                WorkerMessage::Failed(reason) => return Err(BackupError::JobFailed(reason)),
+                WorkerMessage::Progress { done, total } => {
+                    let step = match volume.clone() {
+                        Some(volume) => BackupStep::Progress { volume, done, total },
+                        None => BackupStep::KeepAlive,
+                    };
+                    let _ = self.steps.try_send(step);
                 }
-                (WorkerMessage::Warning(text), _) => {
-                    self.report(BackupStep::Note(format!("warning: {text}"))).await;
-                    continue;
+                WorkerMessage::Working | WorkerMessage::Bytes(_) => {
+                    let _ = self.steps.try_send(BackupStep::KeepAlive);
                 }
-                (WorkerMessage::Reading(next), _) => {
-                    volume = Some(next);
-                    continue;
-                }
-                (WorkerMessage::CheckIdle, _) => {
+                WorkerMessage::Warning(text) => self.report(BackupStep::Note(format!("warning: {text}"))).await,
+                WorkerMessage::Reading(next) => volume = Some(next),
+                WorkerMessage::CheckIdle => {
                     worker.respond(&worker_reply(self.docker.containers().check_no_writers(locations).await)).await;
-                    continue;
                 }
-                (WorkerMessage::BackupMode(request), _) => {
+                WorkerMessage::BackupMode(request) => {
                     let response = self.with_heartbeats(Box::pin(backup_mode.execute(request))).await;
                     worker.respond(&response).await;
                     for note in backup_mode.take_notes() {
                         self.report(BackupStep::Note(note)).await;
                     }
-                    continue;
                 }
-                (WorkerMessage::Pause, _) => {
+                WorkerMessage::Pause => {
                     if crash_guard.is_none() {
                         match self.docker.containers().start_guard(Path::new(OWN_BINARY)) {
                             Ok(guard) => crash_guard = Some(guard),
@@ -367,25 +378,20 @@ impl Backups<'_> {
                         Err(error) => Err(error),
                     };
                     worker.respond(&worker_reply(result)).await;
-                    continue;
                 }
-                (WorkerMessage::Resume, _) => {
+                WorkerMessage::Resume => {
                     let result = match paused.take() {
                         Some(writers) => writers.resume().await,
                         None => Err(PauseError::LimitExceeded(pause_limit)),
                     };
                     worker.respond(&worker_reply(result)).await;
-                    continue;
                 }
-            };
-
-            // A dropped progress report is superseded by the next one.
-            let _ = self.steps.try_send(step);
+            }
         }
     }
 
-    /// Runs the pre-backup commands, and then backs up `volumes` together. `sources` has the copies that the cluster
-    /// state records; any other volume is found by its name.
+    /// Runs the pre-backup commands, and then backs up `volumes` together. `sources` has the location and the lineage
+    /// of the volumes that the cluster state records; any other volume is found by its name.
     async fn create(
         &self,
         mut creation: CreateRequest,
@@ -413,6 +419,7 @@ impl Backups<'_> {
             locations.push(location);
         }
 
+        // A backup that lacks a part of a PostgreSQL database is still stored, but is then reported as failed.
         let search = postgres::find_missing_directory(self.docker, &creation, &locations);
         let missing_directory = self.with_heartbeats(Box::pin(search)).await;
         creation.lacks_database_files = missing_directory.is_some();
@@ -420,7 +427,8 @@ impl Backups<'_> {
         match self.run_job_with_locations(None, &locations, Task::Create(creation)).await? {
             Outcome::Created(snapshots) => {
                 for snapshot in snapshots {
-                    let failure = failure_of_stored(&snapshot, missing_directory.as_deref(), command_errors.first());
+                    let failure =
+                        failure_of_incomplete_backup(&snapshot, missing_directory.as_deref(), command_errors.first());
                     self.report(BackupStep::Created(snapshot)).await;
                     if let Some(failure) = failure {
                         self.report(failure).await;
@@ -474,7 +482,8 @@ impl Backups<'_> {
         Ok(())
     }
 
-    /// Restores a volume into the directory `sibling_name` next to its data directory.
+    /// Restores a volume into the directory `sibling_name` next to its data directory, and returns that directory.
+    /// Without `snapshot_id`, it restores the newest snapshot.
     async fn restore(
         &self,
         volume: &VolumeName,
@@ -527,7 +536,8 @@ impl Backups<'_> {
         Ok(())
     }
 
-    /// Exchanges the data of each volume with its staged data.
+    /// Exchanges the data of each volume with its staged data. The exchanges are recorded in the *restore journal*, a
+    /// file from which a swap that is interrupted halfway can be undone.
     async fn swap(&self, volumes: &SortedSet<VolumeName>) -> Result<(), BackupError> {
         let mut exchanges = Vec::new();
         for volume in volumes {
@@ -573,8 +583,9 @@ impl Backups<'_> {
     }
 }
 
-/// The step that fails a stored backup if it lacks a directory of PostgreSQL, or if its pre-backup command failed.
-fn failure_of_stored(
+/// The step that reports a backup as failed although its snapshot was stored. That is the case if it lacks a directory
+/// of PostgreSQL, or if its pre-backup command failed.
+fn failure_of_incomplete_backup(
     snapshot: &Snapshot,
     missing_directory: Option<&str>,
     command_error: Option<&BackupError>,
@@ -607,7 +618,8 @@ pub async fn resume_paused_containers(docker: Docker) {
     let _ = docker.storage().remove_check_containers(is_claimed).await;
 
     // Docker may complete a pause that the previous process requested only after the resume above.
-    docker.containers().resume_when_paused(recorded_pauses, || true).await;
+    let is_needed = || true;
+    docker.containers().resume_when_paused(recorded_pauses, is_needed).await;
 }
 
 /// A sibling of a volume's data directory, inside Docker's directory for that volume.
@@ -644,13 +656,15 @@ async fn remove_unclaimed_data(docker: &Docker) {
         for path in [STAGING_DIRECTORY, DRILL_DIRECTORY].map(|name| sibling_path(directory, name)) {
             // A request claims a volume before it writes there. The claim is therefore checked after the data was
             // found; in the other order, data that was claimed and written in between would be deleted.
-            if path.is_absolute() && path.symlink_metadata().is_ok() && !is_claimed(&docker_volume_at(directory)) {
+            let exists = path.is_absolute() && path.symlink_metadata().is_ok();
+            if exists && !is_claimed(&docker_volume_at(directory)) {
                 leftovers.push(path);
             }
         }
     }
 
-    // A swap that has failed since the check above may have left the only copy of a volume's data here.
+    // A journal exists again if a swap is running, or has failed, since the `undo` above. That swap may have left the
+    // only copy of a volume's data among the leftovers.
     if docker.storage().restore_journal().exists() {
         return;
     }
@@ -658,7 +672,7 @@ async fn remove_unclaimed_data(docker: &Docker) {
     for path in leftovers {
         let mut removed = remove_directory(path.clone()).await;
         if removed.is_err() {
-            // The backup process of a cancelled request may still have been writing to the directory.
+            // The worker of a cancelled request may still have been writing to the directory.
             sleep(KILLED_PROCESS_GRACE).await;
             removed = remove_directory(path).await;
         }

@@ -54,19 +54,25 @@ enum TransferError {
     PauseLimit(Duration),
 }
 
+/// Serves one request. A failure of the work is sent to the peer, so only a failure of the stream is returned.
 pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Result<(), StreamError> {
     let cancelled = stream.closed();
     let work = async {
         match rpc {
-            TransferRpc::Measure(locations) => Ok(stream.send(&measure(docker, &locations).await?).await?),
+            TransferRpc::Measure(locations) => {
+                let reply = measure(docker, &locations).await?;
+                Ok(stream.send(&reply).await?)
+            }
             TransferRpc::Prepare { volumes, replicas, secrets } => {
-                Ok(stream.send(&prepare(docker, &volumes, &replicas, &secrets).await?).await?)
+                let reply = prepare(docker, &volumes, &replicas, &secrets).await?;
+                Ok(stream.send(&reply).await?)
             }
             TransferRpc::Send(locations) => send(docker, &locations, &mut stream).await,
             TransferRpc::SendInUse { locations, pause } => send_in_use(docker, &locations, pause, &mut stream).await,
             TransferRpc::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
             TransferRpc::Find(names) => {
-                Ok(stream.send(&TransferReply::Found { names: docker.api().existing_volumes(&names).await? }).await?)
+                let existing = docker.api().existing_volumes(&names).await?;
+                Ok(stream.send(&TransferReply::Found { names: existing }).await?)
             }
             TransferRpc::SendSeed { name, subpath } => send_seed(docker, &name, &subpath, &mut stream).await,
         }
@@ -109,6 +115,7 @@ async fn prepare(
     replicas: &[DesiredReplica],
     secrets: &SortedMap<SecretName, OpaqueBytes>,
 ) -> Result<TransferReply, TransferError> {
+    // A pull looks up its registry credentials through this function. The request has them in plain text.
     let unseal = |name: &SecretName| {
         let value = secrets.get(name).ok_or(UnsealError::Absent)?;
         Ok(Zeroizing::new(value.0.clone()))
@@ -133,6 +140,7 @@ async fn prepare(
     Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
+/// Creates a sender for each volume. A sender remembers what it has sent, so each pass returns them for the next one.
 async fn tree_senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSender>, TransferError> {
     let mut senders = Vec::new();
     for location in locations {
@@ -189,6 +197,7 @@ async fn send_paused(
     senders: Vec<TreeSender>,
     stream: &mut Stream,
 ) -> Result<Vec<TreeSender>, TransferError> {
+    // The guard is a process that runs until it is dropped here. The pass continues even if it cannot be started.
     let _guard = docker.containers().start_guard(Path::new("/proc/self/exe")).inspect_err(|error| {
         warn!(%error, "cannot start the process that unpauses containers if the server crashes");
     });
@@ -199,6 +208,7 @@ async fn send_paused(
     // The writers resume before any failure of the pass is returned.
     paused.resume().await.map_err(TransferError::Pause)?;
 
+    // The pass can fail in three ways: it exceeds the limit, the stream breaks, or a file cannot be read.
     let stream_result = sent.map_err(|_| TransferError::PauseLimit(pause_limit))?;
     let read_result = stream_result?;
     Ok(read_result?)
@@ -211,6 +221,7 @@ async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stre
     };
 
     stream.allow_long_pauses();
+    // The first reply confirms that the directory can be sent.
     stream.send(&TransferReply::Progress { done: 0 }).await?;
 
     // There is only one pass, so the copy is consistent only if no container uses the volume.

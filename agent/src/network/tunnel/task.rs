@@ -5,6 +5,10 @@
 //! running containers. A peer that reaches this node assumes that all of its routed containers are attached. While that
 //! is not known to be true, the tunnel is *suspended*: it is open but has no peers, and so responds to no probes.
 //!
+//! Traffic that cannot use the tunnel uses the *mesh*, in which the Orca processes of both nodes copy it. The *path* to
+//! a peer is the one of the two that is in use. The *overlay* is the cluster's plan for the tunnel: its settings, the
+//! *range* of all routed addresses, and each node's *block* of that range. A peer's *underlay* is its host address.
+//!
 //! The tunnel outlives the process. The next process *adopts* it, which means that it opens the existing device and
 //! programs without interrupting their traffic.
 
@@ -47,12 +51,12 @@ use crate::network::expose::{EbpfSwitch, remove_from_kernel};
 
 /// How often the host's routes and MTUs are read, and exited containers are removed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
-/// How often the setting of `orca dataplane off` and the device are checked, while there are peers.
+/// How often, while there are peers, the task checks that eBPF is still enabled and that the device still exists.
 const CHECK_INTERVAL_MILLIS: u64 = 1000;
-/// How often the tunnel is repaired without a notification. The kernel announces no detached eBPF link.
+/// How often the tunnel is repaired without a notification. The kernel sends none when an eBPF link is detached.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(3);
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// After a restart, Docker inspects every container.
+/// It is long because a scan after a restart has Docker inspect every container.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The MTU that a socket reports for a route over the loopback device.
 const LOOPBACK_MTU: u32 = 65_535;
@@ -61,6 +65,7 @@ const NOT_SCANNED: &str = "waiting for Docker to list this node's containers";
 
 pub struct TunnelTask {
     directory: PathBuf,
+    /// The setting of `orca dataplane off`, which disables eBPF and therefore the tunnel.
     switch: EbpfSwitch,
     /// The directory in which the programs and their maps are pinned, so that they outlive this process.
     pins: PathBuf,
@@ -72,12 +77,14 @@ pub struct TunnelTask {
     desired: Option<Arc<DesiredTunnel>>,
     /// The peers that are eligible for the tunnel, and why the others are not.
     peers: PeerPlan,
+    /// The value of `switch` at the last reconciliation.
     was_ebpf_disabled: bool,
     /// The tunnel, or why it is closed.
     tunnel: Result<OpenTunnel, ClosedReason>,
     /// The configuration that failed, and the time of the next attempt.
     failed: Option<(Config, Timestamp)>,
     retry_delay: RetryDelay,
+    /// The consecutive failures to adopt a tunnel that exists in the kernel.
     adoption_failures: Failures,
     reconcile_at: Timestamp,
     repair_at: Timestamp,
@@ -88,18 +95,18 @@ struct OpenTunnel {
     overlay: Arc<Overlay>,
     attachments: Arc<Mutex<Attachments>>,
     prober: Prober,
-    /// The tunnel's device at the time it was opened. A different one means that the tunnel was removed.
+    /// The tunnel's device when it was opened. If the prober later finds another or none, the tunnel was removed.
     device: Option<u32>,
     /// Why the tunnel is suspended, if it is.
     suspended: Option<String>,
-    /// The peers that were last written.
+    /// The peers that were last written to the kernel.
     written: Option<Vec<Peer>>,
     paths: SortedMap<NodeId, PathMonitor>,
     /// The running scan, if there is one. Its result is `None` if Docker did not respond.
     scans: JoinSet<Option<Vec<RunningContainer>>>,
     /// When the next scan is due, if one is needed.
     scan_at: Option<Timestamp>,
-    /// The replicas that the next scan attaches again.
+    /// The replicas whose network device may have been replaced. The next scan attaches them again.
     reconnected: SortedSet<ReplicaId>,
     attach_failures: Failures,
 }
@@ -137,7 +144,8 @@ impl TunnelTask {
         task
     }
 
-    /// Runs until it is dropped, which leaves the kernel as it is.
+    /// Runs until it is dropped, which leaves the kernel as it is. Both channels deliver containers to attach:
+    /// `started` from the Docker client when it starts one, and `requested` from `TunnelHandle::attach`.
     pub async fn run(mut self, started: mpsc::Receiver<StartedContainer>, requested: mpsc::Receiver<StartedContainer>) {
         let saving = store::save_peers(self.directory.clone(), self.known_peers.subscribe());
         tokio::join!(saving, self.handle_events(started, requested));
@@ -195,6 +203,7 @@ impl TunnelTask {
             self.close(ClosedReason::Disabled).await;
         }
 
+        // Reconciling opens a removed tunnel again, unless eBPF has been disabled.
         if is_removed
             || monotonic_now() >= self.reconcile_at
             || self.switch.is_ebpf_disabled() != self.was_ebpf_disabled
@@ -202,6 +211,7 @@ impl TunnelTask {
             self.reconcile().await;
         }
 
+        // Reopening has restored everything, so it counts as a repair in the node's report.
         let was_reopened = is_removed && self.tunnel.is_ok();
         if was_reopened {
             self.docker.networks().host_state().record_repair(RepairSubject::Tunnel);
@@ -224,9 +234,13 @@ impl TunnelTask {
         // Each peer's monitor receives the responses to its probes, and returns the sizes of the probes to send next.
         let responses = open.prober.responses();
         for (node, path) in &mut open.paths {
-            let Some(peer) = self.peers.eligible.get(node).map(|peer| node_address(peer.block)) else { continue };
-            responses.iter().filter(|(from, _)| *from == peer).for_each(|(_, size)| path.handle_response(*size));
-            path.poll_probes(now).iter().for_each(|size| open.prober.send(peer, *size));
+            let Some(peer) = self.peers.eligible.get(node) else { continue };
+            let address = node_address(peer.block);
+
+            for (_, size) in responses.iter().filter(|(from, _)| *from == address) {
+                path.handle_response(*size);
+            }
+            path.poll_probes(now).iter().for_each(|size| open.prober.send(address, *size));
         }
     }
 
@@ -277,13 +291,12 @@ impl TunnelTask {
         let Ok(open) = &mut self.tunnel else { return };
         let Some(desired) = &self.desired else { return };
         let Some(running) = running else {
-            // A node without routed replicas has nothing to attach, so it can use the tunnel even without Docker.
-            match desired.has_routed_replicas {
-                true => open.scan_at = Some(monotonic_now() + SCAN_RETRY_DELAY),
-                false => {
-                    open.scan_at = Some(monotonic_now() + RECONCILE_INTERVAL);
-                    open.suspended = None;
-                }
+            if desired.has_routed_replicas {
+                open.scan_at = Some(monotonic_now() + SCAN_RETRY_DELAY);
+            } else {
+                // There is nothing to attach, so the node can use the tunnel even without Docker.
+                open.scan_at = Some(monotonic_now() + RECONCILE_INTERVAL);
+                open.suspended = None;
             }
             return self.update().await;
         };
@@ -299,6 +312,7 @@ impl TunnelTask {
                 open.suspended = None;
             }
             Err(error) => {
+                // Suspending breaks the connections in the tunnel, so a failure is first retried for a while.
                 let is_persistent = open.attach_failures.record_and_check_expired(monotonic_now());
                 if is_persistent {
                     open.suspended = Some(format!("{error}; restart that replica"));
@@ -368,6 +382,7 @@ impl TunnelTask {
         }
 
         let Overlay { port, vni, range, block, .. } = *overlay;
+        // The tunnel's routes must not hide the host address of a node or of a DNS server.
         let nodes = desired.addresses.values().copied().chain(self.peers.eligible.values().map(|peer| peer.underlay));
         if let Some(address) = routes::first_shadowed_address(&overlay, nodes) {
             return Err(ClosedReason::RangeContainsAddress { range, address });
@@ -383,6 +398,7 @@ impl TunnelTask {
             return Err(ClosedReason::RangeOverlapsRoute { range, route });
         }
 
+        // A service that exposes the tunnel's port takes precedence, because the mesh can replace the tunnel.
         if let Some(service) = &desired.port_owner {
             return Err(ClosedReason::PortExposed { service: service.clone(), port });
         }
@@ -396,15 +412,18 @@ impl TunnelTask {
         Ok((Config { kind, port, vni, range, block, mtu, private_key }, overlay))
     }
 
-    /// The MTU of the tunnel: the largest that fits the network between the nodes, or that of a Docker bridge with
-    /// routed addresses if it is larger. A bridge keeps its MTU when that of the network shrinks. The probes must then
-    /// keep the larger size too; otherwise they would pass while the containers' packets are dropped.
+    /// The MTU of the tunnel. It is normally the largest that fits the network between the nodes.
+    ///
+    /// If the network's MTU shrinks, existing Docker bridges keep their larger one. The tunnel then keeps it too,
+    /// because smaller probes would pass while the containers' packets are dropped.
     fn mtu(&self, overlay: &Overlay) -> u32 {
         let addresses: Vec<IpAddr> = self.peers.eligible.values().map(|peer| peer.underlay).collect();
-        let text = routes::read();
-        let bridges =
-            routes::parse(&text).filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
-        bridges.filter_map(|(device, _)| device_mtu(device)).fold(mtu::container_mtu(&addresses), u32::max)
+        let route_table = routes::read();
+        let routed_bridges = routes::parse(&route_table)
+            .filter(|(device, route)| device.starts_with("br-") && overlay.block.contains(route));
+        let bridge_mtus = routed_bridges.filter_map(|(device, _)| device_mtu(device));
+
+        bridge_mtus.fold(mtu::container_mtu(&addresses), u32::max)
     }
 
     /// Whether this process or an earlier one has left a tunnel.
@@ -462,7 +481,7 @@ impl TunnelTask {
         });
     }
 
-    /// Writes the peers, the containers and the internal endpoints to the kernel.
+    /// Writes the peers, the containers and the ports that other projects may call to the kernel.
     async fn update(&mut self) {
         let Ok(open) = &mut self.tunnel else { return };
         let Some(desired) = self.desired.clone() else { return };
@@ -561,7 +580,8 @@ impl TunnelTask {
         });
     }
 
-    /// Moving a project to a network with routed addresses is worthwhile only while the tunnel reaches a peer.
+    /// Tells the Docker client whether to postpone *migrations*, which move a project's containers to a Docker network
+    /// with routed addresses. They are worthwhile only while the tunnel reaches a peer.
     fn update_network_migration(&self) {
         self.docker.networks().postpone_migration(self.channels.routing.borrow().reachable.is_empty());
     }
@@ -597,6 +617,7 @@ async fn scan_result(tunnel: &mut Result<OpenTunnel, ClosedReason>) -> Option<Ve
     std::future::pending().await
 }
 
+/// Starts `work` on a blocking thread, with the attachments locked.
 fn run_blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> + Send + 'static>(
     attachments: &Arc<Mutex<Attachments>>,
     work: F,
@@ -616,6 +637,7 @@ fn is_local(address: IpAddr) -> bool {
 fn has_local_route(address: IpAddr) -> io::Result<bool> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
+    // The port does not matter; 9 is that of the discard service.
     socket.connect((address, 9))?;
 
     let mtu = if address.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
@@ -658,8 +680,10 @@ mod tests {
             projects: SortedMap::new(),
             peers: [(NodeId(2), TunnelPeer { block: "10.225.0.0/16".parse().unwrap(), key })].into(),
         };
+        // The only peer has a loopback address, which makes it ineligible for the tunnel.
         let mesh_peers = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();
         let tables = Tables { overlay: Some(Arc::new(overlay)), mesh_peers, ..Tables::default() };
+        // `configure` ignores a desired state with the default version.
         let number = DesiredStateVersion { term: 1, count: 1 };
         handle.configure(&DesiredState { number, tables, ..DesiredState::default() }, &[]);
 

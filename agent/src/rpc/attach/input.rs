@@ -1,7 +1,8 @@
 //! Passes the input of a client to its container, each byte once and in order.
 //!
-//! The node confirms what it has received, and the client repeats the rest on its next stream. Input is held until the
-//! container runs, because a failed start closes the connection to Docker and may be repeated.
+//! A client's stream can break, for example at a leader change. The node therefore confirms what it has received, and
+//! the client repeats the rest on its next stream. Input is held until the container runs, because a failed start
+//! closes the connection to Docker and may be repeated.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,6 +70,7 @@ impl InputQueue {
             let permit = self.sender.reserve().await.expect("the queue owns its receiver");
             let message = match stream.next::<AttachInput>().await {
                 Ok(Some(message)) => message,
+                // The client has closed only its sending side, and may still be reading the output.
                 Ok(None) => return std::future::pending().await,
                 Err(error) => return error,
             };
@@ -95,7 +97,7 @@ impl InputQueue {
         loop {
             let written = match queued.recv().await.expect("the queue owns its sender") {
                 AttachInput::Bytes { offset: _, bytes } => writer.write_all(&bytes.0).await,
-                // Docker would close the output of a terminal too.
+                // A terminal's input stays open, because Docker would close its output along with it.
                 AttachInput::End if is_terminal => Ok(()),
                 AttachInput::End => writer.shutdown().await,
                 AttachInput::Resize(size) => {
@@ -126,13 +128,15 @@ fn accept(progress: &mut InputProgress, message: AttachInput) -> Result<Option<A
             let gap = StreamError::Unexpected { got: "input after a gap", expected: "the next input" };
             // The message starts at `offset`, and everything before `progress.bytes` has been received already.
             let duplicate_length = progress.bytes.checked_sub(offset).ok_or(gap)?;
-            let rest = usize::try_from(duplicate_length)
-                .ok()
-                .and_then(|duplicate_length| bytes.0.get(duplicate_length..))
-                .unwrap_or_default();
-            let offset = progress.bytes;
-            progress.bytes += rest.len() as u64;
-            Ok((!rest.is_empty()).then(|| AttachInput::Bytes { offset, bytes: OpaqueBytes(rest.to_vec()) }))
+            let duplicate_length = usize::try_from(duplicate_length).unwrap_or(usize::MAX);
+            let new_bytes = bytes.0.get(duplicate_length..).unwrap_or_default();
+            if new_bytes.is_empty() {
+                return Ok(None);
+            }
+
+            let new_offset = progress.bytes;
+            progress.bytes += new_bytes.len() as u64;
+            Ok(Some(AttachInput::Bytes { offset: new_offset, bytes: OpaqueBytes(new_bytes.to_vec()) }))
         }
     }
 }
@@ -149,7 +153,9 @@ mod tests {
     fn repeated_input_is_written_once_and_a_gap_is_refused() {
         let mut progress = InputProgress::default();
         let mut written = Vec::new();
-        assert!(accept(&mut progress, bytes(1, "b")).is_err());
+        assert!(accept(&mut progress, bytes(1, "b")).is_err(), "byte 0 is missing");
+
+        // The second stream overlaps the first, and repeats its own end. A dot in `written` stands for the end.
         let first = [bytes(0, "ab"), bytes(2, "c")];
         let repeated = [bytes(0, "a"), bytes(1, "bcde"), AttachInput::End, bytes(3, "de"), AttachInput::End];
         for message in first.into_iter().chain(repeated) {

@@ -69,12 +69,14 @@ impl Reader<'_> {
         std::future::pending().await
     }
 
+    /// Attaches to the container before it starts, and copies its streams until it has finished.
     async fn read(&self) -> Result<(), ReadError> {
         loop {
             let attachment = match Box::pin(self.docker.containers().attach(self.replica)).await {
                 Ok(Some(attachment)) => attachment,
                 Ok(None) => return Err(ReadError::AlreadyStarted),
-                // Its image is being pulled. If that fails, the client sees the attempt's result and disconnects.
+                // The container does not exist while its image is being pulled. If the pull fails, the client sees
+                // that result and disconnects, which ends this loop.
                 Err(Error::NoReplica(_)) => {
                     sleep(POLL_INTERVAL).await;
                     continue;
@@ -141,7 +143,11 @@ impl Reader<'_> {
             }
         };
 
-        let pid = process.ok().flatten().and_then(|(pid, _)| Pid::from_raw(i32::try_from(pid).ok()?));
+        // If the process is unknown, it is treated as having exited.
+        let pid = match process {
+            Ok(Some((pid, _is_on_host_network))) => i32::try_from(pid).ok().and_then(Pid::from_raw),
+            Ok(None) | Err(_) => None,
+        };
         // `test_kill_process` sends no signal. It fails with ESRCH when the process no longer exists.
         while pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH)) {
             sleep(POLL_INTERVAL).await;

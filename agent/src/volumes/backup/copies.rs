@@ -3,7 +3,8 @@
 //! A *copy* is one instance of a volume's data, in a Docker volume or a host directory. A restore first *stages* a new
 //! copy from the snapshot, and a second request *commits* it. For a restore *in place*, the commit exchanges the
 //! contents of the staged and the current copy, so the staged location ends up with the replaced data, which is
-//! retained.
+//! retained. A restore is in place if the volume's current data is on this node. A *drill* is a test restore, which
+//! stages copies and never commits them.
 //!
 //! An operation *claims* its staged copies in its [workspace](super::workspace), and a cleanup deletes unclaimed ones.
 //!
@@ -40,8 +41,9 @@ use crate::docker::storage::labels::STAGED_MARKER as MARKER;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
 
-/// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the
-/// same directory deletes the data.
+/// Maps the location that is reported for a staged host directory to the directory that has its data until the commit,
+/// such as `/srv/db.orca-replaced-TIME` to `/srv/db.orca-restore/VOLUME`. A crash loses the map, and the next restore
+/// of the same directory then deletes the data.
 static STAGED_HOST_DIRECTORIES: Mutex<SortedMap<String, PathBuf>> = Mutex::new(SortedMap::new());
 
 /// The file in a staging directory that records the `TIME` in the name of its placeholder, so that a cleanup can find
@@ -53,9 +55,9 @@ const WAL_GAP: &str = "the WAL archive has a gap, so later commits cannot be rec
 /// The content of a staged copy.
 struct StagedContent {
     snapshot_id: String,
-    /// The only path that is restored.
+    /// The only path that is restored, or `None` for the whole volume.
     path: Option<VolumePath>,
-    /// The directory that has the volume's other files.
+    /// If one path is restored in place, the current copy, from which the volume's other files are taken.
     current_directory: Option<PathBuf>,
 }
 
@@ -80,8 +82,10 @@ impl Backups<'_> {
             };
             let content = StagedContent { snapshot_id: snapshot, path, current_directory };
 
+            // No copy on this node needs the default name of a volume that the cluster locates on another node.
+            let use_plain_name = is_recorded_on_other_node;
             let staged = match &location {
-                Location::Docker(_) => self.stage_in_docker(&volume, content, is_recorded_on_other_node).await,
+                Location::Docker(_) => self.stage_in_docker(&volume, content, use_plain_name).await,
                 Location::Host(path) => self.stage_on_host(&volume, content, path, in_place).await,
             };
             let (location, snapshot) =
@@ -120,8 +124,8 @@ impl Backups<'_> {
         Box::pin(self.replay_wal(replay, &copies, root)).await
     }
 
-    /// Stages a copy in a new Docker volume. With `use_plain_name`, that has the volume's default name if it is free,
-    /// and otherwise a name that is only used for restores.
+    /// Stages a copy in a new Docker volume. With `use_plain_name`, it gets the volume's default name if that is free.
+    /// Without it, it gets a name that is used only for restores.
     async fn stage_in_docker(
         &self,
         volume: &VolumeName,
@@ -136,12 +140,15 @@ impl Backups<'_> {
         self.workspace().claim_new(docker_volume_at(&directory));
         fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
 
+        // The snapshot is restored beside the new volume's empty data directory, and then takes its place.
         let (restored, snapshot) =
             self.restore_into(volume, content, sibling_path(&directory, STAGING_DIRECTORY)).await?;
         exchange_directories(&restored, &directory).map_err(path_error(&directory))?;
         Ok((location, snapshot))
     }
 
+    /// Stages a copy beside the host directory `path`. The returned location is the placeholder for a restore in place,
+    /// and otherwise `path` itself, which must then be absent or empty.
     async fn stage_on_host(
         &self,
         volume: &VolumeName,
@@ -149,12 +156,13 @@ impl Backups<'_> {
         path: &str,
         in_place: bool,
     ) -> Result<(Location, Snapshot), BackupError> {
-        // This also checks that the path may be mounted and contains no symbolic link. Its error is returned only
-        // below, because it does not apply to a directory that the commit will create.
+        // This also checks that the path may be mounted and contains no symbolic link. It fails for an absent
+        // directory, so its error is ignored if the commit can create the directory.
         let directory = self.directory_of(&Location::Host(path.to_owned())).await;
 
         let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
         let is_absent = !in_place && fs::symlink_metadata(path).is_err();
+        // The parent must exist, and its path must contain no symbolic link.
         let can_be_created = is_absent && fs::canonicalize(parent).is_ok_and(|resolved| resolved == parent);
         if !can_be_created {
             let directory = directory?;
@@ -169,7 +177,7 @@ impl Backups<'_> {
 
         let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
         self.with_heartbeats(self.workspace().claim_existing(target.to_string_lossy().into_owned())).await;
-        // A process that crashed may have left one.
+        // A process that crashed may have left the placeholder of an earlier restore.
         remove_placeholder(&target);
 
         let time = now();
@@ -198,6 +206,7 @@ impl Backups<'_> {
 
         let StagedContent { snapshot_id, path, current_directory } = content;
         let into = target.clone();
+        // The snapshot is selected by its ID, so the task needs no host name.
         let task = match path.clone() {
             Some(path) => Task::RestorePath { volume: volume.clone(), snapshot: snapshot_id, path, into },
             None => Task::Restore { volume: volume.clone(), snapshot: Some(snapshot_id), host: String::new(), into },
@@ -216,7 +225,7 @@ impl Backups<'_> {
         Ok((restored, snapshot))
     }
 
-    /// Brings a staged copy up to date if only one path of it was restored.
+    /// If only one path was restored, copies the other files that have changed in `current` since the staging.
     async fn complete_partial_copy(&self, staged_location: &Location, current: &Location) -> Result<(), BackupError> {
         let staged = match staged_location {
             Location::Docker(_) => self.directory_of(staged_location).await?,
@@ -242,8 +251,8 @@ impl Backups<'_> {
             }
         }
 
-        let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
-        self.docker.containers().check_no_writers(&current).await?;
+        let replaced: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
+        self.docker.containers().check_no_writers(&replaced).await?;
 
         for (staged_location, current) in copies {
             if let Some(current) = current {
@@ -252,8 +261,9 @@ impl Backups<'_> {
         }
 
         // Completing the copies can take long enough for a new leader to start the services, so the check is repeated.
-        self.docker.containers().check_no_writers(&current).await?;
+        self.docker.containers().check_no_writers(&replaced).await?;
 
+        // The renames are collected and then applied together, with a journal from which they are undone after a crash.
         let mut planned = Vec::new();
         for (staged_location, current) in copies {
             match (staged_location, current) {
@@ -280,7 +290,8 @@ impl Backups<'_> {
         Ok(renames::apply(self.docker.storage().restore_journal(), planned)?)
     }
 
-    /// Makes a staged copy permanent, and returns its directory.
+    /// Protects a staged copy from cleanups, and returns its directory. For a host directory, this moves the staged
+    /// data onto its placeholder.
     async fn make_permanent(&self, staged_location: &Location) -> Result<PathBuf, BackupError> {
         let directory = match staged_location {
             Location::Docker(_) => {
@@ -291,8 +302,8 @@ impl Backups<'_> {
             Location::Host(path) => {
                 let staged = staged_host_directory(path)?;
                 fs::rename(&staged, path).map_err(path_error(Path::new(path)))?;
-                // Without this file, no cleanup removes the directory. It retains the replaced data, even if that is
-                // empty.
+                // A cleanup finds the placeholder through this file, and removes it if it is empty. The directory will
+                // hold the replaced data, and must be retained even if that is empty.
                 fs::remove_file(staged.with_file_name(PLACEHOLDER_FILE)).map_err(path_error(&staged))?;
                 PathBuf::from(path)
             }
@@ -341,8 +352,10 @@ impl Backups<'_> {
             drill.took_ms += u64::try_from(started.elapsed().as_millis()).unwrap_or_default();
         }
 
+        // A failure of the command or of the repository's check applies to the drills of all volumes.
+        let is_every_volume_restored = copies.len() == drills.len();
         let mut check_error = match command {
-            Some(command) if copies.len() == drills.len() => {
+            Some(command) if is_every_volume_restored => {
                 let check = self.docker.storage().run_restore_check(&command, &copies, None);
                 self.with_heartbeats(Box::pin(check)).await.err().map(|error| error_chain(&error))
             }
@@ -365,8 +378,8 @@ impl Backups<'_> {
     }
 }
 
-/// Deletes the check containers and uncommitted copies that no operation claims. `directories` are those of the
-/// cluster's Docker volumes.
+/// Deletes the uncommitted copies, and the containers of drills' check commands, that no operation claims.
+/// `directories` are those of the cluster's Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     let abandoned: Vec<&PathBuf> = directories.iter().filter(|directory| is_abandoned(directory)).collect();
     let mut results = vec![docker.storage().remove_check_containers(is_claimed).await.map_err(BackupError::Engine)];
@@ -395,6 +408,7 @@ fn is_abandoned(directory: &Path) -> bool {
     marker.is_file() && !is_claimed(&docker_volume_at(directory)) && marker.is_file()
 }
 
+/// Removes the unclaimed entries from [`STAGED_HOST_DIRECTORIES`], and returns their staging directories.
 fn take_unclaimed_host_directories() -> Vec<PathBuf> {
     let mut unclaimed = Vec::new();
     STAGED_HOST_DIRECTORIES.lock().retain(|_, restored| {
@@ -456,11 +470,13 @@ mod tests {
         fs::create_dir(&earlier).unwrap();
         create_placeholder(&path, &staging, Timestamp(2)).unwrap();
 
-        // A placeholder with data is kept. Otherwise the removal of the file would fail.
+        // A placeholder with data is kept.
         fs::write(own.join("row"), "").unwrap();
         remove_placeholder(&staging);
-        fs::remove_file(own.join("row")).unwrap();
+        assert!(own.join("row").exists());
 
+        // An empty one is removed, but the directory that an earlier restore has retained is not.
+        fs::remove_file(own.join("row")).unwrap();
         remove_placeholder(&staging);
         assert!(earlier.exists() && !own.exists());
     }

@@ -29,7 +29,8 @@ use self::session::Session;
 use crate::docker::{self, Docker};
 use crate::in_span;
 
-/// The WAL that a backup retains must leave this much free disk space, or half of the space that was free at its start.
+/// The WAL that a backup retains must leave this much free disk space, or half of the space that was free at its start
+/// if that is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,10 +61,12 @@ enum BackupModeError {
 pub struct BackupMode<'a> {
     docker: &'a Docker,
     members: Vec<SetMember>,
+    /// The locations of the members, by which Docker finds the containers that write to them.
     locations: &'a [Location],
     servers: Vec<ServerInBackup>,
     /// Whether the sessions were closed because the retained WAL was filling a disk.
     is_disk_low: bool,
+    /// Why backup mode was unavailable or has failed, as messages for the user.
     failures: Vec<String>,
     /// The number of `failures` that [`BackupMode::take_notes`] has returned.
     reported_failure_count: usize,
@@ -72,6 +75,7 @@ pub struct BackupMode<'a> {
 struct ServerInBackup {
     session: Session,
     wal_directory: PathBuf,
+    /// The free space on the disk of `wal_directory` below which backup mode is abandoned.
     free_bytes_min: u64,
 }
 
@@ -88,6 +92,7 @@ impl<'a> BackupMode<'a> {
         }
     }
 
+    /// Executes a request of the backup process, and returns the response to it.
     pub async fn execute(&mut self, request: BackupModeRequest) -> WorkerInput {
         match request {
             BackupModeRequest::Start => self.start().await,
@@ -103,8 +108,10 @@ impl<'a> BackupMode<'a> {
         }
     }
 
+    /// Starts backup mode on every server in the members. The response lists those for which it has succeeded.
     async fn start(&mut self) -> WorkerInput {
-        // If Docker is unavailable, the pause fails too and reports it.
+        // An unavailable Docker is not reported here, because the backup process's request to pause the containers
+        // fails too and reports it.
         let replicas = self.docker.containers().writing_replicas(self.locations).await.unwrap_or_default();
         let members = self.members.clone();
         let found = in_span::spawn_blocking(move || discovery::find_servers(&members, &replicas)).await;

@@ -39,6 +39,8 @@ struct DataDirectory {
 }
 
 impl Backups<'_> {
+    /// Replays the WAL up to the time `replay.until`, or to the end of the archive if there is none.
+    ///
     /// `copies` has the staged copy of each volume, and `root` is the directory of the one with the base backup.
     /// Returns whether the archive continues after a gap that ended the replay.
     pub(super) async fn replay_wal(
@@ -57,8 +59,8 @@ impl Backups<'_> {
             )));
         }
 
-        // The claim keeps cleanups away from the scratch volume while this operation uses it. The marker identifies
-        // the volume as temporary data of a restore.
+        // A cleanup deletes every volume that has the marker file, unless a running operation claims it. The scratch
+        // volume is therefore claimed first, and marked afterwards.
         let scratch = self.docker.storage().create_scratch_volume(volume).await.map_err(BackupError::Engine)?;
         let directory = self.directory_of(&scratch).await?;
         self.workspace().claim_new(docker_volume_at(&directory));
@@ -93,7 +95,8 @@ impl Backups<'_> {
     }
 }
 
-/// Only the server that was in backup mode has a `backup_label`. A volume can also have the data of an earlier release.
+/// Finds the data directory of the base backup. A volume can also have that of an earlier PostgreSQL release, but only
+/// the server that was in backup mode has a `backup_label`.
 fn find_data_directory(root: &Path) -> Result<DataDirectory, BackupError> {
     let mut directories = list_directories(root);
     directories.retain(|directory| ["PG_VERSION", "backup_label"].iter().all(|name| is_file(&directory.join(name))));
@@ -112,7 +115,8 @@ fn is_file(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file())
 }
 
-/// The path at which the service sees a directory of its volume.
+/// The path at which the service sees a directory of its volume. `check` describes the service's container, and its
+/// `mounts` map each path in the container to a volume.
 fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Result<PathBuf, BackupError> {
     for (path, _) in check.mounts.iter().filter(|(_, mounted)| *mounted == volume) {
         let declared = check.container.volumes.iter().find(|declared| declared.path == *path);
@@ -128,7 +132,7 @@ fn path_in_container(check: &Check, volume: &VolumeName, directory: &Path) -> Re
 }
 
 /// Finds a volume without a staged copy that is mounted on a part of the database in `data`, and returns its mount path
-/// and its name. Such a volume would hide the replayed files.
+/// and its name. When the service starts, such a volume would hide the replayed files.
 fn missing_mount<'a>(
     mounts: &'a SortedMap<String, VolumeName>,
     copies: &SortedMap<VolumeName, Location>,
@@ -199,6 +203,7 @@ mod tests {
     #[test]
     fn the_target_has_milliseconds_and_an_offset() {
         let command = replay_command(Path::new("/data"), Some(Timestamp(61_007)), &["-N".to_owned()]);
+        // The first four words start the script: `/bin/sh -c SCRIPT replay`.
         assert_eq!(command[4..], ["/data", SCRATCH_PATH, "1970-01-01 00:01:01.007+00", "-N"]);
     }
 }

@@ -31,7 +31,7 @@ use super::postgres;
 use crate::docker::{Docker, SpoolDirectory};
 use crate::in_span;
 
-/// A restore waits for the flush.
+/// Limits a flush, because a restore is waiting for it.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(45);
 const FLUSH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The directory in which the server marks the segments that wait for the archive script.
@@ -125,14 +125,18 @@ impl WalArchiver {
         };
 
         let server = self.observe_server(source.volume, root);
-        // The marker names the archive to which the server writes. The last upload may have been to an earlier one.
+        // A marker file in the data directory names the archive to which the server writes.
         let marker = server.as_ref().and_then(|server| Marker::read(&server.data_directory, host, source));
         let archive = marker.map(|marker| marker.archive);
+
+        // The tail is the run of consecutive segments that ended with the last upload. It is ignored if that upload
+        // went to an earlier archive.
+        let current_tail = spool.tail.filter(|tail| Some(tail.archive) == archive);
         WalReport {
             volume: source.volume,
             archive,
             discarded: marker.and_then(|marker| marker.discarded),
-            continuous_from: spool.tail.filter(|tail| Some(tail.archive) == archive).map(|tail| tail.first),
+            continuous_from: current_tail.map(|tail| tail.first),
             stall: upload_stall.or_else(|| server?.stall()),
         }
     }
@@ -164,7 +168,7 @@ impl WalArchiver {
         let last_file = list_spool(&directory.spool()).unwrap_or_default().pop();
         self.uploads.expedite(id);
 
-        // A file is deleted from the spool after its upload.
+        // A file is deleted from the spool after its upload, so the flush is complete when the newest one is gone.
         while last_file.as_ref().is_some_and(SpooledFile::exists) {
             if let Some((_, reason)) = self.uploads.spool_state(id).failure {
                 return Err(reason);

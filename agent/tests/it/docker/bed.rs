@@ -173,7 +173,10 @@ impl TestBed {
 impl Drop for TestBed {
     /// Cleans up after a failed test, because the engine supports only a few networks.
     fn drop(&mut self) {
+        // Secret files are written here if the runtime directory is not on a tmpfs. The 0 is root's user ID.
         let _ = std::fs::remove_dir_all(format!("/dev/shm/orca-0/{}", self.config.cluster));
+
+        // Containers are removed first, because they use the networks and the volumes.
         let label = format!("label=orca.cluster={}", self.config.cluster);
         for (list, remove) in [
             (&["ps", "--all", "--quiet"][..], &["rm", "--force", "--volumes"][..]),
@@ -250,8 +253,11 @@ pub async fn eventually<T, E: std::fmt::Debug>(mut attempt: impl AsyncFnMut() ->
     }
 }
 
-/// Forwards connections to the real socket. Dropping it breaks them all. Based on the request head, it may respond to a
-/// connection's first request instead of the engine, and then sends nothing more.
+/// A proxy in front of Docker's socket, with which a test simulates failures of the engine. Dropping it breaks all of
+/// its connections.
+///
+/// A test's `respond` function receives the head of each connection's first request. If it returns a response, the
+/// relay sends that and then stays silent. Otherwise the connection is forwarded to the engine.
 pub struct Relay {
     connections: JoinHandle<()>,
     /// The directory of the socket, if the relay owns it.

@@ -114,16 +114,16 @@ fn find_excluded_directory(
 /// If a server needs `directory`, returns a name that an entry in it could have. The entry need not exist.
 fn typical_entry(directory: &Path, data_directories: &[&Path]) -> Option<&'static str> {
     if is_wal_directory(directory) {
+        // The name of the first WAL segment.
         return Some("000000010000000000000001");
     }
 
     let has_required_name = ["base", "global", "pg_xact"].iter().any(|name| directory.ends_with(name));
     let is_in_data_directory = directory.parent().is_some_and(|parent| data_directories.contains(&parent));
-    if has_required_name && is_in_data_directory {
-        return Some("1");
-    }
+    let is_needed = (has_required_name && is_in_data_directory) || is_tablespace_directory(directory);
 
-    is_tablespace_directory(directory).then_some("1")
+    // The entries of these directories are named with numbers.
+    is_needed.then_some("1")
 }
 
 /// Describes a directory that the stopped server in `data` needs, if too few of `directories` look like it.
@@ -198,12 +198,15 @@ mod tests {
         }
         fs::write(volume.join("data/postmaster.opts"), "").unwrap();
 
+        // Each of these patterns omits a needed directory, which the result must name.
         for (pattern, name) in
             [("pg_wal", "pg_wal"), ("/data/pg_wal/*", "pg_wal"), ("/files/", "PG_15"), ("base/", "base")]
         {
             let missing = missing_with_patterns(&[&volume], &[pattern.to_owned()]);
             assert!(missing.as_ref().is_some_and(|missing| missing.contains(name)), "{pattern}: {missing:?}");
         }
+
+        // These omit nothing that the server needs, or the whole database.
         for pattern in ["*.tmp", "/data/log/", "/data/"] {
             assert_eq!(missing_with_patterns(&[&volume], &[pattern.to_owned()]), None, "{pattern}");
         }

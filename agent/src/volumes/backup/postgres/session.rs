@@ -63,6 +63,7 @@ impl Session {
         }
 
         // The slot is created first, so that it keeps all WAL since the checkpoint that starts the backup.
+        // The two flags make it reserve WAL immediately, and make it temporary.
         let slot = format!("orca_backup_{:016x}", rand::random::<u64>());
         let create_slot = format!("SELECT count(*) FROM pg_create_physical_replication_slot('{slot}', true, true);");
         request::<u64>(&mut psql, &create_slot).await?;
@@ -81,8 +82,8 @@ impl Session {
     }
 }
 
-/// Commits a transaction, and completes the segment that has it. A recovery stops at the first commit after its target
-/// time, and fails if there is none.
+/// Commits a transaction, and completes the WAL segment that has it. The commit is needed because a recovery stops at
+/// the first commit after its target time, and fails if there is none.
 pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<SegmentName, BackupModeError> {
     let mut psql =
         docker.containers().exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
@@ -103,7 +104,7 @@ pub(super) fn connect_request(server: &Server) -> ExecRequest {
 }
 
 /// The statement that starts backup mode, and prints the WAL position as a number of bytes. It requests an immediate
-/// checkpoint, because a scheduled one takes minutes.
+/// checkpoint (`true`), because a scheduled one takes minutes. The older function also takes `exclusive`.
 fn start_request(version: u32) -> String {
     let call = match version {
         ..RENAMED_FUNCTIONS_VERSION => "pg_start_backup('orca', true, false)",

@@ -69,12 +69,13 @@ pub struct SpoolState {
     pub tail: Option<ArchiveTail>,
     /// The time and the cause of the last upload, if it failed.
     pub failure: Option<(Instant, String)>,
-    /// Since when the spool has had files. After a restart of Orca, old files are not a sign of a stall.
+    /// When this process first saw files in the spool. Waits are counted from this time at the earliest, because files
+    /// that accumulated while Orca was stopped do not mean that the uploads have stalled.
     nonempty_since: Option<Instant>,
 }
 
 impl WalUploads {
-    /// Starts the uploads unless they are running.
+    /// Sets the target, and starts the background task unless it is running.
     pub fn set_target(&self, docker: &Docker, target: UploadTarget) {
         let mut state = self.state.lock();
         // The results of earlier uploads do not describe the archives of another repository or host.
@@ -94,7 +95,7 @@ impl WalUploads {
         self.state.lock().target = None;
     }
 
-    /// Starts the next upload without a delay.
+    /// Starts the next upload without a delay. Forgetting the last failure skips the [`RETRY_PAUSE`].
     pub fn expedite(&self, volume: VolumeId) {
         self.update_spool(volume, |spool| spool.failure = None);
         self.wake.notify_one();
@@ -104,7 +105,7 @@ impl WalUploads {
         self.state.lock().spools.get(&volume).cloned().unwrap_or_default()
     }
 
-    /// Records the files of a spool, and returns why the oldest is overdue, if it is.
+    /// Records whether a spool is empty, and returns why its oldest file is overdue, if it is.
     pub fn find_stall(&self, volume: VolumeId, files: &[SpooledFile]) -> Option<String> {
         let mut state = self.state.lock();
         let spool = state.spools.entry(volume).or_default();
@@ -139,13 +140,18 @@ impl WalUploads {
         }
     }
 
-    /// Forgets the spools that no longer exist. Returns `None` if the uploads have ended.
+    /// Forgets the spools that no longer exist. Returns the target for the next uploads, or `None` if the background
+    /// task must exit.
     fn continue_or_finish(&self, spools: &[(SpoolDirectory, Vec<SpooledFile>)]) -> Option<UploadTarget> {
         let mut state = self.state.lock();
         state.spools.retain(|volume, _| spools.iter().any(|(directory, _)| directory.volume == *volume));
 
+        let is_finished = spools.is_empty() && state.target.as_ref().is_some_and(|target| target.volumes.is_empty());
+        if is_finished {
+            state.target = None;
+        }
+
         // `is_running` is cleared under the lock that `set_target` takes, so a later target starts a new task.
-        state.target.take_if(|target| target.volumes.is_empty() && spools.is_empty());
         state.is_running = state.target.is_some();
         state.target.clone()
     }
@@ -164,6 +170,8 @@ impl WalUploads {
             Ok(result) => result.map_err(|error| error_chain(&error)),
             Err(_) => Err(SLOW_REPOSITORY.to_owned()),
         };
+
+        // Only a change between success and failure is logged.
         match (&result, failure) {
             (Err(reason), None) => warn!(volume = volume.0, why = reason, "cannot upload WAL; retrying"),
             (Ok(_), Some(_)) => info!(volume = volume.0, "WAL uploads have resumed"),
@@ -237,7 +245,8 @@ pub async fn remove_unused_spools(docker: Docker) {
     }
 }
 
-/// Deletes the directory of a volume that is no longer archived here, after its last upload.
+/// Deletes a spool that no container mounts, once it is empty or its files are abandoned. `files` is its last listing,
+/// oldest first.
 async fn remove_if_unused(docker: &Docker, directory: &SpoolDirectory, files: &[SpooledFile]) {
     let has_recent_files = files.last().is_some_and(|file| now().since(file.closed_at) < ABANDONED_AGE);
     // If Docker cannot tell whether a container mounts the spool, it is kept.
