@@ -11,6 +11,9 @@
 //! A node is *fenced* when it was removed from the cluster or is a clone of another node. It then stops its replicas
 //! and ignores further desired states. A node is *isolated* while it is cut off from the cluster. Its proxy then fails
 //! the *health path*, the URL that external load balancers probe, so that they stop using the node.
+//!
+//! The *floating address* is an IP address that moves between nodes; the desired state says which node should hold it.
+//! In a *handover*, such as an upgrade, this process takes over from a previous Orca process, its *predecessor*.
 
 mod checkpoint_queue;
 mod inherited_traffic;
@@ -60,9 +63,10 @@ use crate::shutdown::MachineShutdown;
 
 /// How often replica resource usage is sampled.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often unused Wasm module files are deleted.
+/// How often a *sweep* deletes the unused Wasm module files.
 ///
-/// A sweep also records that the desired modules are in use, so it must run well within their retention.
+/// A sweep also records that the desired modules are in use, so this must be much shorter than the time for which
+/// an unused module is kept.
 const MODULE_SWEEP_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The inputs and outputs of the event loop.
@@ -70,6 +74,7 @@ const MODULE_SWEEP_INTERVAL: Duration = Duration::from_secs(10 * 60);
 pub struct Driver {
     pub reconciler: Reconciler,
     pub executor: Arc<Executor>,
+    /// The results of the actions that `executor` has run.
     pub results: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
     pub checkpoint: Checkpoint,
     pub events: Events,
@@ -82,10 +87,12 @@ pub struct Driver {
     pub desired_states: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
     pub shutdown: MachineShutdown,
-    /// During a handover, such as an upgrade, the counters of the previous Orca process, whose proxy is still draining.
+    /// During a handover, the latest counters of the predecessor, whose proxy is still draining.
     pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
+    /// Adds the predecessor's traffic to that of this process in each report.
     pub inherited_traffic: InheritedTraffic,
     pub reports: watch::Sender<Option<Arc<NodeReport>>>,
+    /// The node's data directory.
     pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
     pub tunnel: TunnelHandle,
@@ -103,6 +110,8 @@ impl Driver {
     pub async fn run(mut self) {
         let mut engine = Engine::Unknown;
         let mut report_timer = ReportTimer::new(Instant::now());
+
+        // Wasm modules run in this process, so the loop has its own timers to measure their usage and to sweep them.
         let mut module_digests = SortedSet::new();
         let mut modules_measured_at = Instant::now();
         let mut modules_swept_at = Instant::now();
@@ -111,7 +120,10 @@ impl Driver {
         let mut postgres_reports = self.executor.postgres_reports();
         self.configure();
 
-        let mut scans = JoinSet::new();
+        let mut volume_scans = JoinSet::new();
+
+        // A peer is reached either through its link in the mesh or through the tunnel. The loop wakes when either
+        // changes.
         let mut links = self.mesh.links();
         let mut routing = self.tunnel.routing();
         let paths = PeerPaths { links: links.clone(), tunnel: self.tunnel.clone() };
@@ -120,8 +132,9 @@ impl Driver {
         let mut assignment = floating_assignment(self.reconciler.desired());
 
         let mut is_isolated = false;
-        let mut is_fenced = false;
-        // The newest version received. The reconciler has an older one until the checkpoint is written.
+        let mut has_handled_fence = false;
+        // The version of the newest desired state received. `self.reconciler.desired().number` lags behind it until the
+        // checkpoint is written.
         let mut newest_version = self.reconciler.desired().number;
 
         loop {
@@ -135,6 +148,7 @@ impl Driver {
             is_isolated = isolation::fails_health_path(tables, &reachability, self.session.has_leader());
             if is_isolated != was_isolated {
                 info!(is_isolated, "the status of the health path has changed");
+                // The reconciler then applies the tables again, and `start_actions` adds the new status to them.
                 self.reconciler.handle_path_change(monotonic_now());
             }
 
@@ -142,7 +156,7 @@ impl Driver {
 
             self.start_actions(&reachability, is_isolated);
             if let Some(desired) = self.reconciler.poll_scan(monotonic_now()) {
-                scans.spawn_boxed(Arc::clone(&self.executor).scan_volumes(desired));
+                volume_scans.spawn_boxed(Arc::clone(&self.executor).scan_volumes(desired));
             }
 
             if self.reconciler.take_changed() {
@@ -155,6 +169,8 @@ impl Driver {
                 report_timer.handle_report(Instant::now());
                 report_due = report_timer.due_at(self.reconciler.report_interval(), self.reconciler.is_busy());
                 if self.reconciler.is_shutting_down() {
+                    // This step may have produced actions, which the next iteration starts without waiting for an
+                    // event.
                     self.advance_shutdown();
                     continue;
                 }
@@ -180,8 +196,8 @@ impl Driver {
                     }
                     checkpoint_queue.enqueue(desired);
                 }
-                () = self.fence.wait_until_fenced(), if !is_fenced => {
-                    is_fenced = true;
+                () = self.fence.wait_until_fenced(), if !has_handled_fence => {
+                    has_handled_fence = true;
                     assignment = None;
 
                     // The empty desired state stops all replicas. The reconciler receives it before the checkpoint
@@ -204,12 +220,14 @@ impl Driver {
                     self.sweep_modules(&mut module_digests);
                 }
                 Some(first) = self.results.recv() => {
+                    // All results that are waiting are handled as one batch.
                     let queued = std::iter::from_fn(|| self.results.try_recv().ok());
                     self.reconciler.handle_results(std::iter::once(first).chain(queued), monotonic_now());
                 }
                 event = self.events.next() => match event {
                     ContainerEvent::Runtime(event) => self.handle_runtime_event(event),
                     ContainerEvent::Engine(status) => {
+                        // The engine's status is reported at once.
                         engine = status;
                         report_timer.handle_engine_status();
                         self.report(&engine, checkpoint_queue.error().as_deref());
@@ -218,7 +236,11 @@ impl Driver {
                 counters = next_handover_counters(&mut self.handover_counters) => {
                     self.reconciler.handle_predecessor_counters(counters, monotonic_now());
                 }
-                Some(scan) = scans.join_next() => self.reconciler.handle_scan(scan.ok().flatten(), monotonic_now()),
+                Some(joined) = volume_scans.join_next() => {
+                    // A scan that has failed or panicked has no report.
+                    let volume_report = joined.ok().flatten();
+                    self.reconciler.handle_scan(volume_report, monotonic_now());
+                }
                 usage = self.usage.next() => self.reconciler.handle_usage(usage),
                 () = sleep_until(modules_measured_at + USAGE_INTERVAL) => {
                     self.reconciler.handle_usage(self.executor.module_usage(modules_measured_at.into_std()));
@@ -287,6 +309,7 @@ impl Driver {
     fn configure_floating_address(&self, assignment: Option<FloatingAssignment>, reachability: &Reachability) {
         let tables = &self.reconciler.desired().tables;
         let has_leader = self.session.has_leader();
+        // Unlike the flag in `run`, this also applies without a health path. It matters only with an assignment.
         let is_isolated = assignment.is_some() && isolation::is_isolated_from_routes(tables, reachability, has_leader);
 
         self.floating_address.configure(ClaimInputs { assignment, has_leader, is_isolated, is_restarting: false });
@@ -347,6 +370,7 @@ impl Driver {
         self.reports.send_replace(Some(Arc::new(observed)));
     }
 
+    /// The facts about this node for a report, except those whose sampling needs `&mut self`.
     fn facts(&self, engine: &Engine, checkpoint_error: Option<&str>) -> HostFacts {
         let PortsStatus { closed: closed_ports, forwarding_description, hooks, traffic: port_traffic } =
             self.executor.exposed_ports().status();
@@ -394,6 +418,7 @@ fn floating_assignment(desired: &DesiredState) -> Option<FloatingAssignment> {
     desired.tables.ingress.as_ref()?.floating_address.clone()
 }
 
+/// Makes the proxy that receives these tables fail the health path.
 fn mark_isolated(tables: &mut Arc<Tables>) {
     if let Some(ingress) = &mut Arc::make_mut(tables).ingress {
         Arc::make_mut(ingress).is_isolated = true;
@@ -433,6 +458,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
+    /// An empty desired state whose version increases with `count`.
     fn desired(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 1, count };
         DesiredState { number, tables: Tables { number, ..Tables::default() }, ..DesiredState::default() }
@@ -528,6 +554,7 @@ mod tests {
     async fn other_tasks_run_between_queued_events() {
         let directory = tempfile::tempdir().unwrap();
         let (driver, desired_states, _reports) = driver(directory.path());
+        // Fill the channel, so that an event is always ready. The driver discards these states as outdated.
         while desired_states.try_send(DesiredState::default()).is_ok() {}
         let mut run = Box::pin(driver.run());
 
@@ -552,6 +579,7 @@ mod tests {
             let driver_task = tokio::spawn(driver.run());
             timeout(TIMEOUT, reports.changed()).await.unwrap().unwrap();
 
+            // Stall the disk until `release` is dropped. The driver receives three states and must still report.
             let (release, release_receiver) = std::sync::mpsc::channel::<()>();
             let disk = tokio::task::spawn_blocking(move || release_receiver.recv());
             for count in 1..=3 {
@@ -569,10 +597,13 @@ mod tests {
             );
             assert_eq!(checkpoint.read().unwrap(), None);
 
+            // Once the disk responds, the newest state is written and acknowledged.
             drop(release);
             let newest = desired(3).number;
             timeout(TIMEOUT, reports.wait_for(|report| acknowledged_version(report) == newest)).await.unwrap().unwrap();
             assert_eq!(checkpoint.read().unwrap(), Some(desired(3)));
+
+            // Closing the channel ends the loop.
             drop(desired_states);
             driver_task.await.unwrap();
             assert!(disk.await.unwrap().is_err());

@@ -56,7 +56,7 @@ pub(super) struct ImagesState {
     /// Keyed by image ID. A search inspects only the images that are new since the last one.
     identities: Mutex<SortedMap<String, Arc<ImageIdentity>>>,
     sender: ImageSender,
-    /// Keyed by content ID.
+    /// The images that are being received from other nodes, keyed by content ID.
     downloads: WeakMap<Download>,
     /// When any pull last made progress.
     last_pull_progress: Mutex<Instant>,
@@ -65,6 +65,7 @@ pub(super) struct ImagesState {
 /// The properties of an image that cannot change.
 #[derive(Debug)]
 struct ImageIdentity {
+    /// The engine's ID of the image.
     id: String,
     /// The content ID.
     content: String,
@@ -100,6 +101,7 @@ impl ImagesState {
 }
 
 impl Marker {
+    /// The part of this marker's tags before the colon, such as `orca.invalid/cCLUSTER/pulled`.
     fn repository(self, cluster: &str) -> String {
         let cluster: String = cluster.chars().filter(char::is_ascii_alphanumeric).collect();
         let kind = match self {
@@ -134,9 +136,8 @@ impl Images<'_> {
             let tags: SortedSet<&str> =
                 local_images.iter().flat_map(|image| &image.repo_tags).map(|tag| short_image_name(tag)).collect();
             names.retain(|name| {
-                !is_mutable_tag(name)
-                    || is_engine_reference(name)
-                    || tags.contains(short_image_name(&Reference::parse(name).to_normalized_string()))
+                let is_digest_or_id = !is_mutable_tag(name) || is_engine_reference(name);
+                is_digest_or_id || tags.contains(short_image_name(&Reference::parse(name).to_normalized_string()))
             });
         }
 
@@ -169,7 +170,8 @@ impl Images<'_> {
         let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
         let digests: Vec<String> = reference.matching_digests(repo_digests).map(str::to_owned).collect();
         let id = image.id.clone().unwrap_or_default();
-        // The containerd store lists the ID as a registry digest of every name, also for an image that it built.
+        // The containerd store lists the ID as a registry digest of every name, also for an image that it built. Such
+        // a digest counts only if the image really came from the registry.
         if digests.contains(&id) && !self.is_from_registry(image, &reference.to_string_with_digest(&id)).await {
             return Vec::new();
         }
@@ -188,12 +190,14 @@ impl Images<'_> {
         }
 
         let Ok(client) = self.docker.client() else { return false };
-        match timeout(REGISTRY_TIMEOUT, client.inspect_registry_image(pinned, None)).await {
-            Ok(Ok(_)) => true,
+        let Ok(response) = timeout(REGISTRY_TIMEOUT, client.inspect_registry_image(pinned, None)).await else {
+            return false;
+        };
+        match response {
+            Ok(_) => true,
             // A registry that limits requests may well have the image. If the image counted as local, a redeploy would
             // fall back to it after a refused pull.
-            Ok(Err(error)) => is_rate_limit(&error::message(&error)),
-            Err(_) => false,
+            Err(error) => is_rate_limit(&error::message(&error)),
         }
     }
 
@@ -211,12 +215,15 @@ impl Images<'_> {
         summaries.stable_sort_by_key(|image| std::cmp::Reverse(image.created));
         summaries.truncate(SEARCHED_IMAGES_MAX);
 
+        // Work on a copy, so that the lock is not held during the inspections. Drop the images that are no longer
+        // listed.
         let cache = &self.state.identities;
         let mut identities = cache.lock().clone();
         identities.retain(|id, _| summaries.iter().any(|image| image.id == *id));
 
-        summaries.retain(|image| !identities.contains_key(&image.id));
-        for batch in summaries.chunks(CONCURRENT_INSPECTIONS) {
+        let mut uncached = summaries;
+        uncached.retain(|image| !identities.contains_key(&image.id));
+        for batch in uncached.chunks(CONCURRENT_INSPECTIONS) {
             let inspections: Vec<_> = batch.iter().map(|image| self.docker.api().inspect_image(&image.id)).collect();
             // An image that cannot be inspected is of no use, and must not hide the others.
             for inspection in join_all(inspections).await {
@@ -232,7 +239,8 @@ impl Images<'_> {
         Ok(images)
     }
 
-    /// Finds an image by its content ID, and tags it for the next lookup. `name` is tried before all other images.
+    /// Finds an image by its content ID. The cheapest lookup comes first: the markers, then the image called `name`,
+    /// and then the newest images. An image that had no marker gets one for the next lookup.
     pub(super) async fn find_content(self, content: &str, name: Option<&str>) -> Result<Option<ImageInspect>, Cause> {
         let has_content = |image: &ImageInspect| content_id(image).as_deref() == Some(content);
         for marker in [Marker::Content, Marker::Used] {
@@ -299,6 +307,7 @@ fn is_pulled(image: &ImageInspect) -> bool {
     image.repo_tags.iter().flatten().any(|tag| tag.starts_with(MARKER_PREFIX) && tag.contains("/pulled:"))
 }
 
+/// The paths at which the image expects to store data: its `VOLUME`s, and PostgreSQL's `PGDATA`.
 fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
     let config = image.config.as_ref()?;
     let volumes = config.volumes.iter().flatten().map(|path| path.trim_end_matches('/').to_owned());
@@ -313,6 +322,7 @@ fn changed_at(image: &ImageInspect) -> Option<Timestamp> {
     [image.created.as_deref(), tagged].into_iter().flatten().filter_map(timestamp).max()
 }
 
+/// The digest in the [`Marker::Name`] of an image name. It is the same for `web:1` and `docker.io/library/web:1`.
 fn name_digest(name: &str) -> String {
     sha256(short_image_name(&Reference::parse(name).to_normalized_string()))
 }

@@ -1,16 +1,16 @@
 //! The bridge networks of projects, which isolate their containers from other projects. A network is created with its
 //! first container and removed with its last.
 //!
-//! A network uses the project's subnet of the overlay, so that other nodes can reach its containers directly. If that
-//! is not possible, Docker chooses the subnet. A subnet cannot be changed, so new containers then join a second
-//! network, `orca-PROJECT.2`, and the first one disappears as its replicas are replaced.
+//! The *overlay* is the cluster-wide address range in which each project has a subnet on each node. A network uses the
+//! project's subnet, so that the other nodes, the *peers*, can reach its containers directly through a tunnel. If that
+//! is not possible, Docker chooses the subnet, and peers connect through Orca's own connections, the *mesh*.
+//!
+//! A *migration* is the move of a project from a network whose subnet Docker chose to one with its overlay subnet. A
+//! subnet cannot be changed, so new containers join a second network, `orca-PROJECT.2`, and the first one disappears as
+//! its replicas are replaced.
 //!
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
 //! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
-//!
-//! The *overlay* is the cluster-wide address range in which each project has a subnet on each node. A *migration* is
-//! the move of a project from a network whose subnet Docker chose to one with its overlay subnet. *Peers* are the other
-//! nodes.
 
 pub(super) mod address_owners;
 mod addresses;
@@ -94,9 +94,9 @@ struct NetworkSettings {
     overlay: Option<Arc<Overlay>>,
     /// The addresses of the other nodes on the hosts' own network.
     peers: Vec<IpAddr>,
-    /// The container services that have no port. The value is whether Orca's resolver serves the service's name.
-    portless: SortedMap<ServiceName, bool>,
-    /// The service that each alias names.
+    /// The container services whose names Orca's resolver does not serve. Only a service without a port can be one.
+    unknown_to_resolver: SortedSet<ServiceName>,
+    /// Maps each additional name of a service to that service.
     aliases: SortedMap<ServiceName, ServiceName>,
 }
 
@@ -127,10 +127,17 @@ impl<'a> Networks<'a> {
 
     /// Sets the subnets and aliases for containers created from now on.
     pub fn set_overlay(self, tables: &Tables) {
-        let portless = tables.services.iter().filter(|(_, service)| !service.module && service.endpoint.port.is_none());
-        // The tables list replicas without a port only since the cluster version that introduced the overlay. Without
-        // an overlay, the resolver therefore cannot serve those services.
+        // The resolver serves a container service without a port only if it has a virtual address and the tables list
+        // its replicas. They do so since cluster version 2, which also introduced the overlay.
         let has_overlay = tables.overlay.is_some();
+        let mut unknown_to_resolver = SortedSet::new();
+        for (name, service) in &tables.services {
+            let is_portless_container = !service.module && service.endpoint.port.is_none();
+            let is_served_without_port = has_overlay && service.endpoint.address.is_some();
+            if is_portless_container && !is_served_without_port {
+                unknown_to_resolver.insert(name.clone());
+            }
+        }
 
         // An overlay that overlaps the virtual addresses of services is not used.
         let usable_overlay = tables
@@ -142,9 +149,7 @@ impl<'a> Networks<'a> {
             overlay: usable_overlay,
             peers: tables.mesh_peers.values().map(|address| address.ip()).collect(),
             aliases: tables.aliases.clone(),
-            portless: portless
-                .map(|(name, service)| (name.clone(), has_overlay && service.endpoint.address.is_some()))
-                .collect(),
+            unknown_to_resolver,
         });
     }
 
@@ -174,9 +179,9 @@ impl<'a> Networks<'a> {
         let subnet = self.usable_subnet(project);
 
         // Prefer the container's previous network, and then the network that has the project's overlay subnet.
-        let current = (existing.iter().find(|network| Some(network.name.as_str()) == previous))
-            .or_else(|| existing.iter().find(|network| subnet.is_some() && network.subnet == subnet));
-        if let Some(network) = current {
+        let previous_network = existing.iter().find(|network| Some(network.name.as_str()) == previous);
+        let overlay_network = existing.iter().find(|network| subnet.is_some() && network.subnet == subnet);
+        if let Some(network) = previous_network.or(overlay_network) {
             return Ok(network.clone());
         }
 
@@ -189,13 +194,15 @@ impl<'a> Networks<'a> {
         }
 
         // Do not add a second network if containers in the two could not resolve each other.
-        match docker_managed.or(existing.first()) {
-            Some(network) if self.needs_one_network(project, dns_mode).await? => return Ok(network.clone()),
-            Some(_) => {}
-            None => {
-                // The project has no network, so a subnet that was unavailable earlier is tried again.
-                allocations.refused.remove(project);
-            }
+        if let Some(network) = docker_managed.or(existing.first())
+            && self.needs_one_network(project, dns_mode).await?
+        {
+            return Ok(network.clone());
+        }
+
+        // Once the project has no network, a subnet that was unavailable earlier is tried again.
+        if existing.is_empty() {
+            allocations.refused.remove(project);
         }
 
         // Create a network with the overlay subnet, if Orca's resolver is in use and the subnet was not refused before.
@@ -209,7 +216,7 @@ impl<'a> Networks<'a> {
                 Ok(network) => return Ok(network),
                 Err(cause @ Cause::NoEngine { .. }) => return Err(cause),
                 Err(cause) => {
-                    // The previous Orca process may have created it during a handover.
+                    // During an upgrade, the previous Orca process still runs and may have created the network.
                     let mut networks = self.networks_of(service).await?.into_iter();
                     if let Some(network) = networks.find(|network| network.subnet == Some(subnet)) {
                         return Ok(network);
@@ -249,7 +256,8 @@ impl<'a> Networks<'a> {
         Ok(project_networks.collect())
     }
 
-    /// The project's subnet of the overlay, unless the overlay would hide a route, a node or a DNS server.
+    /// The project's subnet of the overlay. `None` if the overlay's range covers a route of the host, a peer or a DNS
+    /// server, which would become unreachable.
     fn usable_subnet(self, project: &Label) -> Option<Ipv4Net> {
         let overlay = self.state.settings.borrow().overlay.clone()?;
         let peers = self.state.settings.borrow().peers.clone();
@@ -262,8 +270,8 @@ impl<'a> Networks<'a> {
         Some(subnet)
     }
 
-    /// The range of the overlay and the host's route that it would hide, if there is one.
-    fn overlap(self) -> Option<(Ipv4Net, HostRoute)> {
+    /// The range of the overlay and a route of the host that overlaps it, if there is one.
+    fn overlapping_route(self) -> Option<(Ipv4Net, HostRoute)> {
         let range = self.state.settings.borrow().overlay.as_ref()?.range;
         Some((range, routes::first_overlapping_route(range)?))
     }
@@ -273,7 +281,7 @@ impl<'a> Networks<'a> {
         let Some(resolver) = dns_mode.resolver() else { return Ok(true) };
         let has_service_unknown_to_resolver = {
             let settings = self.state.settings.borrow();
-            settings.portless.iter().any(|(name, is_served)| name.project == *project && !is_served)
+            settings.unknown_to_resolver.iter().any(|name| name.project == *project)
         };
         Ok(has_service_unknown_to_resolver || self.has_containers_without_resolver(project, resolver).await?)
     }
@@ -314,6 +322,7 @@ impl<'a> Networks<'a> {
             ..Default::default()
         };
 
+        // Docker cannot create a network while its firewall chains are missing.
         self.restore_engine_chains().await;
         let created = self.docker.client()?.create_network(request).await;
         self.state.network_changes.fetch_add(1, Ordering::Relaxed);
@@ -326,7 +335,7 @@ impl<'a> Networks<'a> {
             // Another client of this cluster created the network first.
             Err(error) if subnet.is_none() && error::status(&error) == Some(409) => Ok(network),
             Err(error) if is_pool_exhausted(&error::message(&error)) => {
-                Err(Cause::Refused { reason: pool_exhausted_reason(name, self.overlap()) })
+                Err(Cause::Refused { reason: pool_exhausted_reason(name, self.overlapping_route()) })
             }
             Err(error) => Err(self.docker.cause(error)),
         }
@@ -342,7 +351,8 @@ impl<'a> Networks<'a> {
     ) -> Result<Option<EndpointIpamConfig>, Cause> {
         let Some(subnet) = network.subnet else { return Ok(None) };
 
-        // Each member is a container's creation time and its static address in this subnet.
+        // Each member is a container's creation time and its static address in this subnet. The time comes first, so
+        // that the greatest member is the newest container.
         let members = self.members(&network.name).await?.into_iter().filter_map(|container| {
             let address = static_address(container.network_settings?.networks?.get(&network.name)?)?;
             subnet.contains(&address).then_some((container.created, address))
@@ -353,7 +363,8 @@ impl<'a> Networks<'a> {
         let address = match current.filter(|current| subnet.contains(current) && !used.contains(current)) {
             Some(current) => current,
             None => {
-                // After a restart, continue after the newest container.
+                // Continue after the address that was assigned last. After a restart of Orca, that address is unknown,
+                // and the newest container's is used.
                 let newest = members.iter().max().map(|(_, address)| *address);
                 let previous = allocations.latest.get(&subnet).copied().or(newest);
                 let next = addresses::next(subnet, previous, &used).ok_or_else(|| Cause::Refused {
@@ -380,6 +391,7 @@ impl<'a> Networks<'a> {
     }
 
     /// Reconnects a stopped container that was disconnected, whose network was removed, or whose address is unusable.
+    /// With `keep_address`, it gets its previous static address again if that is still free.
     pub(super) async fn reconnect(
         self,
         container: &str,
@@ -451,11 +463,11 @@ impl<'a> Networks<'a> {
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{qualified_name}.{SEARCH_DOMAIN}")];
                 let is_unknown_to_resolver =
-                    self.state.settings.borrow().portless.get(&desired.service) == Some(&false);
+                    self.state.settings.borrow().unknown_to_resolver.contains(&desired.service);
                 if is_unknown_to_resolver {
-                    // Before cluster version 2, the tables list no replica of a service without a port.
                     aliases.extend([name, qualified_name]);
                 } else if self.has_containers_without_resolver(project, resolver).await? {
+                    // Those containers can find this one only through Docker's DNS.
                     aliases.push(name);
                 }
                 aliases
@@ -476,6 +488,7 @@ impl<'a> Networks<'a> {
         Ok(containers.iter().any(|identity| identity.service.project == *project))
     }
 
+    /// The containers of all projects that were not created with this address as their resolver.
     async fn containers_without_resolver(self, resolver: Ipv4Addr) -> Result<Vec<Identity>, Cause> {
         let resolver = resolver.to_string();
         let labels = self.docker.list(&[]).await?.into_iter().filter_map(|container| container.labels);
@@ -500,7 +513,8 @@ impl<'a> Networks<'a> {
         let mut dns_mode = self.state.dns_mode.subscribe();
         let determined = timeout(DNS_MODE_TIMEOUT, dns_mode.wait_for(|dns_mode| *dns_mode != DnsMode::Pending)).await;
         // Waiting cannot fail, because the sender lives in `self`. After the timeout, Docker's aliases are used.
-        determined.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |dns_mode| *dns_mode)
+        let Ok(waited) = determined else { return DnsMode::Aliases };
+        waited.map_or(DnsMode::Aliases, |dns_mode| *dns_mode)
     }
 
     /// Increases when a network is created or removed.
@@ -520,13 +534,15 @@ impl<'a> Networks<'a> {
         let networks =
             self.docker.client()?.list_networks(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
-        let subnets = networks.into_iter().flat_map(|network| {
-            let project = network.name.as_deref().and_then(network_project);
+        let mut subnets = Vec::new();
+        for network in networks {
+            let Some(project) = network.name.as_deref().and_then(network_project) else { continue };
             let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
-            let ranges = ranges.into_iter().filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok());
-            ranges.filter_map(move |range| Some((project.clone()?, range))).collect::<Vec<_>>()
-        });
-        Ok(subnets.collect())
+            for subnet in ranges.into_iter().filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok()) {
+                subnets.push((project.clone(), subnet));
+            }
+        }
+        Ok(subnets)
     }
 }
 
@@ -538,7 +554,7 @@ pub struct NetworkMember {
     pub address: Ipv4Addr,
     /// The service's port, if any.
     pub port: Option<u16>,
-    /// Whether it has Orca's `resolv.conf`, which releases before cluster version 3 did not mount.
+    /// Whether it has Orca's `resolv.conf`, which Orca did not mount before cluster version 3.
     pub has_resolv_conf: bool,
 }
 
@@ -591,8 +607,9 @@ fn network_member(container: ContainerSummary) -> Option<NetworkMember> {
     let labels = container.labels?;
     let networks = container.network_settings?.networks?;
     let Identity { replica, service, .. } = Identity::from_labels(&labels)?;
+    let (_, endpoint) = project_endpoint(&networks, &service.project)?;
     // A stopped container has no address.
-    let address = project_endpoint(&networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()?;
+    let address = endpoint.ip_address.as_deref()?.parse().ok()?;
 
     Some(NetworkMember {
         replica,
@@ -625,7 +642,7 @@ pub(super) fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
     endpoint.ipam_config.as_ref()?.ipv4_address.as_deref()?.parse().ok()
 }
 
-/// The messages of Docker 20.10 and 28.
+/// Whether Docker has no subnet left to choose. The two messages are those of Docker 20.10 and 28.
 fn is_pool_exhausted(message: &str) -> bool {
     message.contains("non-overlapping IPv4 address pool") || message.contains("have been fully subnetted")
 }

@@ -5,6 +5,10 @@
 //! owner can enter the parent directory. The files are world-readable, because the container's process may run as any
 //! user. Secrets are never written to disk: without a tmpfs, the operation fails. Root uses `/run`; other users use
 //! their runtime directory or `/dev/shm`.
+//!
+//! A replica has two kinds of files. *Secret files* replace the variables that contain a secret, and are in
+//! `ROOT/CLUSTER/secrets/REPLICA`. *Specified files* come from `[[service.file]]`, may also contain secrets, and are in
+//! `ROOT/CLUSTER/secrets/REPLICA-files`. The *root* is one of the locations on tmpfs above.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -52,7 +56,7 @@ pub struct Environment {
     pub secrets: Vec<(String, Zeroizing<Vec<u8>>)>,
     pub arguments: Vec<Zeroizing<String>>,
     pub entrypoint: Option<Vec<Zeroizing<String>>>,
-    /// The files of its specification, with their content.
+    /// The specified files, with their content.
     pub files: Vec<(File, Zeroizing<Vec<u8>>)>,
 }
 
@@ -128,7 +132,8 @@ impl<'a> Resolver<'a> {
         command.iter().map(|argument| self.resolve_process_text(&Template::parse_stored_argument(argument))).collect()
     }
 
-    /// Resolves a variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
+    /// Resolves a variable or an argument. A NUL byte in one that contains a secret is refused here, because the engine
+    /// would refuse it with an error that can quote the value.
     fn resolve_process_text(&self, template: &Template) -> Result<Zeroizing<String>, Cause> {
         let text = self.resolve_text(template)?;
         if text.contains('\0') && template.secrets().next().is_some() {
@@ -146,15 +151,18 @@ impl<'a> Resolver<'a> {
     fn resolve_bytes(&self, template: &Template) -> Result<Zeroizing<Vec<u8>>, Cause> {
         // The callback can only report a secret as missing, so the reason for a failed decryption is kept separately.
         let mut decryption_error = None;
-        let resolved =
-            template.resolve_bytes(&self.budget, |name| match (self.unseal)(self.desired.secrets.get(name)?) {
+        let resolved = template.resolve_bytes(&self.budget, |name| {
+            // A template uses a secret's plain name, which the desired state maps to the secret to unseal.
+            let secret_name = self.desired.secrets.get(name)?;
+            match (self.unseal)(secret_name) {
                 Ok(value) => Some(value),
                 Err(UnsealError::Absent) => None,
                 Err(UnsealError::Undecryptable(reason)) => {
                     decryption_error = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
                     None
                 }
-            });
+            }
+        });
 
         match (resolved, decryption_error) {
             (Ok(bytes), _) => Ok(Zeroizing::new(bytes)),
@@ -185,7 +193,8 @@ pub fn redact_secrets(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>
         let exact = String::from_utf8_lossy(value);
         let encoded = url_encoded(value);
         let text = text.replace(&*exact, &reference);
-        // A second pass with the same value could match inside the reference.
+        // A secret may also appear URL-encoded. If that form is the same, a second pass could match inside the
+        // reference that the first has inserted.
         if encoded == *exact { text } else { text.replace(&encoded, &reference) }
     })
 }
@@ -242,7 +251,7 @@ impl Containers<'_> {
             mounts.push((SECRETS_PATH.to_owned(), directory));
         }
 
-        // The secrets share one mount, but each file of the specification has its own, and is named by its index.
+        // The secret files share one mount, but each specified file has its own, and is named by its index.
         let directory = secrets_root.join(files_directory_name(replica));
         for (number, (file, content)) in files.iter().enumerate() {
             create_directory(&directory, 0o755).map_err(write_error)?;
@@ -259,8 +268,8 @@ impl Containers<'_> {
 
     /// Removes a replica's files.
     pub(super) fn remove_secrets(self, replica: ReplicaId) -> Result<(), Cause> {
-        // An earlier Orca process may have chosen another location. Orca never writes to a directory that it does not
-        // own.
+        // All roots are searched, because an earlier Orca process may have chosen another one. Orca never writes to a
+        // root that belongs to another user, so those are skipped.
         for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
             for directory in [replica.to_string(), files_directory_name(replica)] {
                 match fs::remove_dir_all(self.secrets_directory(&root).join(directory)) {
@@ -316,7 +325,8 @@ impl Containers<'_> {
         // The current location, even if it is still empty, and the locations of earlier processes.
         let current = self.private_tmpfs_directory().ok();
         let earlier = self.candidate_roots().filter(|root| is_own_directory(root));
-        state.chain(current.into_iter().chain(earlier).map(|root| self.secrets_directory(&root))).collect()
+        let secrets = current.into_iter().chain(earlier).map(|root| self.secrets_directory(&root));
+        state.chain(secrets).collect()
     }
 
     fn secrets_directory(self, root: &Path) -> PathBuf {
@@ -335,7 +345,7 @@ fn is_memory_backed(path: &Path) -> bool {
     kind.is_some_and(|kind| MEMORY_FILE_SYSTEMS.contains(&kind.f_type))
 }
 
-/// Any user can create any directory in shared memory, so this one must be owned exclusively.
+/// Creates a root, and fails unless it belongs to this user. In `/dev/shm`, another user could have created it first.
 fn create_private_directory(root: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
     if is_own_directory(root) { Ok(()) } else { Err(io::Error::other("it belongs to another user")) }
@@ -354,7 +364,7 @@ fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// The directory for the files of a replica that are not its secrets.
+/// The directory for the specified files of a replica.
 fn files_directory_name(replica: ReplicaId) -> String {
     format!("{replica}-files")
 }

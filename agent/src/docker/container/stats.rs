@@ -28,7 +28,7 @@ pub struct Measurements {
     task: JoinHandle<()>,
 }
 
-/// Stores the previous samples while any client is measuring.
+/// The task behind [`Measurements`]. It keeps each replica's previous sample to compute the CPU usage.
 struct Sampler {
     docker: Docker,
     previous: SortedMap<ReplicaId, Sample>,
@@ -75,9 +75,10 @@ impl Sampler {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if let Ok(Ok(usage)) = timeout(SAMPLE_TIMEOUT, self.read()).await
-                && sender.send(usage).await.is_err()
-            {
+            // A round that times out or fails is skipped.
+            let Ok(result) = timeout(SAMPLE_TIMEOUT, self.read()).await else { continue };
+            let Ok(usage) = result else { continue };
+            if sender.send(usage).await.is_err() {
                 return;
             }
         }
@@ -131,6 +132,7 @@ impl Sample {
         })
     }
 
+    /// The usage since `previous`. CPU usage is in thousandths of a core, and zero if it cannot be computed.
     fn usage(&self, previous: Option<&Sample>) -> ReplicaUsage {
         let cpu = previous.and_then(|previous| {
             let elapsed = u64::try_from(self.at - previous.at).ok().filter(|elapsed| *elapsed > 0)?;
@@ -159,6 +161,7 @@ mod tests {
     #[test]
     fn cpu_usage_is_the_difference_between_two_samples() {
         check(None, 0);
+        // 0.5 s of CPU time in 2 s is a quarter of a core.
         check(Some(sample(500_000_000, 2_000_000_000)), 250);
         // A restart, an unchanged clock and a clock that was set back give no usage.
         check(Some(sample(2_000_000_000, 2_000_000_000)), 0);

@@ -5,6 +5,9 @@
 //!
 //! A *shared* image may be used by all projects, and a *restricted* one only by its owners. An image that an operator
 //! added or named outside Orca is shared, unless it has a recorded owner.
+//!
+//! Orca's own tags are called [markers](Marker). An [`ImageUser`] is the project that wants to use an image. An *engine
+//! reference* is a name that no registry can resolve, such as an image ID or a prefix of one.
 
 use std::time::Duration;
 
@@ -40,7 +43,8 @@ impl Images<'_> {
         let name = canonical_name(name);
         let reference = Reference::parse(&name);
         let Some(image) = self.docker.api().inspect_image(&reference.to_normalized_string()).await? else {
-            // The same refusal for an ID that does not exist keeps a caller from guessing IDs digit by digit.
+            // A name without a local image is allowed. An ID is refused even if it does not exist, or a caller could
+            // guess the IDs of other projects' images digit by digit.
             return Ok(!is_engine_reference(&name));
         };
         if self.may_use(&image, user) {
@@ -65,16 +69,20 @@ impl Images<'_> {
     /// Whether the node has an image that may belong to another project than this one.
     pub async fn has_foreign_images(self, user: &ImageUser) -> Result<bool, Cause> {
         let cluster = &self.docker.config().cluster;
-        let images = self.list_images().await?.into_iter();
-        let mut images =
-            images.map(|image| LocalImage { access: access_of(&image.repo_tags, cluster), ..LocalImage::default() });
-        Ok(images.any(|image| !user.may_use(&image)))
+        for summary in self.list_images().await? {
+            let image = LocalImage { access: access_of(&summary.repo_tags, cluster), ..LocalImage::default() };
+            if !user.may_use(&image) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    /// Whether the container may run this image. An image that its revision has recorded was checked before.
+    /// Whether the container may run this image. If the container has a digest or a content ID, access was checked when
+    /// its revision resolved that value.
     pub(in crate::docker) fn may_run(self, container: &Container, image: &ImageInspect) -> bool {
-        let is_recorded = container.digest.is_some() || container.content.is_some();
-        is_recorded || container.image_user.as_deref().is_none_or(|user| self.may_use(image, user))
+        let is_resolved = container.digest.is_some() || container.content.is_some();
+        is_resolved || container.image_user.as_deref().is_none_or(|user| self.may_use(image, user))
     }
 
     /// Records that a project has pulled the image `requested`. `is_unconfirmed` means that the engine may have
@@ -90,6 +98,7 @@ impl Images<'_> {
         let Some(image) = self.docker.api().inspect_image(requested).await? else { return Ok(()) };
         let is_recorded = match self.access(&image) {
             ImageAccess::Shared => true,
+            // An anonymous pull is never skipped, because it may show that the image has become public.
             ImageAccess::Restricted(owners) => {
                 login.has_credentials() && owners.contains(&image_name_component(&user.project))
             }
@@ -117,6 +126,7 @@ impl Images<'_> {
         }
     }
 
+    /// Records the owner of an image that was pushed to this node. A push for one project ends the image's sharing.
     pub(super) async fn record_push(self, image: &ImageInspect, owner: &ImageOwner) -> Result<(), Cause> {
         match owner {
             ImageOwner::AllProjects => self.share(image).await,
@@ -191,6 +201,7 @@ fn access_of(tags: &[String], cluster: &str) -> ImageAccess {
         return ImageAccess::Shared;
     }
 
+    // The name of a built image contains its project, which owns the image even without a marker.
     owners.extend(tags.iter().filter_map(|tag| project_of_built_image(tag)).map(str::to_owned));
     let is_added_by_orca = has_marker(tags, cluster, Marker::Pulled) || has_marker(tags, cluster, Marker::Content);
     if owners.is_empty() && !is_added_by_orca { ImageAccess::Shared } else { ImageAccess::Restricted(owners) }
@@ -198,9 +209,12 @@ fn access_of(tags: &[String], cluster: &str) -> ImageAccess {
 
 /// Whether the image has a name that neither a pull nor a build of Orca has set.
 fn has_operator_name(tags: &[String], cluster: &str) -> bool {
-    // An engine lists an image without tags as `<none>:<none>`.
-    let mut names =
-        tags.iter().filter(|tag| !tag.starts_with(MARKER_PREFIX) && !is_built_image(tag) && !tag.contains(['@', '<']));
+    let mut names = tags.iter().filter(|tag| {
+        let is_orca_tag = tag.starts_with(MARKER_PREFIX) || is_built_image(tag);
+        // The tags may include `web@sha256:…`, and `<none>:<none>` for an image without tags.
+        let is_digest_or_placeholder = tag.contains(['@', '<']);
+        !is_orca_tag && !is_digest_or_placeholder
+    });
     names.any(|name| !is_pulled_as(name, tags, cluster))
 }
 
@@ -254,6 +268,8 @@ mod tests {
             let tags: Vec<String> = tags.iter().map(|tag| (*tag).to_owned()).collect();
             assert_eq!(access_of(&tags, "one"), expected, "{tags:?}");
         }
+
+        // The cluster `another` ignores the markers of the cluster `one`.
         assert_eq!(access_of(&[owner], "another"), ImageAccess::Shared);
     }
 }

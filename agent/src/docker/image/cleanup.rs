@@ -23,7 +23,7 @@ static EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
 /// The cleanup action for an unused image that has tags of this cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum Removal {
-    /// The markers are removed after the names, so that an interrupted removal is found again.
+    /// The image is deleted. The markers are removed after the names, so that an interrupted removal is found again.
     Image { names: Vec<String>, markers: Vec<String> },
     /// The image stays. `has_name` means that it has a tag other than these markers.
     Markers { markers: Vec<String>, has_name: bool },
@@ -42,6 +42,8 @@ impl Images<'_> {
         let client = self.docker.client()?;
         let options = ListContainersOptionsBuilder::default().all(true).build();
         let containers = client.list_containers(Some(options)).await.map_err(|error| self.docker.cause(error))?;
+        // Keep the images of all containers, and those that the request lists. An entry of that list may be a name,
+        // which `plan_removal` compares by its digest, so each entry is added in both forms.
         let mut keep: SortedSet<String> = containers.into_iter().filter_map(|container| container.image_id).collect();
         keep.extend(cleanup.keep.iter().flat_map(|kept| [kept.clone(), name_digest(kept)]));
 
@@ -70,7 +72,8 @@ impl Images<'_> {
         Ok(())
     }
 
-    /// Removes an image's last tags without deleting it, by moving each to an empty image first.
+    /// Removes an image's last tags without deleting it. The engine would delete the image with its last tag, so each
+    /// tag is first moved to a new, empty image, which is imported from an archive without files.
     async fn untag_and_keep(self, tags: &[String]) -> Result<(), Cause> {
         let client = self.docker.client()?;
         for tag in tags {
@@ -90,9 +93,10 @@ impl Images<'_> {
         let client = self.docker.client()?;
         for reference in references {
             match client.remove_image(reference, None::<RemoveImageOptions>, None).await {
-                // A repository's digests are removed with its last tag.
-                Err(error) if error::status(&error) != Some(404) => return Err(self.docker.cause(error)),
-                Ok(_) | Err(_) => {}
+                Ok(_) => {}
+                // A reference by digest may already be gone, because it is removed with its repository's last tag.
+                Err(error) if error::status(&error) == Some(404) => {}
+                Err(error) => return Err(self.docker.cause(error)),
             }
         }
         Ok(())
@@ -141,6 +145,7 @@ fn plan_removal(image: &ImageSummary, cluster: &str, keep: &SortedSet<String>) -
         return (!markers.is_empty()).then_some(Removal::Markers { markers, has_name: !names.is_empty() });
     }
 
+    // The references by digest that a pull has added are removed with the names.
     if is_pulled {
         names.extend(pinned);
     }
@@ -186,19 +191,24 @@ mod tests {
         let pulled = image(&markers, &["web:1"]);
         let keep_none = SortedSet::new();
 
+        // A pulled image is removed, unless its ID, its registry digest or its name is to be kept.
         let names = vec!["web:1".to_owned(), "web@sha256:2".to_owned()];
         assert_eq!(plan_removal(&pulled, "one", &keep_none), Some(Removal::Image { names, markers: markers.clone() }));
         for kept in ["sha256:1".to_owned(), "sha256:2".to_owned(), name_digest("web:1")] {
             assert_eq!(plan_removal(&pulled, "one", &[kept].into()), None);
         }
+
+        // An image without a marker of this cluster is left alone.
         assert_eq!(plan_removal(&pulled, "another", &keep_none), None);
         assert_eq!(plan_removal(&image(&[], &[]), "one", &keep_none), None);
 
+        // With an operator's name or another cluster's marker, the image only loses this cluster's markers.
         for foreign in ["mine:1".to_owned(), Marker::Pulled.reference("another", "sha256:1")] {
             let expected = Removal::Markers { markers: markers.clone(), has_name: true };
             assert_eq!(plan_removal(&image(&markers, &["web:1", foreign.as_str()]), "one", &keep_none), Some(expected));
         }
 
+        // Of the images with the content ID `sha256:3`, a copied one is removed, but one that Orca only used stays.
         let copied = vec![marker(Marker::Content, "sha256:3")];
         let used = vec![marker(Marker::Used, "sha256:3")];
         for (markers, expected) in [

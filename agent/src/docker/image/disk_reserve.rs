@@ -1,5 +1,6 @@
 //! Aborts a build or an image transfer before it fills a disk. Volumes and the node's state are usually on the engine's
-//! disk, and the engine has no quota, so the free space is polled while the work runs.
+//! disk, and the engine has no quota, so the free space is polled while the work runs. The *reserve* is the
+//! space that the work must leave free for them.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -44,6 +45,7 @@ pub struct LowDiskSpace {
 /// The free space of one disk since the work started.
 #[derive(Debug, Default)]
 struct FreeSpaceHistory {
+    /// The most free space that was measured. The work's total usage is counted from it.
     highest: u64,
     /// The latest measurements, oldest first.
     recent: VecDeque<u64>,
@@ -125,7 +127,7 @@ impl Images<'_> {
 
     /// Fails if the engine needs a temporary copy to export an image of this size, and has no space for it.
     pub(super) async fn check_space_for_export(self, bytes: u64) -> Result<(), Cause> {
-        // The containerd store has a second directory, and needs no copy.
+        // Only Docker's classic image store needs the copy. It has exactly one directory; the containerd store has two.
         let Ok([directory]) = <[PathBuf; 1]>::try_from(self.image_directories().await) else { return Ok(()) };
         let result = spawn_blocking(move || Reserve::Minimal.check(&directory, bytes)).await.unwrap_or(Ok(()));
         result.map_err(|error| Cause::DiskFull {
@@ -141,9 +143,11 @@ impl Images<'_> {
         loop {
             for (directory, history) in directories.iter().zip(&mut histories) {
                 let directory = directory.clone();
-                if let Ok(Some(space)) = spawn_blocking(move || reserve.measure(&directory)).await
-                    && history.record(space.free.0, space.reserve.0)
-                {
+                let measured = spawn_blocking(move || reserve.measure(&directory)).await;
+                let Ok(Some(space)) = measured else { continue };
+
+                let must_abort = history.record(space.free.0, space.reserve.0);
+                if must_abort {
                     return space;
                 }
             }
@@ -181,6 +185,7 @@ mod tests {
         // The threshold is the reserve of 1,024 MiB plus the usage of six intervals: 1,030 and 1,324 MiB.
         assert_eq!(free_space_at_abort(2000, 1, 2000), Some(1029));
         assert_eq!(free_space_at_abort(2000, 50, 2000), Some(1300));
+        // This work ends with about 1,100 MiB free, above the threshold.
         assert_eq!(free_space_at_abort(2000, 1, 900), None);
     }
 

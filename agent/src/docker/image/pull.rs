@@ -2,7 +2,10 @@
 //! determines the image that runs.
 //!
 //! An image without a registry, such as one that Orca built, is identified by a *content ID* instead and is never
-//! pulled. A *foreign* image is one on this node that the container's project may not use.
+//! pulled. A *foreign* image is one on this node that the container's project may not use. A *marker* is a tag with
+//! which a cluster records that it pulled an image, so that its cleanup may remove the image later.
+//!
+//! Docker has two image stores, the *classic store* and the *containerd store*, whose messages differ.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -54,15 +57,19 @@ impl Images<'_> {
         let container = container_spec(desired)?;
         let reference = Reference::parse(&container.image);
         let requested = requested_name(container, &reference);
-        // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
+        // `orca redeploy` sets `container.pull` to look for a newer image. There is none for a digest, which is
+        // immutable, or for an image without a registry.
         let must_check_registry = container.pull && container.digest.is_none() && is_registry_name(&container.image);
 
         let mut found = self.find_local_image(container, &requested).await?;
-        // Another project's image counts as absent, so the registry decides whether this project gets it.
-        let is_foreign = found.take_if(|image| !self.may_run(container, image)).is_some();
-        if is_foreign && !has_registry(container) {
-            let message = foreign_image_message(&container.image);
-            return Err(Cause::Refused { reason: format!("{message}; build, push or pull it for this project") });
+        let is_foreign = found.as_ref().is_some_and(|image| !self.may_run(container, image));
+        if is_foreign {
+            // A foreign image counts as absent, so the registry decides whether this project gets it.
+            found = None;
+            if !may_be_pulled(container) {
+                let message = foreign_image_message(&container.image);
+                return Err(Cause::Refused { reason: format!("{message}; build, push or pull it for this project") });
+            }
         }
 
         if must_check_registry && let Some(digest) = running_digest(container) {
@@ -77,41 +84,23 @@ impl Images<'_> {
         let mut pulled = None;
         let mut fallback = None;
         if found.is_none() || must_check_registry {
-            if container.content.is_some() && !must_check_registry {
-                // An image with a content ID has no registry, so it must be copied from another node.
-                return Err(image_missing(container.image.clone()));
-            }
-            if container.options.pull_policy == PullPolicy::Never {
-                return Err(image_missing(container.image.clone()));
-            }
-            if !is_registry_name(&container.image) {
-                let cause = image_missing(container.image.clone());
-                return Err(self.explain_missing_image(cause, container, &reference).await);
-            }
+            self.check_can_pull(container, &reference, must_check_registry).await?;
 
-            let previous = self.docker.api().inspect_image(&requested).await?;
+            let before_pull = self.docker.api().inspect_image(&requested).await?;
             let login = PullLogin::resolve(desired, container, unseal).await?;
             let pull = Box::pin(self.pull(container, &reference, &login, progress));
-            // A lack of disk space fails at once. The match handles the result of the pull itself.
-            match self.keep_disk_reserve(Reserve::Minimal, None, pull).await? {
+            // A lack of disk space fails at once, without a fallback to the local image.
+            let pull_result = self.keep_disk_reserve(Reserve::Minimal, None, pull).await?;
+            match pull_result {
                 Ok(summary) => {
                     pulled = Some(summary);
                     found = self.docker.api().inspect_image(&requested).await?;
 
                     // Only an image that this pull has added is marked, so a cleanup never removes one of an operator.
                     if let Some(image) = &found
-                        && previous.is_none_or(|previous| previous.id != image.id)
+                        && before_pull.is_none_or(|before_pull| before_pull.id != image.id)
                     {
-                        // A pull by digest sets no name.
-                        let is_pulled_by_tag = container.digest.is_none() && reference.digest.is_none();
-                        let name = is_pulled_by_tag.then_some(requested.as_str());
-                        if let Err(cause) = self.mark_pulled(image, name).await {
-                            warn!(
-                                image = container.image,
-                                error = cause_message(&cause),
-                                "cannot tag an image for cleanup"
-                            );
-                        }
+                        self.mark_for_cleanup(container, &reference, image).await;
                     }
 
                     // The engine may complete a pull by digest from its cache, which proves no access to a foreign
@@ -122,9 +111,10 @@ impl Images<'_> {
                 // The pull was only a check for a newer image, so the local one may still be usable.
                 Err(cause) if must_check_registry => {
                     let Some(image) = &found else { return Err(cause) };
-                    let is_local = container.registry.is_none()
+                    let has_own_credentials = container.registry.is_some();
+                    let is_local_only = !has_own_credentials
                         && (container.content.is_some() || self.registry_digests(image, &reference).await.is_empty());
-                    if !allows_fallback(&cause, is_local) {
+                    if !allows_fallback(&cause, is_local_only) {
                         return Err(cause);
                     }
                     fallback = Some(fallback_reason(cause));
@@ -145,16 +135,42 @@ impl Images<'_> {
         }
 
         let id = image.id.clone().unwrap_or_default();
-        // The reported digest is the first that exists of: the container's digest, its content ID if the image still
-        // has that content, the registry's digest, and the image's ID.
-        let content = container.content.clone().filter(|content| content_id(&image).as_ref() == Some(content));
-        let digest =
-            container.digest.clone().or(content).or_else(|| reference.digest_of(&image)).unwrap_or_else(|| id.clone());
-
+        let digest = reported_digest(container, &reference, &image);
         Ok(match fallback {
             None => ActionResult::Fetched { image: id, digest: Some(digest), pulled },
             Some(reason) => ActionResult::UsedCachedImage { image: id, digest: Some(digest), reason },
         })
+    }
+
+    /// Fails if no pull can provide the container's image.
+    async fn check_can_pull(
+        self,
+        container: &Container,
+        reference: &Reference<'_>,
+        must_check_registry: bool,
+    ) -> Result<(), Cause> {
+        // An image with a content ID has no registry, so it must be copied from another node.
+        if container.content.is_some() && !must_check_registry {
+            return Err(image_missing(container.image.clone()));
+        }
+        if container.options.pull_policy == PullPolicy::Never {
+            return Err(image_missing(container.image.clone()));
+        }
+        if !is_registry_name(&container.image) {
+            let cause = image_missing(container.image.clone());
+            return Err(self.explain_missing_image(cause, container, reference).await);
+        }
+        Ok(())
+    }
+
+    /// Adds the markers to an image that a pull has added. A failure is only logged, because the image is still usable.
+    async fn mark_for_cleanup(self, container: &Container, reference: &Reference<'_>, image: &ImageInspect) {
+        // A pull by digest sets no name.
+        let is_pulled_by_tag = container.digest.is_none() && reference.digest.is_none();
+        let name = is_pulled_by_tag.then(|| requested_name(container, reference));
+        if let Err(cause) = self.mark_pulled(image, name.as_deref()).await {
+            warn!(image = container.image, error = cause_message(&cause), "cannot tag an image for cleanup");
+        }
     }
 
     /// The content ID of the container's image, if it has no registry and must be copied from another node.
@@ -172,7 +188,8 @@ impl Images<'_> {
         Ok(found.filter(|image| self.may_run(container, image)).and_then(|image| image.id))
     }
 
-    /// Explains why the image that a revision ran is unavailable. A locally built image has no other source.
+    /// Replaces `cause` with [`Cause::ImageGone`] if the container has a digest that no registry can provide: either
+    /// the image is reported as missing, or the image with that name was built on this node.
     async fn explain_missing_image(self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
         let Some(digest) = &container.digest else { return cause };
         let image_gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
@@ -187,8 +204,8 @@ impl Images<'_> {
         }
     }
 
-    /// Finds the local image by its content ID or the requested name. An earlier release used the ID as the digest of
-    /// an image without a registry.
+    /// Finds the local image by its content ID or the requested name. The container's digest is also tried as an image
+    /// ID, because earlier versions of Orca stored the ID as the digest of an image without a registry.
     async fn find_local_image(self, container: &Container, requested: &str) -> Result<Option<ImageInspect>, Cause> {
         if let Some(content) = &container.content {
             return self.find_content(content, Some(&container.image)).await;
@@ -228,20 +245,19 @@ impl Images<'_> {
         let client = self.docker.client()?;
         let mut stream = std::pin::pin!(client.create_image(Some(options), None, credentials));
         loop {
-            let update = match timeout(PROGRESS_TIMEOUT, stream.next()).await {
-                Ok(Some(Ok(update))) => update,
-                Ok(None) => break,
+            let next = match timeout(PROGRESS_TIMEOUT, stream.next()).await {
+                Ok(next) => next,
                 // The engine limits concurrent layer downloads across all images, so this pull may be waiting for
                 // another.
-                Err(_) if layers.are_waiting() && self.any_pull_progressed_within(PROGRESS_TIMEOUT) => continue,
+                Err(_elapsed) if layers.are_waiting() && self.any_pull_progressed_within(PROGRESS_TIMEOUT) => continue,
+                Err(_elapsed) => return Err(pull_timed_out(container)),
+            };
+            let update = match next {
+                None => break,
+                Some(Ok(update)) => update,
                 // The engine does not start its response until the registry responds.
-                Err(_) | Ok(Some(Err(bollard::errors::Error::RequestTimeoutError))) => {
-                    let seconds = PROGRESS_TIMEOUT.as_secs();
-                    let reason = format!("the registry sent no data for {seconds} s; check that the node can reach it");
-                    let image = container.image.clone();
-                    return Err(Cause::PullFailed { image, reason, present: false });
-                }
-                Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, login)),
+                Some(Err(bollard::errors::Error::RequestTimeoutError)) => return Err(pull_timed_out(container)),
+                Some(Err(error)) => return Err(self.explain_pull_error(error, container, login)),
             };
             *self.state.last_pull_progress.lock() = tokio::time::Instant::now();
 
@@ -261,7 +277,8 @@ impl Images<'_> {
         self.state.last_pull_progress.lock().elapsed() < duration
     }
 
-    fn pull_cause(self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
+    /// Maps an error of the engine's client to a cause, and adds the login's problem if it explains the failure.
+    fn explain_pull_error(self, error: bollard::errors::Error, container: &Container, login: &PullLogin) -> Cause {
         let image = container.image.clone();
         let status = error::status(&error);
         match self.docker.cause(error) {
@@ -283,13 +300,15 @@ impl Images<'_> {
     }
 }
 
-/// The pull progress of each layer of an image.
+/// The pull progress of each layer of an image, by the layer's ID.
 #[derive(Debug, Default)]
 struct Layers(HashMap<String, Layer>);
 
 #[derive(Debug, Default)]
 struct Layer {
+    /// The bytes downloaded so far.
     bytes: u64,
+    /// The layer's size, which is unknown until its download starts.
     total: Option<u64>,
 }
 
@@ -341,9 +360,10 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
         return Cause::PullFailed { image, reason, present: false };
     }
 
-    // A registry does not reveal to anonymous clients whether an image exists. For an authenticated client, this is a
-    // real denial.
-    if lower.contains("pull access denied") && !lower.contains("no basic auth credentials") && !had_credentials {
+    // A registry does not reveal to anonymous clients whether an image exists, so their denial counts as a missing
+    // image. It remains a denial if the client had credentials, or if the registry explicitly asks for some.
+    let asks_for_credentials = lower.contains("no basic auth credentials");
+    if lower.contains("pull access denied") && !asks_for_credentials && !had_credentials {
         return image_missing(image);
     }
 
@@ -372,12 +392,18 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
     Cause::PullFailed { image, reason, present: false }
 }
 
+fn pull_timed_out(container: &Container) -> Cause {
+    let seconds = PROGRESS_TIMEOUT.as_secs();
+    let reason = format!("the registry sent no data for {seconds} s; check that the node can reach it");
+    Cause::PullFailed { image: container.image.clone(), reason, present: false }
+}
+
 fn image_missing(image: String) -> Cause {
     Cause::ImageMissing { image, present: false }
 }
 
-/// Whether the container's image may be pulled.
-fn has_registry(container: &Container) -> bool {
+/// Whether the container's image has a registry, and its pull policy allows a pull.
+fn may_be_pulled(container: &Container) -> bool {
     is_registry_name(&container.image) && container.options.pull_policy != PullPolicy::Never
 }
 
@@ -399,10 +425,18 @@ fn requested_name(container: &Container, reference: &Reference<'_>) -> String {
         .map_or_else(|| reference.to_normalized_string(), |digest| reference.to_string_with_digest(digest))
 }
 
-/// Whether the node's image may be used after a failed pull. `is_local` means that it was built or loaded, and the
+/// The digest to report for a fetched image. In order of preference, it is the container's digest, its content ID if
+/// the image still has that content, the registry's digest, or the image's ID.
+fn reported_digest(container: &Container, reference: &Reference<'_>, image: &ImageInspect) -> String {
+    let content = container.content.clone().filter(|content| content_id(image).as_ref() == Some(content));
+    let digest = container.digest.clone().or(content).or_else(|| reference.digest_of(image));
+    digest.unwrap_or_else(|| image.id.clone().unwrap_or_default())
+}
+
+/// Whether the node's image may be used after a failed pull. `is_local_only` means that it was built or loaded, and the
 /// service has no credentials. Any other image is used only if the registry did not respond: one that rejects the pull
 /// may have a newer image.
-fn allows_fallback(cause: &Cause, is_local: bool) -> bool {
+fn allows_fallback(cause: &Cause, is_local_only: bool) -> bool {
     const NO_RESPONSE: [&str; 9] = [
         "dial tcp",
         "no such host",
@@ -417,9 +451,9 @@ fn allows_fallback(cause: &Cause, is_local: bool) -> bool {
     match cause {
         Cause::PullFailed { reason, .. } => {
             let is_unreachable = !is_rate_limit(reason) && contains_any(&reason.to_lowercase(), &NO_RESPONSE);
-            is_local || is_unreachable
+            is_local_only || is_unreachable
         }
-        Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local,
+        Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local_only,
         _ => false,
     }
 }
@@ -490,8 +524,9 @@ mod tests {
         assert_eq!(update(&mut layers, "a", "Downloading", Some(10), Some(100)), (10, None));
         assert_eq!(update(&mut layers, "b", "Downloading", Some(1), Some(50)), (11, Some(150)));
         assert_eq!(update(&mut layers, "a", "Download complete", None, None), (101, Some(150)));
-        // The engine's newer image store reports different units.
+        // The containerd store does not report the progress of an extraction in bytes, so the 3 is ignored.
         assert_eq!(update(&mut layers, "a", "Extracting", Some(3), None), (101, Some(150)));
+        // A small layer whose size was never reported counts as empty.
         assert_eq!(update(&mut layers, "d", "Download complete", None, None), (101, Some(150)));
         assert_eq!(update(&mut layers, "b", "Pull complete", None, None), (150, Some(150)));
     }
@@ -499,7 +534,8 @@ mod tests {
     #[test]
     fn a_rejected_pull_falls_back_only_to_an_image_without_a_registry() {
         let cause = |reason: &str| pull_cause("i".to_owned(), reason.to_owned(), true);
-        // The messages of Docker 20.10 with the classic store, and of Docker 28 with the containerd store.
+        // These build the messages of Docker 28 with the containerd store. The image is named `timeout` to check that
+        // this word does not make a rejection look like an unreachable registry.
         let containerd = |text: &str| format!("failed to resolve reference \"r/timeout:1\": {text}");
         let status = |status: &str| containerd(&format!("unexpected status from HEAD request to http://r: {status}"));
         let anonymous = containerd(
@@ -521,8 +557,13 @@ mod tests {
             status("429 Too Many Requests"),
         ] {
             let cause = cause(&rejected);
-            assert!(cause.is_final() && !allows_fallback(&cause, false) && allows_fallback(&cause, true), "{rejected}");
+            assert!(cause.is_final(), "{rejected}");
+            for is_local_only in [false, true] {
+                assert_eq!(allows_fallback(&cause, is_local_only), is_local_only, "{rejected}");
+            }
         }
+
+        // An unreachable registry allows a fallback to any image.
         assert!(allows_fallback(&cause("dial tcp 127.0.0.1:5000: connect: connection refused"), false));
     }
 

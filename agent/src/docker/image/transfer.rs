@@ -5,7 +5,7 @@
 //! archive without the lowest layers that it already has, and passes that archive to the engine.
 
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bollard::models::ImageInspect;
 use bollard::query_parameters::ImportImageOptions;
@@ -26,6 +26,10 @@ use crate::docker::cause_message;
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
+
+/// How long the engine may take to respond to an import: 24 hours. Its response starts only when the whole archive has
+/// arrived, however slow the connection is.
+const IMPORT_TIMEOUT: Duration = TRANSFER_IDLE_TIMEOUT.saturating_mul(48);
 
 /// Why the engine did not load an archive that arrived completely.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,8 +60,8 @@ impl<'a> Images<'a> {
         Export::from_image(self.find_content(content, None).await?)
     }
 
-    /// Sends an image for a backup. The classic store first writes all of it to its own disk, and cannot be
-    /// interrupted.
+    /// Sends an image for a backup. The free space is checked in advance, because Docker's classic image store first
+    /// writes the whole archive to its own disk, and cannot be interrupted.
     pub async fn stream_content(self, content: &str, stream: &mut Stream) -> Result<(), TransferError> {
         let export = self.export_content(content).await?;
         self.check_space_for_export(export.size).await?;
@@ -115,6 +119,7 @@ impl<'a> Images<'a> {
             let is_named = self.docker.api().inspect_image(name).await?.is_some_and(|named| named.id == image.id);
             // It is tagged even if it already has the name, because a deploy chooses the image that was tagged last.
             self.tag(&image, name).await?;
+            // A cleanup may remove only the names that Orca has set, so an existing name gets no marker.
             if !is_named {
                 self.mark(&image, Marker::Name, &name_digest(name)).await?;
             }
@@ -158,7 +163,8 @@ impl<'a> Images<'a> {
     }
 
     /// Passes one archive to the engine. The outer error means that the transfer has failed. The inner error means that
-    /// the engine did not load the image, and the stream is then ready for another archive.
+    /// the engine did not load the image, and the stream is then ready for another archive. The size of the archive is
+    /// added to `received` in that case too.
     async fn load(
         self,
         offer: &ImageOffer,
@@ -199,8 +205,9 @@ impl<'a> Images<'a> {
             }
         };
 
-        // The response starts only when the whole archive has arrived, however slow the connection is.
-        let client = self.docker.client_with_timeout(TRANSFER_IDLE_TIMEOUT * 48)?;
+        let client = self.docker.client_with_timeout(IMPORT_TIMEOUT)?;
+        // `import` has the same two errors. It returns a `LoadError` inside `Ok`, so that `try_join!` lets `forward`
+        // read the rest of the archive.
         let import = async {
             let mut lines = Box::pin(client.import_image_stream(ImportImageOptions::default(), body, None));
             let mut output = String::new();
@@ -230,7 +237,8 @@ fn shared_layer_count(left: &[String], right: &[String]) -> usize {
     left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }
 
-/// The containerd store reports a failure to unpack as ordinary output, after the line of success.
+/// The image ID in the output of an import. The containerd store reports a failure to unpack as ordinary output, after
+/// the line of success.
 fn loaded_id(output: &str) -> Result<String, LoadError> {
     if let Some(error) = output.lines().find(|line| line.starts_with("Error unpacking image")) {
         return Err(LoadError::Engine(error.to_owned()));

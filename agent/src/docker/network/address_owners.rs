@@ -130,8 +130,11 @@ mod tests {
         let owners = AddressOwners::default();
         let php = owner(1, "shop/php");
         let web = owner(2, "shop/web");
+        // `php` gets the address, and its start ends at once.
         owners.begin_start(php.clone()).set_address(Some(ADDRESS));
 
+        // `web` starts without a known address. The routing tables still attribute the address to `php`, but both
+        // questions wait.
         let start = owners.begin_start(web.clone());
         start.set_address(None);
         let mut is_php = pin!(owners.is_replica_of(ADDRESS, &php.service, true));
@@ -139,6 +142,7 @@ mod tests {
         assert_eq!(is_php.as_mut().now_or_never(), None);
         assert_eq!(is_web.as_mut().now_or_never(), None);
 
+        // Once `web` has the address, the records take precedence over the tables.
         start.set_address(Some(ADDRESS));
         assert_eq!(is_php.now_or_never(), Some(false));
         assert_eq!(is_web.now_or_never(), Some(true));

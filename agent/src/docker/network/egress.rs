@@ -36,8 +36,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_millis(2500);
 /// An unresponsive engine must not delay DNS queries for long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node without restricted containers lists them only once in this many checks. During a handover, the previous
-/// process may have started one.
+/// A node that knows of no restricted container asks Docker only once in this many checks. It still has to ask, because
+/// during an upgrade the previous Orca process may have started one.
 const CHECKS_PER_SCAN: u32 = 30;
 
 #[derive(Debug, Default)]
@@ -47,11 +47,12 @@ pub(super) struct EgressState {
     installed: tokio::sync::Mutex<Option<EgressRules>>,
     /// The restricted containers that are being started.
     starting: Mutex<SortedSet<ReplicaId>>,
+    /// The virtual addresses of services, which restricted containers may still reach.
     service_range: Mutex<Option<Ipv4Net>>,
     sources: watch::Sender<Sources>,
 }
 
-/// The restricted addresses, for the resolver.
+/// The source addresses whose DNS queries the resolver treats as restricted.
 #[derive(Debug, Default)]
 struct Sources {
     /// This process is listing the containers for the first time.
@@ -116,7 +117,8 @@ impl<'a> Networks<'a> {
         }
     }
 
-    /// Sets the virtual addresses that restricted containers may use. Call it before the resolver is announced.
+    /// Sets the virtual addresses that restricted containers may use. Call it before the DNS mode is set to
+    /// [`DnsMode::Resolver`].
     pub(crate) fn set_service_range(self, range: Ipv4Net) {
         *self.state.egress.service_range.lock() = Some(range);
     }
@@ -152,7 +154,8 @@ impl<'a> Networks<'a> {
         let mut installed = state.installed.lock().await;
         let rules = self.desired_egress_rules(dns_mode).await?;
         // If no device here has one of the subnets, the rules would never see the container's packets.
-        if !rules.subnets.is_empty() && rules.subnets.iter().all(|subnet| routes::device_of(*subnet).is_none()) {
+        let has_local_subnet = rules.subnets.iter().any(|subnet| routes::device_of(*subnet).is_some());
+        if !rules.subnets.is_empty() && !has_local_subnet {
             return Err(enforcement_failure("Docker's networks are not in the network namespace of Orca"));
         }
 
@@ -169,9 +172,11 @@ impl<'a> Networks<'a> {
         }
 
         let dns_mode = *self.state.dns_mode.borrow();
-        let rules = match timeout(LIST_TIMEOUT, self.desired_egress_rules(dns_mode)).await {
-            Ok(Ok(rules)) => rules,
-            Ok(Err(_)) | Err(_) => {
+        let listed = timeout(LIST_TIMEOUT, self.desired_egress_rules(dns_mode)).await.ok();
+        let rules = match listed {
+            Some(Ok(rules)) => rules,
+            // After an error or a timeout, the installed rules stay in effect.
+            Some(Err(_)) | None => {
                 debug!("cannot list the containers with `internet = false`");
                 let Some(rules) = installed.clone() else { return };
                 rules
@@ -196,7 +201,8 @@ impl<'a> Networks<'a> {
     }
 
     async fn desired_egress_rules(self, dns_mode: DnsMode) -> Result<EgressRules, Cause> {
-        // Read before the list, which has the address of every container whose start has finished.
+        // `starting` is read before the list. A start that finishes in between is then still covered, because the list
+        // has the container's address. In the opposite order, neither would block the container.
         let starting = self.state.egress.starting.lock().clone();
         let listed = self.docker.list(&[(LABEL_INTERNET, BLOCKED.to_owned())]).await?;
         let containers: Vec<RestrictedContainer> = listed.into_iter().filter_map(restricted_container).collect();
@@ -209,16 +215,21 @@ impl<'a> Networks<'a> {
             subnets.entry(project).or_default().push(subnet);
         }
 
-        // Without the resolver, the range may overlap a network of the host.
-        let service_range = dns_mode.resolver().and(*self.state.egress.service_range.lock());
+        // The service range is allowed only with Orca's resolver. Without it, the range may overlap a network of the
+        // host.
+        let service_range = match dns_mode {
+            DnsMode::Resolver(_) => *self.state.egress.service_range.lock(),
+            DnsMode::Pending | DnsMode::Aliases => None,
+        };
         Ok(EgressRules { service_range, ..rules_for(&containers, &starting, &subnets) })
     }
 
     async fn install_egress_rules(self, rules: &EgressRules) -> Result<(), Cause> {
         let host_state = self.host_state();
         let ruleset = rules.ruleset(&self.docker.config().cluster);
-        let result = spawn_blocking(move || host_state.install(ruleset)).await;
-        result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+        let joined = spawn_blocking(move || host_state.install(ruleset)).await;
+        let result = joined.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| {
             enforcement_failure(&format!("nftables, which needs CAP_NET_ADMIN and the module nft_ct, reports: {error}"))
         })?;
 
@@ -228,6 +239,7 @@ impl<'a> Networks<'a> {
 }
 
 /// The servers to which Docker forwards the queries of a restricted container. With none, it would use the host's.
+/// Without Orca's resolver, the loopback address therefore serves as a placeholder.
 pub(in crate::docker) fn dns_servers(dns_mode: DnsMode) -> Vec<String> {
     vec![dns_mode.resolver().unwrap_or(Ipv4Addr::LOCALHOST).to_string()]
 }
@@ -241,6 +253,7 @@ fn restricted_container(container: ContainerSummary) -> Option<RestrictedContain
     Some(RestrictedContainer { replica, project: service.project, address })
 }
 
+/// Blocks each container's address, or all subnets of its project while it starts without a known address.
 fn rules_for(
     containers: &[RestrictedContainer],
     starting: &SortedSet<ReplicaId>,
@@ -286,11 +299,13 @@ mod tests {
             RestrictedContainer { replica: ReplicaId(2), project, address: None },
         ];
 
+        // While replica 2 starts, `other` may become its address.
         let blocked = rules_for(&containers, &SortedSet::from([ReplicaId(2)]), &subnets).blocked;
         assert_eq!(blocked, SortedSet::from([subnet, running.into()]));
         let sources = Sources { is_loading: false, blocked };
         assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), None]);
 
+        // While replica 2 is stopped, only the running container is blocked.
         let blocked = rules_for(&containers, &SortedSet::new(), &subnets).blocked;
         let sources = Sources { is_loading: false, blocked };
         assert_eq!([sources.is_blocked(running), sources.is_blocked(other)], [Some(true), Some(false)]);

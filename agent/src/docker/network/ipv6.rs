@@ -1,7 +1,8 @@
 //! Gives containers [outbound IPv6](orca_dataplane::ipv6) while their host has an IPv6 route. A container is connected
 //! during its start, and a periodic scan covers a host that gains IPv6 or loses a setting later.
 //!
-//! Only containers with a label are connected, so those of earlier releases stay unchanged until they are replaced.
+//! Only containers with [`LABEL_IPV6`] are connected, so those that an earlier version of Orca created stay unchanged
+//! until they are replaced.
 //!
 //! To *connect* a container means to add an IPv6 address and routes to its network namespace and its bridge.
 
@@ -41,6 +42,7 @@ pub(super) struct Ipv6State {
     is_maintained: AtomicBool,
     /// The rules that this process has installed. The lock is held while the host is changed.
     installed: Mutex<Option<Ruleset>>,
+    /// Docker's data directory, which is requested only once.
     engine_directory: OnceCell<Option<PathBuf>>,
     /// A failure that repeats is logged once.
     last_failure: Mutex<Option<String>>,
@@ -86,8 +88,11 @@ impl Networks<'_> {
     ) -> T {
         let is_needed =
             self.state.ipv6.is_maintained.load(Ordering::Relaxed) && host_has_ipv6() && self.has_ipv6_label(id).await;
-        let is_forwarding =
-            if is_needed { self.change_host(|networks| networks.enable_forwarding()).await } else { false };
+        if !is_needed {
+            return start.await;
+        }
+
+        let is_forwarding = self.change_host(|networks| networks.enable_forwarding()).await;
         if !is_forwarding {
             return start.await;
         }
@@ -194,6 +199,7 @@ impl Networks<'_> {
             networks.filter_map(|network| network.connect().err()).collect::<Vec<io::Error>>()
         });
 
+        // All containers are attempted, but only the first error is logged.
         if let Some(error) = connecting.await.unwrap_or_default().first() {
             self.state.ipv6.log_failure(error);
         }

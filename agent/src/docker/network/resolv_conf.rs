@@ -90,12 +90,14 @@ impl Networks<'_> {
         Some(self.state.resolv_conf.directory.borrow().as_ref()?.join(file_name(replica)))
     }
 
+    /// Whether the engine's containers can read the file. A failed request counts as no, and is repeated next time.
     async fn supports_resolv_conf(self) -> bool {
         let result = self.state.resolv_conf.is_supported.get_or_try_init(async || {
             let info = self.docker.client()?.info().await.map_err(|error| self.docker.cause(error));
             info.map(|info| {
                 let mut options = info.security_options.iter().flatten();
-                !options.any(|option| INCOMPATIBLE_SECURITY_OPTIONS.contains(&option.as_str()))
+                let is_incompatible = options.any(|option| INCOMPATIBLE_SECURITY_OPTIONS.contains(&option.as_str()));
+                !is_incompatible
             })
         });
 
@@ -113,6 +115,7 @@ pub(in crate::docker) fn restore(replica: ReplicaId, container: &ContainerInspec
     }
 }
 
+/// The path on the host of the container's file, and the contents that it should have.
 fn mounted_file(container: &ContainerInspectResponse) -> Option<(&Path, String)> {
     let nameserver = container.config.as_ref()?.labels.as_ref()?.get(LABEL_NAMESERVER)?.parse().ok()?;
     let host = container.host_config.as_ref()?;

@@ -44,8 +44,8 @@ pub enum CheckError {
 }
 
 impl Storage<'_> {
-    /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would be taken for that
-    /// volume before it has the data.
+    /// Creates an empty Docker volume under a new name, such as `orca-shop.data.restore123`. If it reused the name of a
+    /// lost volume, it would be taken for that volume before it has the data.
     pub async fn create_scratch_volume(self, volume: &VolumeName) -> Result<Location, Cause> {
         let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), next_scratch_number());
         let labels = HashMap::from([
@@ -74,6 +74,7 @@ impl Storage<'_> {
         let volumes = check.mounts.iter().filter_map(|(path, volume)| Some((path.as_str(), copies.get(volume)?)));
         let mounts = volumes.chain(scratch).map(|(path, copy)| copy_mount(check, path, copy)).collect();
         let id = self.start_check(check, mounts).await.map_err(CheckError::NotRun)?;
+        // The client's own timeout is longer, so that the one below expires first.
         let client = self.docker.client_with_timeout(check.timeout * 2).map_err(CheckError::NotRun)?;
 
         let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
@@ -92,7 +93,7 @@ impl Storage<'_> {
             return Err(CheckError::Exited { code, output });
         }
 
-        // After a failure, the next cleanup tries again.
+        // If the removal fails, the next call of `remove_check_containers` repeats it.
         let _ = self.remove_check_container(&id).await;
         Ok(output)
     }

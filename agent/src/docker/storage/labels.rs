@@ -8,6 +8,8 @@
 //! Labels come from the desired state. A label *includes* another if it was written with knowledge of it. A stored
 //! label that the desired one does not include is kept, because it is the only evidence that the cluster state is
 //! outdated.
+//!
+//! These labels are files. They are distinct from *Docker labels* such as [`LABEL_COPY`], which cannot be changed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -77,7 +79,8 @@ impl Storage<'_> {
         Ok(())
     }
 
-    /// Labels a copy. If it keeps a label that `desired` does not include, the result is that label.
+    /// Labels a copy. If it keeps a label that `desired` does not include, the result is that label. Otherwise the
+    /// result is `None` or a label that `desired` includes, neither of which forbids a start.
     async fn update_label(self, location: &Location, desired: CopyLabel) -> Result<Option<CopyLabel>, Cause> {
         let cluster = self.docker.config().cluster.clone();
         let updating = match location {
@@ -177,6 +180,8 @@ mod tests {
 
     use super::*;
 
+    /// A label of the first copy of a volume that has had this many current copies. A longer history includes a
+    /// shorter.
     fn label(role: CopyRole, generations: u32) -> CopyLabel {
         let epochs =
             (1..=generations).map(|generation| Epoch { generation, since: Timestamp(1), node: "a".to_owned() });
@@ -191,6 +196,7 @@ mod tests {
         }
     }
 
+    /// Scans the volume with `label` as the desired one, which may write it. Returns the label that the copy then has.
     fn scan(volume: &Volume, cluster: &str, label: Option<CopyLabel>) -> Option<CopyLabel> {
         let labels = label.map(|label| (Location::Docker(volume.name.clone()), label)).into_iter().collect();
         scan_copy(volume, cluster, &DesiredVolumes { labels, ..DesiredVolumes::default() })?.label
@@ -204,10 +210,12 @@ mod tests {
         let current = label(CopyRole::Current, 1);
         let superseded = label(CopyRole::Superseded, 2);
 
+        // Each newer label replaces the stored one.
         assert_eq!(scan(&volume, "prod", None), None);
         assert_eq!(scan(&volume, "prod", Some(current.clone())), Some(current.clone()));
         assert_eq!(scan(&volume, "prod", Some(superseded.clone())), Some(superseded.clone()));
 
+        // The stored label survives an outdated or missing desired label. Another cluster does not see it.
         assert_eq!(scan(&volume, "prod", Some(current.clone())), Some(superseded.clone()));
         assert!(superseded.forbids_start(&current));
         assert_eq!(scan(&volume, "prod", None), Some(superseded));
@@ -221,6 +229,7 @@ mod tests {
         let current = label(CopyRole::Current, 1);
         let superseded = label(CopyRole::Superseded, 2);
 
+        // `None` means that the label was stored, and `Some` has the newer label that was kept instead.
         assert_eq!(update_host_label(labels, "prod", "/srv/data", &current), None);
         assert_eq!(update_host_label(labels, "prod", "/srv/data", &superseded), None);
         assert_eq!(update_host_label(labels, "prod", "/srv/data", &current), Some(superseded));

@@ -7,6 +7,9 @@
 //! Each deploy uploads its files into a read-only volume, a *version*. A *merge* copies a version into the volume that
 //! the container writes to. A *conflict* is a file that the merge did not update, because a container may have changed
 //! it.
+//!
+//! A volume that stands for a single file contains only that file, named [`CONTENT_FILE`]. The container's option
+//! `volume_files` maps the path of each such file to the path at which its volume is mounted.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -42,7 +45,7 @@ type Conflicts = SortedMap<String, Vec<String>>;
 /// A container with the paths of its mounts on this node.
 struct MountedContainer {
     spec: Container,
-    /// By the path in the container.
+    /// The path on this node of each mount, by its path in the container.
     sources: SortedMap<String, PathBuf>,
 }
 
@@ -104,6 +107,7 @@ impl MountedContainer {
         Ok(())
     }
 
+    /// Merges the mount at `entry.from` into the volume at `entry.into`, unless the container lacks that volume.
     fn merge_version(&self, entry: &Merge) -> io::Result<()> {
         if self.named_volume(&entry.into).is_none() {
             return Ok(());
@@ -118,12 +122,9 @@ impl MountedContainer {
             return Ok(());
         }
 
-        let options = MergeOptions {
-            subpath: &entry.subpath,
-            keep: &entry.keep,
-            version: source_volume.filter(|name| version_stem(name).is_some()).map(|name| name.as_str()),
-            replace: &entry.replace,
-        };
+        // The source may also be an ordinary volume or a file, which has no version name.
+        let version = source_volume.filter(|name| version_stem(name).is_some()).map(|name| name.as_str());
+        let options = MergeOptions { subpath: &entry.subpath, keep: &entry.keep, version, replace: &entry.replace };
         let conflicts = merge(source, directory, options)?;
         store_conflicts(directory, &entry.subpath, conflicts)
     }
@@ -146,12 +147,16 @@ fn read_conflicts_file(directory: &Path) -> Conflicts {
 fn store_conflicts(directory: &Path, subpath: &str, mut paths: Vec<String>) -> io::Result<()> {
     paths.truncate(CONFLICTS_MAX);
     let mut conflicts = read_conflicts_file(directory);
-    if conflicts.remove(subpath).unwrap_or_default() == paths {
+    let previous_paths = conflicts.remove(subpath).unwrap_or_default();
+    if previous_paths == paths {
         return Ok(());
     }
 
     if !paths.is_empty() {
-        warn!(?paths, volume = %directory.display(), "deployed files were not updated, because a container may have changed them");
+        warn!(
+            ?paths, volume = %directory.display(),
+            "deployed files were not updated, because a container may have changed them"
+        );
         conflicts.insert(subpath.to_owned(), paths);
     }
     orca_files::replace(
@@ -173,6 +178,7 @@ fn link_file(directory: &Path, path: &str, read_only: bool) -> io::Result<()> {
 
     let file = match rustix::fs::open(&content, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(descriptor) => File::from(descriptor),
+        // A read-only volume may lack the file, but the mount still needs a source.
         Err(Errno::NOENT) => return create_empty_file(&link, 0o444),
         Err(error) => return Err(error.into()),
     };
@@ -216,10 +222,12 @@ mod tests {
         let directory = root.path().join("_data");
         fs::create_dir(&directory).unwrap();
 
+        // A write through the link reaches the file in the volume.
         link_file(&directory, "/app/state", false).unwrap();
         fs::write(root.path().join(LINK_FILE), "written").unwrap();
         assert_eq!(fs::read_to_string(directory.join(CONTENT_FILE)).unwrap(), "written");
 
+        // If a container replaces the file with a symbolic link, that is refused and the hard link stays unchanged.
         fs::write(root.path().join("outside"), "private").unwrap();
         fs::remove_file(directory.join(CONTENT_FILE)).unwrap();
         std::os::unix::fs::symlink("../outside", directory.join(CONTENT_FILE)).unwrap();

@@ -198,6 +198,7 @@ mod tests {
         fs::create_dir(path("state")).unwrap();
         symlink(path("state"), path("link")).unwrap();
 
+        // Only the first is created: the second is in Orca's state, and the third is behind a link.
         for name in ["new/data", "state/a", "link/b"] {
             create_host_directory(path(name).to_str().unwrap(), false, &path("docker.sock"), &[path("state")]).unwrap();
         }
@@ -220,10 +221,12 @@ mod tests {
         let socket = path("sockets/docker.sock");
         let check = |host_path: &Path| check(host_path.to_str().unwrap(), false, &socket, &[path("state")]);
 
+        // A link is refused even if its target may be mounted, and the message suggests the target.
         assert_eq!(check(&path("ok")), Ok(()));
         let Err(Cause::Refused { reason }) = check(&path("to-ok")) else { panic!("a link was mounted") };
         assert!(reason.contains(&format!("set `host = \"{}\"`", path("ok").display())), "{reason}");
 
+        // Links, indirect and missing paths, Orca's state and the engine's socket are refused, and so are system paths.
         for forbidden in [
             "to-etc",
             "to-root",
@@ -244,6 +247,7 @@ mod tests {
             assert!(check(Path::new(forbidden)).is_err(), "{forbidden}");
         }
 
+        // A monitoring tool may mount these paths read-only, but not through a link of its own.
         for monitored in ["/", "/proc", "/sys", "/var/run"] {
             assert_eq!(super::check(monitored, true, &socket, &[path("state")]), Ok(()), "{monitored}");
         }

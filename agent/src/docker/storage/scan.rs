@@ -8,6 +8,8 @@
 //! Docker labels, so only its container shows whose data it holds. Before the container is removed, a *note* with the
 //! service and the path is therefore written to disk. The scan reports the note as a [`Leftover`] until the cluster has
 //! a record of the volume.
+//!
+//! A copy can also have a *label*: a file on the node that identifies the copy even if its record is lost.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -44,7 +46,7 @@ impl AnonymousVolumes {
         AnonymousVolumes { directory }
     }
 
-    fn note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
+    fn write_note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
         let path = self.directory.join(volume);
         let text = serde_json::to_vec(leftover).map_err(|error| write_error::to_cause(&path, &error))?;
 
@@ -86,7 +88,8 @@ impl Storage<'_> {
             }
         }
 
-        // The volumes are listed last, so that one which was created during these calls is not taken for a deleted one.
+        // A volume that is missing from the list counts as deleted. The volumes are therefore listed last, so that the
+        // list has every existing volume that the notes and the containers refer to.
         let notes = anonymous_volumes.read();
         let containers = self.docker.list(&[]).await?;
         let owned = self.owned_volumes().await?;
@@ -115,7 +118,7 @@ impl Storage<'_> {
     }
 
     /// Removes a replica's container and those of its anonymous volumes that hold no data. With `erase`, removes all of
-    /// them.
+    /// them. `desired` is `None` for an orphan: a container that the desired state does not list.
     pub async fn remove_and_retain_data(
         self,
         (replica, service): (ReplicaId, &ServiceName),
@@ -176,7 +179,7 @@ impl Storage<'_> {
             if is_ephemeral || source.is_some_and(|source| content(Path::new(&source)) == Content::Empty) {
                 disposable.push(name);
             } else {
-                anonymous_volumes.note(&name, &Leftover { replica, service: service.clone(), path, location })?;
+                anonymous_volumes.write_note(&name, &Leftover { replica, service: service.clone(), path, location })?;
             }
         }
         Ok(disposable)
@@ -202,11 +205,11 @@ impl Scan {
     /// Builds the report, and deletes the notes that are no longer needed.
     fn report(&self, anonymous_volumes: &AnonymousVolumes) -> VolumeReport {
         let recorded: SortedSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
+        // The report repeats `rescan`, which proves to the leader that this scan began after its request.
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
 
-        // A copy can have a label on disk that identifies it even without a record. These copies are collected first,
-        // because `is_labelled` below looks them up in the report.
+        // `report.is_labelled` searches `report.found`, so the steps that call it must come after this one.
         report.found =
             self.volumes.values().filter_map(|volume| scan_copy(volume, &self.cluster, &self.desired)).collect();
         if let Some(directory) = &self.host_label_directory {
@@ -214,13 +217,30 @@ impl Scan {
         }
         report.found.stable_sort_by(|one, other| one.location.cmp(&other.location));
 
+        self.add_data_paths(&mut report);
+        self.add_leftovers(&mut report, &recorded, anonymous_volumes);
+        self.add_unrecorded_volumes(&mut report, &recorded);
+        self.add_merge_conflicts(&mut report);
+        report
+    }
+
+    /// Reports where each replica writes data outside its named volumes.
+    fn add_data_paths(&self, report: &mut VolumeReport) {
         for (replica, (service, mounts)) in &self.mounts {
             let paths: SortedMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
             if !paths.is_empty() {
                 report.paths.insert(*replica, paths);
             }
         }
+    }
 
+    /// Reports the notes whose containers are gone. Deletes a note once its volume has a record or a label, or is gone.
+    fn add_leftovers(
+        &self,
+        report: &mut VolumeReport,
+        recorded: &SortedSet<&Location>,
+        anonymous_volumes: &AnonymousVolumes,
+    ) {
         for (name, leftover) in &self.notes {
             let is_identified = recorded.contains(&leftover.location) || report.is_labelled(&leftover.location);
             let is_deleted = !self.volumes.contains_key(name);
@@ -231,15 +251,21 @@ impl Scan {
                 report.leftovers.push(leftover.clone());
             }
         }
+    }
 
-        // Named volumes that hold data, but have neither a record nor a label.
+    /// Reports the named volumes that hold data, but have neither a record nor a label.
+    fn add_unrecorded_volumes(&self, report: &mut VolumeReport, recorded: &SortedSet<&Location>) {
         let unrecorded = self.volumes.values().filter_map(|volume| {
-            let name = named_volume_of(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
-            let is_labelled = report.is_labelled(&Location::of_named_volume(&name));
-            (!is_labelled && content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
+            let name = named_volume_of(volume)?;
+            let location = Location::of_named_volume(&name);
+            let is_identified = recorded.contains(&location) || report.is_labelled(&location);
+            (!is_identified && content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
         });
         report.unrecorded = unrecorded.collect();
+    }
 
+    /// Reports the files in each recorded copy that a deploy did not update, because a container may have changed them.
+    fn add_merge_conflicts(&self, report: &mut VolumeReport) {
         for copy in &self.desired.copies {
             let Location::Docker(name) = &copy.location else { continue };
             let Some(volume) = self.volumes.get(name) else { continue };
@@ -248,7 +274,6 @@ impl Scan {
                 report.merge_conflicts.push((copy.location.clone(), paths));
             }
         }
-        report
     }
 
     fn presence(&self, copy: &DesiredCopy) -> Presence {
@@ -313,7 +338,8 @@ fn content(directory: &Path) -> Content {
     }
 }
 
-/// The name of the named volume for which this Docker volume was created along with a container.
+/// The Orca volume, such as `shop/data`, of a Docker volume that was created for a container, such as `orca-shop.data`.
+/// `None` for an anonymous volume, and for a copy that a move or a restore created.
 fn named_volume_of(volume: &Volume) -> Option<VolumeName> {
     if !volume.labels.contains_key(LABEL_CLUSTER) || volume.labels.contains_key(LABEL_COPY) {
         return None;
@@ -330,6 +356,9 @@ mod tests {
     fn a_moved_image_volume_is_reported_as_a_data_path_and_a_moved_named_volume_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let service: ServiceName = "shop/db".parse().unwrap();
+
+        // The container mounts two volumes that a move has created: a copy of the anonymous volume for the image's
+        // `VOLUME /image`, and a copy of the named volume `shop/data`.
         let mut volumes = HashMap::new();
         let mut mounts = Vec::new();
         for (name, path, copy_of) in [

@@ -71,6 +71,7 @@ impl ConfigFile {
     }
 
     pub fn find(&self, host: &str) -> Result<StoredLogin, LoginProblem> {
+        // An empty helper name for a host overrides the default helper, and selects the credentials in the file.
         let helper = find_entry(self.cred_helpers.as_ref(), host).or(self.creds_store.as_ref());
         if let Some(helper) = helper.filter(|helper| !helper.is_empty()) {
             return Ok(StoredLogin::Helper(helper.clone()));
@@ -105,12 +106,15 @@ pub fn path() -> PathBuf {
     directory().join("config.json")
 }
 
-/// Older clients wrote keys as URLs. Below the URL of Docker Hub, newer ones also keep tokens that are not logins.
+/// The entry for a registry. The exact key is preferred, because the file may have other keys with the same host that
+/// hold no login, such as `https://index.docker.io/v1/access-token`. Otherwise any key with this host matches, because
+/// older Docker clients wrote keys as URLs.
 fn find_entry<'a, T>(entries: Option<&'a SortedMap<String, T>>, host: &str) -> Option<&'a T> {
     let entries = entries?;
-    entries
-        .get(server_name(host))
-        .or_else(|| entries.iter().find(|entry| host_of(entry.0) == host).map(|entry| entry.1))
+    if let Some(entry) = entries.get(server_name(host)) {
+        return Some(entry);
+    }
+    entries.iter().find(|(server, _)| host_of(server) == host).map(|(_, entry)| entry)
 }
 
 fn host_of(server: &str) -> String {
