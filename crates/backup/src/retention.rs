@@ -8,6 +8,10 @@
 //! contents are *blobs* in *pack* files. Deleting a snapshot frees no space: a *prune* then deletes or rewrites the
 //! packs that have unused blobs. A *quarantined* snapshot is one that a repair has moved out of the repository because
 //! some of its data was missing. A prune does not see it, so a `PackHold` protects the packs that it may need.
+//!
+//! Several clusters can share a repository; a snapshot's `hostname` is the name of its cluster. A *partial* snapshot is
+//! a temporary one that a running backup takes before it pauses the containers. An *incomplete* snapshot is a finished
+//! backup with a defect, such as a failed pre-backup command.
 
 mod pack_hold;
 
@@ -45,7 +49,7 @@ const QUARANTINE_AGE_MIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 struct RetentionPlan<'a> {
     expired: Vec<&'a SnapshotFile>,
     expired_in_quarantine: Vec<&'a SnapshotFile>,
-    /// The time of the last repair that quarantined a snapshot whose data is kept.
+    /// The time of the last repair that quarantined a snapshot whose data is kept. Packs up to this time are held.
     hold_cutoff: Option<Timestamp>,
 }
 
@@ -57,6 +61,7 @@ impl OpenRepository {
             return Ok(Vec::new());
         }
 
+        // The snapshots may have changed before the lock was taken, so they are read again.
         let lock = self.lock(Mode::Exclusive)?;
         let cipher = self.cipher();
         let SnapshotListing { snapshots, mut bad_files } = SnapshotListing::read(&*self.store, &cipher)?;
@@ -80,7 +85,8 @@ impl OpenRepository {
         let missing_packs = catalog.missing_expiring_packs();
         drop(catalog);
 
-        // No backup needs the missing packs, but a prune may read them. If it fails, they are reported as the cause.
+        // `missing_packs` were due for deletion and are already gone. No backup needs them, but a prune may read them,
+        // so they are reported as the cause if it fails.
         let expired_ids = expired.iter().map(|snapshot| snapshot.id).collect();
         self.delete_and_prune(hold, expired_ids, tree_packs)
             .map_err(|error| if missing_packs.is_empty() { error } else { corruption_error(missing_packs) })?;
@@ -88,7 +94,8 @@ impl OpenRepository {
             quarantine::delete_snapshot(&*store, &snapshot.id)?;
         }
 
-        // A partial snapshot is not a backup, and one that was copied back from the quarantine is in both lists.
+        // The result lists each deleted backup once. A partial snapshot is not a backup, and a snapshot that was copied
+        // back from the quarantine is in both lists.
         expired.extend(expired_in_quarantine);
         expired.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG));
         expired.stable_sort_by_key(|snapshot| (snapshot.time.timestamp(), snapshot.id));
@@ -102,10 +109,12 @@ impl OpenRepository {
         let repository = Repository::new(&library_options(), &backends)?;
         let repository = repository.open(&Credentials::Masterkey(self.key.master_key.clone()))?;
 
-        // The plan is made first, because it fails unless the index has every blob of the remaining snapshots. Unused
-        // packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
+        // With the default options, an unused pack is only marked, and deleted a day later. The delay is needed because
+        // an earlier release of Orca may be writing a backup without a lock.
         let mut options = PruneOptions::default();
         options.ignore_snaps = expired;
+
+        // Planning fails unless the index has every blob of the remaining snapshots, so it precedes the deletion.
         let plan = repository.prune_plan(&options).map_err(|error| self.diagnose_prune(error, tree_packs))?;
         repository.delete_snapshots(&options.ignore_snaps)?;
 
@@ -140,7 +149,7 @@ fn plan_retention<'a>(
     quarantined: &'a [QuarantinedSnapshot],
     request: &RetentionRequest,
 ) -> Result<RetentionPlan<'a>> {
-    // A snapshot file that was copied back is in both places.
+    // A snapshot file that was copied back from the quarantine is in both lists, and must count only once.
     let backups = quarantined.iter().filter_map(|snapshot| snapshot.backup.as_ref());
     let mut all = snapshots.to_vec();
     all.extend(backups.filter(|backup| snapshots.iter().all(|other| other.id != backup.id)).cloned());
@@ -168,7 +177,7 @@ fn plan_retention<'a>(
 fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Result<Vec<&'a SnapshotFile>> {
     let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
     let volume_backups = Vec::from_iter(own.filter_map(parse_snapshot));
-    // The best backups of each volume are kept regardless of the policy.
+    // The most complete and consistent backups of each volume are kept regardless of the policy.
     let protected = protected_snapshot_ids(&volume_backups);
     select_unkept(all, request, &protected)
 }
@@ -207,7 +216,10 @@ pub fn select_unkept<'a>(
         // also applied to the complete ones alone, and a snapshot stays if either result keeps it.
         let mut complete = snapshots.clone();
         complete.retain(|snapshot| incompleteness_reason(snapshot).is_none());
-        let kept = &select_kept(&snapshots, request)? | &select_kept(&complete, request)?;
+        let kept_among_all = select_kept(&snapshots, request)?;
+        let kept_among_complete = select_kept(&complete, request)?;
+        let kept = &kept_among_all | &kept_among_complete;
+
         snapshots.retain(|snapshot| !kept.contains(&snapshot.id) && !protected.contains(snapshot.id.to_hex().as_str()));
         expired.extend(snapshots.into_iter().filter(|snapshot| is_old_enough(snapshot, request)));
     }
@@ -224,6 +236,7 @@ fn select_unused_images<'a>(
     expired: &[&SnapshotFile],
     request: &RetentionRequest,
 ) -> Vec<&'a SnapshotFile> {
+    // If it is unknown which images the cluster needs, all are kept.
     let Some(needed) = &request.images else { return Vec::new() };
 
     // A state backup has a tag for each image that it refers to.
@@ -242,6 +255,7 @@ fn select_unused_images<'a>(
 
 /// Whether this is the backup of a preview, which is a temporary copy of a project, and that preview no longer exists.
 fn is_of_removed_preview(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
+    // If it is unknown which previews exist, none counts as removed.
     let Some(previews) = &request.previews else { return false };
     if !snapshot.tags.contains(PREVIEW_TAG) {
         return false;
@@ -288,9 +302,11 @@ fn keep_count(count: u32) -> Option<i32> {
 
 /// `None` if the period is longer than the calendar.
 fn subtract_period(end: &Zoned, period: RetentionPeriod) -> Option<Timestamp> {
-    let dates = Span::new().try_years(i64::from(period.years)).ok()?.try_months(i64::from(period.months)).ok()?;
-    let days = dates.try_days(i64::from(period.days)).ok()?;
-    let span = days.try_hours(i64::from(period.hours)).ok()?.try_seconds(i64::from(period.seconds)).ok()?;
+    let span = Span::new().try_years(i64::from(period.years)).ok()?;
+    let span = span.try_months(i64::from(period.months)).ok()?;
+    let span = span.try_days(i64::from(period.days)).ok()?;
+    let span = span.try_hours(i64::from(period.hours)).ok()?;
+    let span = span.try_seconds(i64::from(period.seconds)).ok()?;
     Some(end.checked_sub(span).ok()?.timestamp())
 }
 
@@ -344,6 +360,7 @@ mod tests {
         let daily = RetentionPolicy { daily: 1, ..RetentionPolicy::default() };
         let last = RetentionPolicy { last: 2, ..RetentionPolicy::default() };
 
+        // A policy that has only `last` has no minimum age, and a short `within` lowers the minimum.
         for kind in [VOLUME, STATE] {
             let ages = [0, 1, 5, 47, 49];
             assert_eq!(expired_ages(kind, &ages, &request(daily)), [49]);
@@ -359,6 +376,7 @@ mod tests {
         let failed = ["/shop/data", "orca,frozen,before-failed"];
         let snapshots = [snapshot(failed, 0), snapshot(failed, 1), snapshot(VOLUME, 2), snapshot(VOLUME, 3)];
 
+        // The newest snapshot is kept, and so is the newest complete one.
         let request = request(RetentionPolicy { last: 1, ..RetentionPolicy::default() });
         let expired = select_expired(&snapshots, &request).unwrap();
         assert_eq!(Vec::from_iter(expired.iter().map(|snapshot| snapshot.id)), [snapshots[1].id, snapshots[3].id]);
@@ -396,7 +414,9 @@ mod tests {
         let snapshots = [snapshot(VOLUME, 0), snapshot(VOLUME, 50 * DAY)];
         let backup = Some(snapshot(VOLUME, 40 * DAY));
 
-        // `last` is the number of backups to keep, and `age_days` is the time since the repair.
+        // `last` is the number of backups to keep, and `age_days` is the time since the repair. The quarantined backup
+        // is the second newest, so `last = 2` keeps it. With `last = 1`, the backup of age 50 days is always deleted,
+        // and the quarantined one once the repair is 30 days old.
         for (backup, last, age_days, is_held, deleted_count) in [
             (backup.clone(), 2, 31, true, 0),
             (backup.clone(), 1, 29, true, 1),
@@ -422,6 +442,7 @@ mod tests {
 
         // A month before March 31 is February 29.
         assert_eq!(expired_ages(VOLUME, &[0, 30 * 24, 32 * 24], &request(within("1m"))), [32 * 24]);
+        // Neither a period that overflows the calendar nor an empty one deletes a backup.
         for period in ["4000000000y", "0h"] {
             assert!(expired_ages(VOLUME, &[0, 9_000], &request(within(period))).is_empty(), "{period}");
         }
@@ -432,8 +453,11 @@ mod tests {
         let removed = request(RetentionPolicy::default());
         assert_eq!(expired_ages(PREVIEW, &[47, 49], &removed), [49]);
         assert_eq!(expired_ages(PREVIEW, &[50, 60], &removed), [50, 60]);
+
+        // The path is that of the preview, but the snapshot lacks the tag `preview`.
         assert!(expired_ages([PREVIEW[0], VOLUME[1]], &[50], &removed).is_empty(), "a project had the same name");
 
+        // The backups stay if the previews are unknown, or if this one still exists.
         for previews in [None, Some(SortedSet::from([Label::new("shop-pr-1").unwrap()]))] {
             assert!(expired_ages(PREVIEW, &[50, 60], &RetentionRequest { previews, ..removed.clone() }).is_empty());
         }

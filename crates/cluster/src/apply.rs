@@ -55,6 +55,7 @@ pub(crate) struct StateChange<'a> {
     /// The time of the entry. See [`StateChange::wall_time`] for the time that users see.
     pub at: Timestamp,
     pub actor: Actor,
+    /// Copied from the entry into each event, like `actor`.
     pub source: Option<String>,
     /// The number of events emitted so far, which orders the events of one entry.
     events: u32,
@@ -81,6 +82,7 @@ impl Apply for State {
                 volume::protect_mounted_seeds(self);
                 volume::record_epochs(self, now);
 
+                // The generation counts the entries that have changed the state.
                 self.generation.0 += 1;
                 CommandResult::Done { generation: self.generation, detail }
             }
@@ -91,7 +93,8 @@ impl Apply for State {
 }
 
 impl StateChange<'_> {
-    /// Returns the change, or [`None`] if the command had no effect. An `Err` leaves the state unchanged.
+    /// Returns `Some` if the command changed the state, with [`CommandDetail::None`] if there is nothing more to tell
+    /// the client. Returns `Ok(None)` if the command had no effect. An `Err` leaves the state unchanged.
     fn execute(&mut self, command: Command) -> Result<Option<CommandDetail>, Refusal> {
         match command {
             Command::Bootstrap(config) => self.bootstrap(*config),
@@ -104,15 +107,17 @@ impl StateChange<'_> {
             Command::SetSettings(settings) => self.set_settings(*settings),
             Command::PutServices(put) => self.put_project(put),
             Command::Scale { service, replicas } => self.scale(&service, replicas),
-            Command::Stop { service } => self.request_stopped(&service, true),
+            Command::Stop { service } => self.request_stopped(&service, /* stopped */ true),
             Command::Start { service } => self.start_service(&service),
             Command::SetMaintenance { service, enabled } => self.set_maintenance(&service, enabled),
             Command::Restart { service, pull } => self.restart(&service, pull),
             Command::Remove { service, volumes } => {
                 self.remove(&service, Removal { volumes, awaits_route_handover: false })
             }
-            Command::RunOnce { service, command } => self.run_once(&service, command, false, None),
-            Command::RunAttached { service, command, input } => self.run_once(&service, command, true, input),
+            Command::RunOnce { service, command } => self.run_once(&service, command, /* attached */ false, None),
+            Command::RunAttached { service, command, input } => {
+                self.run_once(&service, command, /* attached */ true, input)
+            }
             Command::StopAttempt { service, attempt } => self.stop_attempt(&service, attempt),
             Command::Image(command) => self.apply_image(command),
             Command::Promote { service } => self.promote(&service),
@@ -159,7 +164,8 @@ impl StateChange<'_> {
 
         // The data key starts with one use, because it seals the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
-        self.state.tokens.insert(token.0, token.1);
+        let (token_id, token) = token;
+        self.state.tokens.insert(token_id, token);
 
         self.admit(node)
     }
@@ -196,16 +202,19 @@ impl StateChange<'_> {
         has_advanced.then_some(CommandDetail::None)
     }
 
-    /// The time shown to users. Durations are measured from [`StateChange::at`].
+    /// The time of the entry by the wall clock, which is shown to users. It jumps when that clock is set, so deadlines
+    /// and durations use [`StateChange::at`] instead.
     pub(crate) fn wall_time(&self) -> Timestamp {
         Timestamp(self.at.0.saturating_add_signed(self.state.wall_clock_offset_ms))
     }
 
+    /// Appends events that the proposer has already composed, such as the exit of a replica.
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
             self.emit_for_replica(kind, service.as_ref(), replica, text);
 
-            // `orca recover` applies no other entry than this announcement, so its effects are triggered here.
+            // This announcement is the only entry that `orca recover` applies. The recovered log may lack a failover
+            // between a database and its standby, so each such pair is stopped here.
             if kind == EventKind::ClusterRecovered {
                 self.stop_pairs_after_recovery();
             }

@@ -19,7 +19,8 @@ use orca_model::state::{RevisionRecord, State};
 use orca_model::time::Timestamp;
 
 /// The desired state of one replica: its immutable settings from `template`, and the others from `newest`.
-/// `resolve_secret` resolves a secret name in a template. `runs` are the runs assigned to the replica.
+/// `resolve_secret` finds the stored secret for the `NAME` in `${secrets.NAME}`. `runs` are the scheduled commands that
+/// the replica must run, as cron expressions with their due times.
 pub(crate) fn desired_replica(
     service: &ServiceName,
     revision: Revision,
@@ -56,11 +57,13 @@ pub(crate) fn desired_replica(
     }
 }
 
-/// Adds the login of `[[registry]]` to a replica that may pull its image and has no credentials of its own.
+/// Adds the login from the cluster's `[[registry]]` settings to a replica that may pull its image and has no
+/// credentials of its own.
 pub(crate) fn add_cluster_login(desired: &mut DesiredReplica, state: &State) {
     let Workload::Container(container) = &mut desired.workload else { return };
 
     let has_own_login = container.registry.is_some();
+    // `content` identifies an image that no registry has, which nodes copy from each other.
     let uses_local_image = container.content.is_some() && !container.pull;
     let never_pulls = container.options.pull_policy == PullPolicy::Never;
     if has_own_login || uses_local_image || never_pulls {
@@ -118,7 +121,10 @@ fn startup_request(spec: &Service) -> Option<HttpRequest> {
     // If the domain is routed to another port, the probed port may have no certificate for it, so the host is omitted.
     if spec.edge.protocol == Protocol::Https {
         let routes = &spec.edge.port_routes;
-        request.host.take_if(|host| routes.iter().any(|route| route.domain.as_deref() == Some(host.as_str())));
+        let is_routed_to_other_port = request.host.is_some() && routes.iter().any(|route| route.domain == request.host);
+        if is_routed_to_other_port {
+            request.host = None;
+        }
     }
 
     Some(request)
@@ -182,6 +188,7 @@ mod tests {
 
     use super::*;
 
+    /// Revision 1 of the service `web`, with the additional keys in `text`.
     pub fn record(text: &str) -> RevisionRecord {
         let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 80\n{text}");
         let file = SourceFile { name: "service.toml".to_owned(), text };
@@ -210,6 +217,7 @@ mod tests {
             record("env.KEY = \"${secrets.KEY}\"\nregistry = { username = \"ci\", password = \"${secrets.PULL}\" }\n");
         let service: ServiceName = "shop/web".parse().unwrap();
 
+        // The service has one revision, which is both the template and the newest.
         let desired = desired_replica(
             &service,
             Revision(1),
@@ -253,11 +261,12 @@ mod tests {
         assert_eq!(desired(&record("readiness.path = \"/\"\n")).readiness.unwrap().http.host, None);
         assert_eq!(desired(&record("domain = \"a.test\"\nreadiness.tcp = true\n")).readiness.unwrap().http.host, None);
 
-        let mut h2c = record("readiness.path = \"/\"\n");
-        h2c.spec.edge.protocol = Protocol::H2c;
-        assert_eq!(desired(&h2c).readiness.unwrap().http.protocol, Protocol::H2c);
+        // A probe uses the protocol with which the proxy connects to the replica.
+        let mut with_protocol = record("readiness.path = \"/\"\n");
+        with_protocol.spec.edge.protocol = Protocol::H2c;
+        assert_eq!(desired(&with_protocol).readiness.unwrap().http.protocol, Protocol::H2c);
 
-        h2c.spec.edge.protocol = Protocol::Https;
-        assert_eq!(desired(&h2c).readiness.unwrap().http.scheme, Scheme::Https);
+        with_protocol.spec.edge.protocol = Protocol::Https;
+        assert_eq!(desired(&with_protocol).readiness.unwrap().http.scheme, Scheme::Https);
     }
 }

@@ -4,6 +4,8 @@
 //! A *series* starts with a sample that has an error, and ends after `SERIES_GAP_MAX` without one. Its report covers
 //! the last minute, or a longer time if errors are rare. It also has the counts of the service's previous revision, for
 //! comparison. A *system error* is a failure of a dependency or of the system, such as a refused connection.
+//!
+//! Each replica has two independent series: one of its errors, and one in which warnings count as errors too.
 
 mod classify;
 
@@ -22,7 +24,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const LATEST_ERRORS_MIN: u64 = 10;
 /// A series ends after this long without an error line.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(10 * 60);
-/// A replica that logs nothing for this long after an error is reported.
+/// A replica is reported as idle if it logs nothing for this long after an error or a warning.
 const IDLE_MIN: Duration = Duration::from_secs(30);
 /// The revisions that are kept for each service: a canary, the stable revision, and the one before it.
 const REVISIONS_MAX: usize = 3;
@@ -42,7 +44,7 @@ pub struct LineSeries {
     pub errors: SortedMap<ReplicaId, ErrorLines>,
     /// The same with warnings counted as errors. A replica is omitted while its series has no warning.
     pub warnings: SortedMap<ReplicaId, ErrorLines>,
-    /// The time of the last line, if it is an error or a warning and no longer recent.
+    /// The time of the last line, if it is an error or a warning and at least `IDLE_MIN` old.
     pub idle_since: SortedMap<ReplicaId, Timestamp>,
 }
 
@@ -74,16 +76,16 @@ struct RevisionHistory {
 /// The current series of one replica. There is none while `samples` is empty.
 #[derive(Debug, Default)]
 struct ReplicaLines {
-    /// The start of the observation, or the last system error.
+    /// The time since which there has been no system error: that of the last one, or the start of the observation.
     clean_from: Timestamp,
-    /// How long the replica ran without a system error before its current ones.
+    /// The length of the last period of at least a minute without a system error, measured when one ended it.
     clean_secs: u64,
-    /// The first error of the series.
+    /// The time of the first error of the series, whose sample may have been dropped since.
     since: Timestamp,
-    /// The samples with errors. Each includes the lines since the previous one.
+    /// The recent samples that have errors, oldest first. Each includes the error-free lines before it.
     samples: VecDeque<(Timestamp, LineCounts)>,
     /// The number of lines since the last sample with errors.
-    lines_after: u64,
+    lines_since_error: u64,
     /// The number of error lines in all series of the replica.
     errors_total: u64,
 }
@@ -105,7 +107,7 @@ impl ErrorLineHistory {
     pub fn advance(&mut self, running: &[ReplicaOutput<'_>], now: Timestamp) -> LineSeries {
         let mut series = LineSeries::default();
         for output in running {
-            let previous = self.add_to_revision(output, now);
+            let previous_revision = self.add_to_revision(output, now);
             let replica = self.replicas.entry(output.replica).or_insert_with(|| ReplicaHistory {
                 sampled_at: now,
                 last_problem_at: None,
@@ -116,7 +118,8 @@ impl ErrorLineHistory {
             let counts = output.counts;
             replica.sampled_at = now;
             replica.errors.add(counts, now);
-            replica.warnings.add(LineCounts { errors: counts.errors.saturating_add(counts.warnings), ..counts }, now);
+            let warnings_as_errors = LineCounts { errors: counts.errors.saturating_add(counts.warnings), ..counts };
+            replica.warnings.add(warnings_as_errors, now);
 
             if counts.lines > 0 {
                 replica.last_problem_at = counts.ends_with_problem.then_some(now);
@@ -127,16 +130,17 @@ impl ErrorLineHistory {
                 series.idle_since.insert(output.replica, at);
             }
 
-            if let Some(lines) = replica.warnings.series(previous)
+            if let Some(lines) = replica.warnings.series(previous_revision)
                 && lines.counts.warnings > 0
             {
                 series.warnings.insert(output.replica, lines);
             }
-            if let Some(lines) = replica.errors.series(previous) {
+            if let Some(lines) = replica.errors.series(previous_revision) {
                 series.errors.insert(output.replica, lines);
             }
         }
 
+        // A service is forgotten later than its replicas, so that its next revision can be compared with this one.
         self.replicas.retain(|_, replica| replica.sampled_at == now);
         self.revisions.retain(|_, revisions| revisions.values().any(|lines| now.since(lines.last) < SERIES_GAP_MAX));
         series
@@ -150,6 +154,7 @@ impl ErrorLineHistory {
 
     /// Adds a sample to the totals of its revision. Returns the totals of the previous revision, if they are known.
     fn add_to_revision(&mut self, output: &ReplicaOutput<'_>, now: Timestamp) -> Option<RevisionLines> {
+        // Unlike `entry`, this clones the name only for a new service.
         if !self.revisions.contains_key(output.service) {
             self.revisions.insert(output.service.clone(), SortedMap::new());
         }
@@ -176,20 +181,21 @@ impl ReplicaLines {
         ReplicaLines { clean_from: now, ..ReplicaLines::default() }
     }
 
+    /// Adds a sample, which may start, continue or end the series.
     fn add(&mut self, counts: LineCounts, now: Timestamp) {
         self.errors_total = self.errors_total.saturating_add(counts.errors);
         if self.samples.back().is_some_and(|(at, _)| now.since(*at) >= SERIES_GAP_MAX) {
             self.samples.clear();
         }
         if counts.errors == 0 {
-            self.lines_after = self.lines_after.saturating_add(counts.lines);
+            self.lines_since_error = self.lines_since_error.saturating_add(counts.lines);
             return;
         }
 
         if counts.system_errors > 0 {
-            // System errors less than a minute apart belong together, so they keep the clean time before the first.
-            // After a longer pause it is measured again, so that errors during a start do not make later ones look
-            // usual.
+            // System errors less than a minute apart form one burst, which keeps the `clean_secs` of its first error.
+            // Each burst gets a new value. Otherwise, a few errors at startup would make the replica look as if it had
+            // always had them.
             let clean_time = now.since(self.clean_from);
             if clean_time >= MINUTE {
                 self.clean_secs = clean_time.as_secs();
@@ -197,7 +203,8 @@ impl ReplicaLines {
             self.clean_from = now;
         }
 
-        let mut lines_between = std::mem::take(&mut self.lines_after);
+        // The error-free lines since the previous error count towards this sample, unless it starts the series.
+        let mut lines_between = std::mem::take(&mut self.lines_since_error);
         if self.samples.is_empty() {
             self.since = now;
             lines_between = 0;
@@ -215,6 +222,7 @@ impl ReplicaLines {
         }
     }
 
+    /// The report of the current series, if there is one. `previous` is the output of the previous revision.
     fn series(&self, previous: Option<RevisionLines>) -> Option<ErrorLines> {
         let (first, _) = *self.samples.front()?;
         let (last, _) = *self.samples.back()?;
@@ -235,6 +243,8 @@ mod tests {
         let mut history = ErrorLineHistory::default();
         let service: ServiceName = "shop/web".parse().unwrap();
         let mut now = Timestamp::default();
+
+        // The samples are `SERIES_GAP_MAX` apart, so each one ends the series before it.
         for (errors, total) in [(0, None), (3, Some(3)), (0, Some(3)), (2, Some(5))] {
             now = now + SERIES_GAP_MAX;
             let counts = LineCounts { lines: 9, errors, ..LineCounts::default() };

@@ -10,7 +10,8 @@
 //! [steady](crate::plan::steady).
 //!
 //! An *announcement* is an event for the cluster's history that the leader derives from reports, such as the exit of a
-//! replica. The *tables* are the routing tables of the nodes' proxies, which are part of each desired state.
+//! replica. The *tables* are the routing tables of the nodes' proxies, which are part of each desired state. The
+//! *inventory* holds what the nodes have reported. The *driver* is the caller that performs all I/O for the leader.
 
 mod announcement;
 mod desired_state;
@@ -63,7 +64,8 @@ pub struct Leader {
     inventory: Inventory,
     /// Counts the desired states of this term.
     desired_state_count: u64,
-    /// The desired state last sent to each node. A node without an entry receives a newly built one.
+    /// The desired state last sent to each node, which later decisions update in place. The entry is dropped when the
+    /// node reconnects, so that it receives a newly built one.
     desired_states: SortedMap<NodeId, DesiredState>,
     table_cache: TableCache,
     change_tracker: ChangeTracker,
@@ -71,7 +73,8 @@ pub struct Leader {
     active: SortedSet<ServiceName>,
     /// See [`Leader::compare_with_full_plan`].
     compares_with_full_plan: bool,
-    /// The version and generation of the desired state last sent to each node.
+    /// The version and generation of the desired state last sent to each node. Unlike the entry in `desired_states`,
+    /// this one outlasts a reconnection.
     sent: SortedMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
     secrets_sent: SortedMap<NodeId, SortedMap<SecretName, u32>>,
@@ -86,8 +89,11 @@ pub struct Leader {
     /// The oldest sample, from which the traffic of the last minute is measured. Empty until there is a sample.
     recent: Arc<dyn RecentTraffic>,
     last_decision: Timestamp,
+    /// Why each service has not converged, as of the last decision.
     waiting: SortedMap<ServiceName, Vec<WaitReason>>,
+    /// Plans the steps that mark a service as down, or as up again.
     outages: Outages,
+    /// Plans the moves that spread a service's replicas over the nodes again.
     spreader: Spreader,
     autoscaler: Autoscaler,
     /// The events that have been announced for each replica, so that none is added to the history twice.
@@ -109,7 +115,7 @@ enum PendingProposal {
 #[derive(Debug, Clone, PartialEq)]
 pub enum LeaderAction {
     Propose(Command),
-    /// The caller, which has the vault, fills in the secrets of the desired state.
+    /// The desired state lacks the values of its secrets. The driver, which can decrypt them, fills them in.
     SendDesiredState(NodeId, Box<DesiredState>),
 }
 
@@ -149,7 +155,8 @@ impl Leader {
         self.default_min_healthy = period;
     }
 
-    /// Makes every decision panic unless it equals the one for all services. Used by the simulator.
+    /// Makes every decision also plan all services, not only the active ones, and panic if the results differ. Used by
+    /// the simulator.
     pub fn compare_with_full_plan(&mut self) {
         self.compares_with_full_plan = true;
     }
@@ -181,8 +188,8 @@ impl Leader {
         self.decision_due = Some(now);
     }
 
-    /// Records contact with a node's agent, which either follows this server or sent a heartbeat. A new leader receives
-    /// this for each node before any other input, so it need not wait to detect unreachable nodes.
+    /// Records that a node's agent has followed this server or sent it a heartbeat. Before any other input, a new
+    /// leader is told of the last contact with each node, so it need not wait to detect the unreachable ones.
     pub fn handle_contact(&mut self, node: NodeId, at: Timestamp) {
         if !self.state.nodes.contains_key(&node) {
             return;
@@ -208,7 +215,8 @@ impl Leader {
         }
     }
 
-    /// Records a report. The first one on a connection causes the node's desired state to be resent.
+    /// Records a report. The first one on a connection always leads to a decision, because `handle_connected` has
+    /// dropped the node's desired state, and the leader is not idle while one is missing.
     pub fn handle_report(&mut self, node: NodeId, node_report: NodeReport, now: Timestamp) {
         if !self.state.nodes.contains_key(&node) {
             return;
@@ -223,9 +231,10 @@ impl Leader {
         };
 
         self.inventory.record(node, node_report, now);
-        self.sample(now);
+        self.sample_traffic(now);
 
-        // Nodes also report periodically. While the cluster is idle, most such reports need no decision.
+        // Nodes also report periodically. While the cluster is idle, an unchanged report leads to a decision only if
+        // one is already pending or `IDLE_DECISION_INTERVAL` has passed.
         let is_due = self.decision_due.is_some() || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL;
         if has_changed || is_due || !self.is_idle(now) {
             self.decision_due = Some(now);
@@ -258,8 +267,8 @@ impl Leader {
         self.inventory.note_session(node);
     }
 
-    /// The last proposal was applied, refused or lost. If it was applied, the resulting state has already been passed
-    /// in.
+    /// Handles the end of the proposal in flight, which was applied, refused or lost. If it was applied, the driver
+    /// must already have passed the resulting state to `handle_state`.
     pub fn handle_proposed(&mut self, now: Timestamp) {
         if let Some(PendingProposal::WithAnnouncements { announcements, announced_before }) =
             self.pending_proposal.take()
@@ -276,10 +285,11 @@ impl Leader {
     }
 
     pub fn handle_timeout(&mut self, now: Timestamp) {
-        self.sample(now);
+        self.sample_traffic(now);
         self.decision_due = Some(now);
     }
 
+    /// Makes the decision that is due, if any, and returns the next action.
     pub fn poll_action(&mut self) -> Option<LeaderAction> {
         if let Some(now) = self.decision_due.take() {
             self.decide(now);
@@ -343,7 +353,7 @@ impl Leader {
         self.active.iter().filter_map(|name| state.services.get_key_value(name)).collect()
     }
 
-    /// Updates the tables and the desired states, and activates the services whose inputs have changed.
+    /// Updates the tables and the desired states, and activates the services that have changed.
     fn apply_changes(&mut self, now: Timestamp) {
         let state = Arc::clone(&self.state);
 
@@ -361,6 +371,7 @@ impl Leader {
             }
         }
 
+        // A removed replica has nothing more to announce.
         for replica in changes.placements.iter().filter(|replica| !state.placements.contains_key(replica)) {
             self.announced.remove(replica);
         }
@@ -418,7 +429,8 @@ impl Leader {
         let tables = self.table_cache.tables();
         let planned = plan_active(self.view(now), &active, tables, self.explain, self.default_min_healthy);
 
-        // A partial plan has not looked at the services, so their previous wait reasons remain.
+        // A plan is partial if it has only volume steps, which must be applied before any service can be planned. The
+        // previous wait reasons then remain.
         if !planned.is_partial {
             self.waiting = planned.waiting;
         }
@@ -458,7 +470,8 @@ impl Leader {
         self.actions.push_back(LeaderAction::Propose(command));
     }
 
-    /// Excludes the services that need no more planning from later decisions, until one of their inputs changes.
+    /// Excludes the services that need no more planning from later decisions, until they change. `converged` are the
+    /// services for which the plan has neither a step nor a reason to wait.
     fn deactivate_steady(&mut self, converged: &[ServiceName], now: Timestamp) {
         for name in converged {
             let deployed = &self.state.services[name];
@@ -470,6 +483,7 @@ impl Leader {
 
     /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.
     fn autoscale(&mut self, now: Timestamp) -> Option<Command> {
+        // The view borrows the whole leader, so the autoscaler is moved out while it runs.
         let mut autoscaler = std::mem::take(&mut self.autoscaler);
         let decision = autoscaler.next(self.view(now));
         self.autoscaler = autoscaler;
@@ -493,14 +507,16 @@ impl Leader {
     /// not when the drain was decided.
     fn note_drains(&mut self, active: &ServiceList<'_>, now: Timestamp) {
         let view = self.view(now);
+
+        // A node that has acknowledged the generation in which a drain started no longer routes to that replica.
         let drains = drains(&self.state, active).into_iter();
         let unrouted = drains.filter(|(_, since)| view.acknowledged_by_reachable(*since)).map(|(id, _)| id).collect();
         self.inventory.note_unrouted(&unrouted, now);
     }
 
-    /// Keeps the last minute of counters. Sampling starts once every node has reported, because it is unknown how much
-    /// of a late proxy's count is new.
-    fn sample(&mut self, now: Timestamp) {
+    /// Keeps the last minute of traffic counters. Sampling starts once every node has reported. The counters are
+    /// cumulative, so if a sample lacked a node, it would be unknown how much of that node's count is recent.
+    fn sample_traffic(&mut self, now: Timestamp) {
         let is_too_early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_INTERVAL);
         if is_too_early || !self.has_initial_reports(now) {
             return;
@@ -514,6 +530,8 @@ impl Leader {
         while self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD) {
             self.samples.pop_front();
         }
+
+        // The loop keeps at least one sample.
         self.recent = Arc::<TrafficSample>::clone(&self.samples[0]);
     }
 
@@ -584,7 +602,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// `shop` with these services, on one node.
+        /// The project `shop` with these services, in a cluster with one node and the secret `KEY`.
         fn new(services: &str) -> Fixture {
             let mut fixture = Fixture { state: State::default(), index: 0, now: Timestamp(1_000_000) };
             let sealing_key = SealingPublicKey(OpaqueBytes(vec![]));
@@ -634,6 +652,7 @@ mod tests {
         }
     }
 
+    /// Polls all actions of the leader, and returns the desired states among them. Proposals are discarded.
     fn desired_states(leader: &mut Leader) -> Vec<DesiredState> {
         let actions = std::iter::from_fn(|| leader.poll_action());
         let desired_states = actions.filter_map(|action| match action {
@@ -649,6 +668,8 @@ mod tests {
         const COUNT: usize = 3 * EVENTS_SEARCHED;
         let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
         let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| fixture.place()).collect();
+
+        // The node reports that every replica has exited once.
         let exit = Exit {
             at: fixture.now,
             code: 1,
@@ -673,6 +694,7 @@ mod tests {
         leader.handle_report(NODE, NodeReport { at: now, replicas, ..NodeReport::default() }, now);
         let mut announced = Vec::new();
 
+        // Apply the proposals until the leader has no more actions. `COUNT` only bounds the loop.
         for _ in 0..COUNT {
             let Some(action) = leader.poll_action() else { break };
             let LeaderAction::Propose(command) = action else { continue };
@@ -783,12 +805,16 @@ mod tests {
     fn an_idle_leader_decides_immediately_only_when_a_report_has_changed() {
         let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
         let id = fixture.place();
+
+        // The rollout has finished and the image is resolved, so there is nothing to plan.
         let web = fixture.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         web.rollout = None;
         web.settled = Some(Revision(1));
         web.revisions.get_mut(&Revision(1)).unwrap().digest = Some("sha256:1".to_owned());
         let mut leader = fixture.leader();
         let start = fixture.now;
+
+        // Sends a report `millis` after the start, and returns whether the leader made a decision at that time.
         let report_causes_decision = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
             let at = start + Duration::from_millis(millis);
             let node_report = NodeReport { at, replicas: [(id, Arc::new(report))].into(), ..NodeReport::default() };
@@ -796,6 +822,8 @@ mod tests {
             leader.poll_action();
             leader.last_decision == at
         };
+
+        // A change of the phase causes a decision, but one of the memory usage does not.
         assert!(report_causes_decision(&mut leader, 0, report(Phase::Ready, 1)), "the first report is a change");
         assert!(!report_causes_decision(&mut leader, 1_000, report(Phase::Ready, 2)));
         assert!(report_causes_decision(&mut leader, 2_000, report(Phase::Unready, 2)));
@@ -804,11 +832,15 @@ mod tests {
         assert!(report_causes_decision(&mut leader, 3_000, report(Phase::Unready, 2)));
         assert!(report_causes_decision(&mut leader, 4_000, report(Phase::Ready, 2)));
         assert!(!report_causes_decision(&mut leader, 5_000, report(Phase::Ready, 2)));
+
+        // `IDLE_DECISION_INTERVAL` has passed since the decision at 4 s.
         assert!(
             report_causes_decision(&mut leader, 9_000, report(Phase::Ready, 2)),
             "unchanged reports cause a periodic decision"
         );
         assert!(!report_causes_decision(&mut leader, 9_500, report(Phase::Ready, 2)));
+
+        // The node has been silent for 7.5 s, which is longer than `SUSPECT_AFTER`.
         assert!(
             report_causes_decision(&mut leader, 17_000, report(Phase::Ready, 2)),
             "an unreachable node reports again"
@@ -821,7 +853,8 @@ mod tests {
         );
     }
 
-    /// Lets the node start and stop its replicas immediately for a minute. Returns the services that were planned.
+    /// Simulates a minute in which the node reports every second, starts and stops its replicas immediately, and
+    /// acknowledges each desired state. Applies all proposals, and returns the services that were planned.
     fn run_for_a_minute(fixture: &mut Fixture, leader: &mut Leader) -> SortedSet<ServiceName> {
         let mut planned = SortedSet::new();
         for _ in 0..60 {
@@ -858,9 +891,12 @@ mod tests {
         };
         let mut fixture = Fixture::new(&["api", "blog", "web"].map(|name| service(name, 1)).concat());
         let mut leader = fixture.leader();
+
+        // The first deploy plans all three services, which then become steady.
         assert_eq!(run_for_a_minute(&mut fixture, &mut leader).len(), 3);
         assert_eq!(leader.active, SortedSet::new());
 
+        // The second deploy changes only `blog`.
         let before = leader.desired_states[&NODE].clone();
         let services = [service("api", 1), service("blog", 2), service("web", 1)].concat();
         fixture.apply(Command::PutServices(put("shop", &services)));
@@ -868,6 +904,7 @@ mod tests {
         assert_eq!(run_for_a_minute(&mut fixture, &mut leader), SortedSet::from([blog.clone()]));
         assert_eq!((fixture.state.services[&blog].settled, leader.active.len()), (Some(Revision(2)), 0));
 
+        // The tables still share the allocations of their routes, and of every entry except that of `blog`.
         let after = &leader.desired_states[&NODE].tables;
         assert!(after.routes.is_shared_with(&before.tables.routes));
         for (name, entry) in &after.services {
@@ -882,7 +919,8 @@ mod tests {
         let start = fixture.now;
         let mut leader = fixture.leader();
 
-        // Returns the number of replicas, and the time and the request count of the rollout's baseline.
+        // Reports a total of `requests` and applies the resulting proposals. Returns the number of replicas, and the
+        // time and the request count of the rollout's baseline: the counters from which its traffic is measured.
         let mut send_report = |at: Timestamp, requests: u64, phase: Phase| {
             let counters = Counters { requests, ..Counters::default() };
             let counted = ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() };
@@ -900,6 +938,7 @@ mod tests {
             (fixture.state.placements.len(), baseline.at, baseline.proxy_counters.0[&NODE].counted.requests)
         };
 
+        // A report from before the rollout is a provisional baseline. The first one after its start replaces it.
         let before = start - Duration::from_millis(800);
         assert_eq!(
             send_report(before, 100, Phase::Ready),
@@ -920,6 +959,8 @@ mod tests {
         let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let r1 = fixture.place();
         let due = fixture.now;
+
+        // The service's file has no schedule, so this record of a running command is that of a removed one.
         let record = ScheduleRecord { run: Some(Run { due, replica: r1 }), ..ScheduleRecord::default() };
         let web = fixture.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         web.schedules.insert("0 10 * * *".to_owned(), record);

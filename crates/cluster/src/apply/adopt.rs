@@ -5,7 +5,8 @@
 //! A *rollout* replaces a service's replicas with those of its *target* revision, and ends with a *receipt* that
 //! summarizes it. The *settled* revision is the last one whose rollout succeeded. A revision's *template* is the
 //! revision from which its containers are created: one that only changes the replica count, for example, shares the
-//! template of its predecessor. A *placement* assigns one replica to a node.
+//! template of its predecessor. A *placement* assigns one replica to a node. A *standby* is a replica that follows the
+//! data of a database's primary, and a *canary* is a target that runs beside the old replicas until it is *promoted*.
 //!
 //! Each step returns `Option<()>`, so that `?` can skip it if it refers to an object that does not exist.
 
@@ -90,8 +91,8 @@ impl StateChange<'_> {
             Step::Settle { service, receipt } => self.settle(&service, *receipt),
             Step::Complete { service, revision, after } => self.complete_receipt(&service, revision, after),
             Step::Recover { service } => self.recover(&service),
-            Step::MarkServiceDown { service } => self.set_down_status(&service, true),
-            Step::MarkServiceUp { service } => self.set_down_status(&service, false),
+            Step::MarkServiceDown { service } => self.set_down_status(&service, /* is_down */ true),
+            Step::MarkServiceUp { service } => self.set_down_status(&service, /* is_down */ false),
             Step::Schedule { service, next } => self.set_schedules(&service, next),
             Step::ResetSchedule { service, cron, next } => self.reset_schedule(&service, &cron, next),
             Step::Run { service, cron, due, replica, next } => {
@@ -128,6 +129,7 @@ impl StateChange<'_> {
         }
     }
 
+    /// Places a new replica of the target revision.
     fn place(&mut self, service: &ServiceName, node: NodeId, state: PlacementState) -> Option<()> {
         let deployed = self.deployed(service)?;
         let revision = deployed.template();
@@ -141,7 +143,8 @@ impl StateChange<'_> {
         Some(())
     }
 
-    /// The planner requests this only if the revision writes to no volume.
+    /// Places a new replica of the settled revision. Unlike `place`, it assigns no volumes, because the planner
+    /// requests it only if the revision writes to none.
     fn place_settled(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let revision = self.state.services.get(service)?.settled_record()?.template;
         self.place_revision(service, revision, node, PlacementState::Serve);
@@ -180,6 +183,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Starts a replica that has been placed without running, for example until the old replicas have stopped.
     fn start(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get_mut(&replica)?;
         placement.state = PlacementState::Serve;
@@ -192,8 +196,8 @@ impl StateChange<'_> {
         Some(())
     }
 
-    /// A node erases volumes when it removes a replica. This node has no replica of the service, so one that never runs
-    /// is placed there.
+    /// Erases the service's volumes on a node that has no replica of it. A node erases volumes only while it removes a
+    /// replica, so a replica that is already in the state `Stop` is placed there.
     fn erase(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.data_node = None;
@@ -230,7 +234,8 @@ impl StateChange<'_> {
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
 
-        // The generation that this command produces. Tables built from it no longer list the replica.
+        // `since` is the generation that this command produces. The proxies' routing tables omit the replica from that
+        // generation on.
         let since = Generation(self.state.generation.0 + 1);
         placement.state = PlacementState::Drain { since, at: self.at };
 
@@ -276,6 +281,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Records that the replica is stopped although clients are still connected to it.
     fn record_cut_connections(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
         let service = self.state.placements.get(&replica)?.service.clone();
         if let Some(rollout) = self.rollout(&service) {
@@ -292,6 +298,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Stores the *baseline*: the traffic counters with which the traffic during the rollout is compared.
     fn record_baseline(&mut self, service: &ServiceName, baseline: Baseline) -> Option<()> {
         let rollout = self.rollout(service)?;
 
@@ -318,12 +325,14 @@ impl StateChange<'_> {
             // If a pull resolved the tag to another image than the local one, the image of the registry is used.
             let superseded = record.local_image.take_if(|local| local.content != digest);
             if superseded.is_some() {
+                // `built_on` lists the nodes that have the local image, which no longer matters.
                 record.built_on.clear();
             }
         }
         Some(())
     }
 
+    /// Starts the *verification*: the period of `min_healthy_secs` for which the new replicas must stay healthy.
     fn start_verification(&mut self, service: &ServiceName, verification: Box<Verification>) -> Option<()> {
         self.rollout(service)?.verification = Some(verification);
         Some(())
@@ -334,6 +343,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Starts the *trial*: the measurement of a canary.
     fn start_trial(&mut self, service: &ServiceName, trial: Trial) -> Option<()> {
         self.rollout(service)?.trial = Some(trial);
         Some(())
@@ -378,10 +388,12 @@ impl StateChange<'_> {
     /// Ends a rollout and stores its receipt. A successful revision becomes the *settled* one, to which a later rollout
     /// returns if it fails.
     fn settle(&mut self, service: &ServiceName, receipt: Receipt) -> Option<()> {
+        // Replaying an old log must produce the same events, so failed requests are mentioned only from version 3.
         let reports_errors = self.state.version >= ClusterVersion::V3 && receipt.failed_requests() > 0;
         let deployed = self.deployed(service)?;
         deployed.rollout = None;
 
+        // `revision` is the one that was rolled out. After a rollback, `target` is the earlier one.
         let revision = receipt.revision;
         let target = deployed.target;
         let (kind, text) = match receipt.outcome {
@@ -389,7 +401,8 @@ impl StateChange<'_> {
                 deployed.settled = Some(revision);
                 (EventKind::RolloutDone, format!("{revision} has completed"))
             }
-            // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
+            // The revision has never had a ready replica, so it does not become the settled one. Another rollout checks
+            // it when the service starts.
             Outcome::Done if awaits_first_start(deployed) => {
                 (EventKind::RolloutDone, format!("{revision} will run at the next start"))
             }
@@ -423,6 +436,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Settles the target of a failed first deploy, whose replicas have become ready after all.
     fn recover(&mut self, service: &ServiceName) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.settled = Some(deployed.target);
@@ -477,7 +491,8 @@ impl StateChange<'_> {
         Some(())
     }
 
-    /// Moves the due time back after the clock was set back. `decided_until` keeps earlier runs from being repeated.
+    /// Moves the due time back after the clock was set back. The runs before the previous due time have already been
+    /// started or skipped, so that time is kept in `decided_until` to prevent their repetition.
     fn reset_schedule(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
         record.decided_until = record.decided_until.max(record.next);
@@ -512,6 +527,7 @@ impl StateChange<'_> {
     ) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
         record.next = next;
+        // As in `start_run`, this may answer a request of `orca job run`.
         record.requested.take_if(|requested| *requested == due);
 
         let skipped = LastRun { due, replica: None, end_reason: RunOutcome::Skipped { reason } };
@@ -572,6 +588,7 @@ impl StateChange<'_> {
         Some(())
     }
 
+    /// Deletes the stored state of a service, which is the last step of its removal.
     fn delete(&mut self, service: &ServiceName) -> Option<()> {
         // `data_node` is the node that stores the service's volumes. Unless they were erased, they outlive the service.
         let deployed = self.state.services.get(service)?;
@@ -662,6 +679,7 @@ mod tests {
         deploy(&mut state, "shop", file);
         let shop = "shop".parse().unwrap();
 
+        // The project counts as removed only when its last service is deleted.
         for service in ["shop/web", "shop/db"] {
             assert_eq!(state.log_history_start(&shop), None);
             let steps = vec![Step::Delete { service: service.parse().unwrap() }];

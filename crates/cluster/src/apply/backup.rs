@@ -3,13 +3,19 @@
 //!
 //! A volume is marked as *lost* when the cluster is recovered without the node that had it. The mark stays until the
 //! volume is restored or backed up again.
+//!
+//! A restore first records the services that it will stop. If its leader is lost, the restore is *abandoned*, and those
+//! services are started again. A database's *WAL* is its write-ahead log, which can be archived between backups.
 
 mod image;
 mod wal;
 
-use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, ScheduledOperation};
+use orca_model::backup::{
+    BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, ScheduledOperation, Snapshot,
+};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
+use orca_model::id::ServiceName;
 use orca_model::spec::Settings;
 use orca_model::spec::backup::Repository;
 
@@ -34,40 +40,30 @@ fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
 impl StateChange<'_> {
     pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<CommandDetail>, Refusal> {
         let now = self.wall_time();
-        let has_volume_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
-            BackupUpdate::Written { node, repository } => _ = backups.written_repositories.insert(node, repository),
+            BackupUpdate::Written { node, repository } => {
+                backups.written_repositories.insert(node, repository);
+            }
+            // A restore is about to stop these services. An empty set means that it has finished.
             BackupUpdate::Stopping(services) => backups.stopped = services,
             BackupUpdate::Image(update) => self.update_image_backup(update),
             BackupUpdate::Wal { volume, update } => self.update_wal_record(&volume, update),
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
+            // The key is the sealed password of the repository.
             BackupUpdate::Key(key) => backups.key = Some(key),
-            BackupUpdate::MarkHandled { operation, at } => _ = backups.handled_until.insert(operation, at),
-            BackupUpdate::Created(mut snapshot) => {
-                snapshot.reason = snapshot.reason.as_deref().map(truncate_reason);
-                let text = format!(
-                    "{} backed up as {}, {}",
-                    snapshot.volume,
-                    snapshot.short_id(),
-                    snapshot.describe_consistency()
-                );
-                let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
-                // A backup of a database can be the base to which its archived write-ahead log is applied.
-                if let Some(base) = snapshot.wal_base() {
-                    record.wal.get_or_insert_default().base = Some(*base);
-                }
-                record.last = Some(snapshot);
-                record.failure = None;
-                record.lost = false;
-                self.emit(EventKind::BackupCreated, None, text);
+            // The scheduled runs that were due by `at` have completed or failed.
+            BackupUpdate::MarkHandled { operation, at } => {
+                backups.handled_until.insert(operation, at);
             }
+            BackupUpdate::Created(snapshot) => self.record_volume_backup(snapshot),
             BackupUpdate::Failed { volume, reason } => {
                 let reason = truncate_reason(&reason);
                 let text = format!("{volume} was not backed up: {reason}");
                 backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, reason });
                 self.emit(EventKind::BackupFailed, None, text);
             }
+            // These nodes have found the volume's newest backup in their own repository directory.
             BackupUpdate::Readers { volume, nodes } => {
                 if let Some(record) = backups.volumes.get_mut(&volume) {
                     record.readers = nodes;
@@ -81,23 +77,7 @@ impl StateChange<'_> {
                 backups.volumes.entry(volume).or_default().drill = Some(drill);
                 self.emit(kind, None, text);
             }
-            BackupUpdate::Restored { service, snapshots } => {
-                let restored: Vec<String> = snapshots
-                    .iter()
-                    .map(|snapshot| format!("{} of {}", snapshot.volume, snapshot.at.format_utc_minute()))
-                    .collect();
-                for snapshot in &snapshots {
-                    let Some(record) = backups.volumes.get_mut(&snapshot.volume) else { continue };
-
-                    // A failure that remained visible would lead users to restore the volume again, overwriting newer
-                    // data. Cluster version 1, which has no volume records, clears only the failure of a lost volume.
-                    let was_lost = std::mem::take(&mut record.lost);
-                    if was_lost || has_volume_records {
-                        record.failure = None;
-                    }
-                }
-                self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
-            }
+            BackupUpdate::Restored { service, snapshots } => self.record_service_restore(&service, &snapshots),
             BackupUpdate::VolumeRestored { volume, description } => {
                 if let Some(record) = backups.volumes.get_mut(&volume) {
                     record.lost = false;
@@ -130,11 +110,50 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::None))
     }
 
+    fn record_volume_backup(&mut self, mut snapshot: Snapshot) {
+        snapshot.reason = snapshot.reason.as_deref().map(truncate_reason);
+        let text =
+            format!("{} backed up as {}, {}", snapshot.volume, snapshot.short_id(), snapshot.describe_consistency());
+
+        let record = self.state.backups.volumes.entry(snapshot.volume.clone()).or_default();
+        // A backup of a database can be the base to which its archived WAL is applied.
+        if let Some(base) = snapshot.wal_base() {
+            record.wal.get_or_insert_default().base = Some(*base);
+        }
+        record.last = Some(snapshot);
+        record.failure = None;
+        record.lost = false;
+
+        self.emit(EventKind::BackupCreated, None, text);
+    }
+
+    /// Records that the volumes of a service were restored from these snapshots.
+    fn record_service_restore(&mut self, service: &ServiceName, snapshots: &[Snapshot]) {
+        let has_volume_records = self.state.has_volume_records();
+        for snapshot in snapshots {
+            let Some(record) = self.state.backups.volumes.get_mut(&snapshot.volume) else { continue };
+
+            // A failure that remained visible would lead users to restore the volume again, overwriting newer data.
+            // Cluster version 1, which has no volume records, clears only the failure of a lost volume.
+            let was_lost = std::mem::take(&mut record.lost);
+            if was_lost || has_volume_records {
+                record.failure = None;
+            }
+        }
+
+        let restored: Vec<String> = snapshots
+            .iter()
+            .map(|snapshot| format!("{} of {}", snapshot.volume, snapshot.at.format_utc_minute()))
+            .collect();
+        self.emit(EventKind::BackupRestored, Some(service), format!("restored {}", restored.join(", ")));
+    }
+
     /// Starts the services that an abandoned restore had stopped.
     fn restart_services_stopped_for_restore(&mut self) {
         for service in std::mem::take(&mut self.state.backups.stopped) {
-            // A service that has since been removed, or was not yet stopped, is left unchanged.
-            if let Ok(Some(_)) = self.set_stopped(&service, false) {
+            // This fails if the service has since been removed, and returns `None` if it was not yet stopped.
+            let was_started = matches!(self.set_stopped(&service, /* stopped */ false), Ok(Some(_)));
+            if was_started {
                 let text = "the server that coordinated the restore of its volumes was lost, so the service was \
                             restarted; if it still has the old data, repeat the restore";
                 self.emit(EventKind::BackupFailed, Some(&service), text.to_owned());
@@ -250,7 +269,8 @@ mod tests {
         assert_eq!(state.due_backup(late), None);
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
 
-        // A new schedule starts over, and setting the clock back does not suspend it.
+        // A new schedule counts from the time at which it is set, so its first run is at 04:00 on the following day. If
+        // the clock is then set back to `START`, the schedule does not wait for that day.
         apply_change(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert_eq!(state.next_backup(late), Some(START + 100 * HOUR));
         assert_eq!(state.next_backup(START), Some(START + 4 * HOUR));
@@ -264,7 +284,8 @@ mod tests {
         update(&mut state, run, BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
 
-        // The times are seconds since the run started. The delay equals that time, between 30 seconds and 4 hours.
+        // The times are seconds since the run started. The delay before a retry equals the time from that start to the
+        // failure, but is at least 30 seconds and at most 4 hours.
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
             let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
             update(&mut state, failed, BackupUpdate::StateFailed { reason: "no space".to_owned() });
@@ -298,6 +319,7 @@ mod tests {
     fn the_longest_overdue_task_runs_first() {
         let mut state = State::default();
         let mut with_drill = settings("0 * * * *");
+        // Backups are hourly, and the drill is at 01:30. At 02:00, the backup of 01:00 is the longest overdue.
         with_drill.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
         apply_change(&mut state, START, Command::SetSettings(Box::new(with_drill)));
         assert_eq!(state.due_backup(START + 2 * HOUR), Some(ScheduledOperation::Backup));

@@ -4,6 +4,9 @@
 //!
 //! This file computes the effect of a put without changing the state: whether each service is created, changed,
 //! unchanged or removed. The `store` module applies that effect.
+//!
+//! A service's *target* is the revision that it should run, and its *settled* revision is the last one whose rollout
+//! succeeded. A revision's *template* is the revision from which its containers are created.
 
 mod certificates;
 mod conflict;
@@ -42,7 +45,8 @@ use super::service::{busy_refusal, next_revision};
 use crate::attempts;
 use crate::limit::ServiceSizes;
 
-/// Computes the effect of `put` on this state.
+/// Computes the effect of `put` on this state. The outcome also lists the hosts that would get no trusted certificate,
+/// and the ports that would be opened.
 pub fn dry_run(state: &State, put: &PutServices, rights: &Rights) -> Result<PutOutcome, Refusal> {
     let outcome = dry_run_with_rules(ConflictRules::Current, state, put, rights)?;
     let untrusted = find_untrusted_hosts(state, put.settings.as_deref(), Some(put));
@@ -84,9 +88,9 @@ fn dry_run_with_rules(
         _ => return Err(Refusal::Several(conflicts)),
     }
 
-    let settings = put.settings.as_ref().map(|settings| settings_change::describe(&state.settings, settings));
-    let mut outcome = PutOutcome { settings: settings.unwrap_or_default(), ..PutOutcome::default() };
+    let mut outcome = PutOutcome::default();
     if let Some(settings) = &put.settings {
+        outcome.settings = settings_change::describe(&state.settings, settings);
         outcome.revoked_host_access = revoked_host_access(state, settings, Some(put));
     }
 
@@ -94,8 +98,8 @@ fn dry_run_with_rules(
         let name = ServiceName::new(put.project.clone(), label.clone());
         let service_outcome = dry_run_service(state, put, &name, spec)?;
 
-        // Deploying the configuration that is serving withdraws an update that failed and was rolled back, so that the
-        // failure is no longer reported.
+        // An update that failed and was rolled back is reported as abandoned. Deploying the configuration that is
+        // serving shows that the user no longer wants that update, so it is withdrawn and no longer reported.
         if state.version >= ClusterVersion::V3
             && service_outcome.is_settled()
             && state.services[&name].abandoned_update().is_some()
@@ -107,8 +111,8 @@ fn dry_run_with_rules(
 
     // The project's services that the put does not list are removed with `prune`, and otherwise only reported.
     for (name, deployed) in &state.services {
-        let is_retained = name.project != put.project || put.services.contains_key(&name.service);
-        if is_retained || deployed.removal.is_some() {
+        let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
+        if !is_unlisted || deployed.removal.is_some() {
             continue;
         }
         if put.prune {
@@ -182,6 +186,8 @@ fn dry_run_service(
         let is_known_to_become_ready = deployed.target_uses_settled_template() && !state.lacks_volume(name);
         return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, is_known_to_become_ready });
     }
+
+    // A change interrupts a rollout in progress only if the put allows it with `replace`.
     if let Some(rollout) = &deployed.rollout
         && !put.replace
     {
@@ -200,7 +206,9 @@ fn dry_run_service(
         replaces: difference.needs_new_replicas() || deployed.settled.is_none(),
         differences,
         stopped: deployed.stopped,
+        // The downtime of the last rollout that had one serves as an estimate.
         downtime_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.downtime_ms),
+        // Data that only one replica may use makes the old replica stop first, whatever the strategy is.
         pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),
     })
 }

@@ -1,4 +1,5 @@
-//! Commands about one service. Except for removal, each creates a revision or changes the rollout of the newest one.
+//! Commands about one service. Most of them create a *revision*, which is a numbered version of its specification, or
+//! change the *rollout* that replaces its replicas with those of a revision.
 //!
 //! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
 //! containers are created; later revisions that need no new containers share it. The *target* is the revision that
@@ -26,7 +27,7 @@ const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` 
 
 impl StateChange<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<CommandDetail>, Refusal> {
-        // From cluster version 2, the count is marked as set by `orca scale`, and survives a rollback.
+        // From cluster version 2, the revision is marked as `scaled`, which makes its count survive a rollback.
         let survives_rollback = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
         let record = deployed.target_record();
@@ -51,10 +52,13 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::Revision(revision)))
     }
 
-    /// Also scales the last successful revision, which serves until the rollout completes and again if it fails.
-    /// If the rollout changes only the count, that revision is left alone, so an unreachable count is rolled back.
+    /// Gives the settled revision the new count too, because it serves until the rollout completes, and again if the
+    /// rollout fails.
     fn scale_settled(&mut self, name: &ServiceName, replicas: u32) {
         let Some(deployed) = self.state.services.get_mut(name) else { return };
+
+        // If the rollout needs no new containers, the settled revision keeps its count. A count that the cluster cannot
+        // reach is then rolled back.
         if deployed.target_uses_settled_template() {
             return;
         }
@@ -64,6 +68,7 @@ impl StateChange<'_> {
         }
     }
 
+    /// Stops the service, or starts it again. A start also resumes or starts the rollout of a target that has not run.
     pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let had_no_replicas = self.starts_from_zero(name);
@@ -73,29 +78,27 @@ impl StateChange<'_> {
         }
 
         deployed.stopped = stopped;
-        // A deliberate stop is not an outage. Clearing the flag also lets a failure to start again be reported.
         if stopped {
+            // A deliberate stop is not an outage. Clearing the flag also lets a failure to start again be reported.
             deployed.is_down = false;
+            self.emit(EventKind::Stopped, Some(name), "stopped".to_owned());
+            return Ok(Some(CommandDetail::None));
         }
 
         let target = deployed.target;
         let has_been_ready = deployed.target_uses_settled_template();
         match &mut deployed.rollout {
             // The rollout could not progress while the service was stopped, so its time counts from now.
-            Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
+            Some(rollout) if rollout.direction == Direction::Forward => {
                 rollout.started = at;
                 rollout.had_no_replicas = had_no_replicas;
             }
             // The service was deployed while stopped, so its readiness can only be verified now.
-            None if !stopped && !has_been_ready => self.start_rollout(name, target),
+            None if !has_been_ready => self.start_rollout(name, target),
             Some(_) | None => {}
         }
 
-        match stopped {
-            true => self.emit(EventKind::Stopped, Some(name), "stopped".to_owned()),
-            false => self.emit(EventKind::Started, Some(name), "started".to_owned()),
-        }
-
+        self.emit(EventKind::Started, Some(name), "started".to_owned());
         Ok(Some(CommandDetail::None))
     }
 
@@ -126,7 +129,7 @@ impl StateChange<'_> {
         let record = deployed.target_record();
 
         // A restart normally skips the canary phase. But a canary that was stopped before its promotion still needs
-        // that promotion after the restart.
+        // that promotion after the restart. Cluster version 1 does not record promotions, so it cannot tell.
         let stays_canary = records_promotions
             && deployed.settled.is_some()
             && !deployed.target_uses_settled_template()
@@ -134,6 +137,7 @@ impl StateChange<'_> {
 
         let record = RevisionRecord {
             template: next_revision(deployed),
+            // A target that has never been ready still waits for the revisions of its dependencies.
             awaited_dependencies: if deployed.target_uses_settled_template() {
                 SortedMap::new()
             } else {
@@ -143,7 +147,8 @@ impl StateChange<'_> {
             digest: if pull { None } else { record.digest.clone() },
             pull,
             note: if pull { "redeploy" } else { "restart" }.to_owned(),
-            // A pull may fetch a different image. A plain restart uses the one already released.
+            // A pull may fetch a different image, so the release command runs again. After a plain restart, it runs
+            // only if it has not succeeded yet.
             awaits_release_command: record.spec.release.is_some() && (pull || deployed.is_release_pending()),
             ..record.clone()
         };
@@ -198,31 +203,43 @@ impl StateChange<'_> {
         let version = self.state.version;
         let deployed = self.active_service(name)?;
 
-        // Cancelling a rollout adds no revision. The rollout reverses, and returns to the settled revision.
         if let (Some(rollout), None) = (&deployed.rollout, to) {
-            let cancelled = rollout.to;
             if deployed.settled.is_none() {
                 return Err(Refusal::NoEarlierRevision(name.clone()));
             }
-            if rollout.direction != Direction::Forward {
+            let is_already_rolling_back = rollout.direction != Direction::Forward;
+            if is_already_rolling_back {
                 return Ok(None);
             }
-            let failure = RolloutFailure {
-                cause: format!("{} asked for a rollback", self.actor),
-                evidence: Vec::new(),
-                fix: None,
-                is_user_requested: true,
-            };
-            self.start_rollback(name, failure);
-            self.emit(EventKind::RolledBack, Some(name), format!("rollout of {cancelled} cancelled"));
+
+            let cancelled = rollout.to;
+            self.cancel_rollout(name, cancelled);
             return Ok(Some(CommandDetail::None));
         }
 
         // The proposer normally chooses the revision. `to` is still absent here if there was none to return to, if the
-        // rollout to cancel has finished since the proposal, or if an earlier release wrote the entry.
+        // rollout to cancel has finished since the proposal, or if an earlier release of Orca wrote the entry.
         let previous =
             || if version >= ClusterVersion::V2 { deployed.previous_revision() } else { previous_template(deployed) };
         let to = to.or_else(previous).ok_or_else(|| Refusal::NoEarlierRevision(name.clone()))?;
+        self.return_to_revision(name, to)
+    }
+
+    /// Reverses the rollout of `cancelled`, which then returns to the settled revision. This adds no revision.
+    fn cancel_rollout(&mut self, name: &ServiceName, cancelled: Revision) {
+        let failure = RolloutFailure {
+            cause: format!("{} asked for a rollback", self.actor),
+            evidence: Vec::new(),
+            fix: None,
+            is_user_requested: true,
+        };
+        self.start_rollback(name, failure);
+        self.emit(EventKind::RolledBack, Some(name), format!("rollout of {cancelled} cancelled"));
+    }
+
+    /// Adds a copy of the revision `to` as the new target, which skips the canary phase.
+    fn return_to_revision(&mut self, name: &ServiceName, to: Revision) -> Result<Option<CommandDetail>, Refusal> {
+        let deployed = self.active_service(name)?;
         let Some(record) = deployed.revisions.get(&to) else {
             return Err(Refusal::NoRevision { service: name.clone(), revision: to });
         };
@@ -277,6 +294,8 @@ impl StateChange<'_> {
         if let Some(rollout) = &mut deployed.rollout {
             rollout.promoted = true;
         }
+
+        // From cluster version 2, the template also records the promotion, so that it outlasts this rollout.
         if let Some(record) = deployed.revisions.get_mut(&template) {
             record.promoted = records_promotions;
         }
@@ -439,8 +458,8 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
     if missing.is_empty() { Ok(()) } else { Err(Refusal::SecretsMissing { missing }) }
 }
 
-/// The refusal rules of the first version, which must never change. They do not track those of [`check`], because a log
-/// would then replay differently after an upgrade.
+/// Why `spec` cannot run its number of replicas, by the rules of Orca's first release. These rules must never change or
+/// follow those of [`check`], because a log would then replay differently after an upgrade.
 fn scale_refusal_reason(spec: &Service) -> Option<String> {
     if spec.job.is_some() {
         return Some("a job has no replicas".to_owned());
@@ -474,7 +493,8 @@ fn apply_scaled_count(record: &mut RevisionRecord, replicas: u32) {
     }
 }
 
-/// The newest revision before the target that has a different template and has served.
+/// The default revision for a rollback in cluster version 1: the newest one before the target that has a different
+/// template and has served.
 fn previous_template(deployed: &DeployedService) -> Option<Revision> {
     let template = deployed.template();
     deployed
@@ -535,6 +555,7 @@ pub(crate) mod tests {
     #[test]
     fn a_rollback_returns_to_the_previous_configuration_and_skips_count_changes() {
         let mut state = State::default();
+        // Revision 2 changes the image, revision 3 the route, and revision 4 only the count.
         for (image, path, replicas) in [(1, "/*", 1), (2, "/*", 1), (2, "/x", 1), (2, "/x", 3)] {
             deploy(&mut state, "shop", &service_file(image, path, replicas));
             settle(&mut state);
@@ -544,6 +565,7 @@ pub(crate) mod tests {
         assert_eq!(deployed(&mut state).previous_revision(), Some(Revision(2)), "only the route differs");
 
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)), if_generation: None });
+        // The route `/*` is stored as the path `/`.
         let target = deployed(&mut state).target_record().clone();
         assert_eq!((target.spec.routes.first().unwrap().path.as_str(), target.spec.replicas), ("/", 1));
     }
@@ -556,6 +578,7 @@ pub(crate) mod tests {
             settle(&mut state);
         }
         let stale = Command::Rollback { service: web(), to: Some(Revision(1)), if_generation: Some(state.generation) };
+        // Any change of the cluster, even in another project, starts a new generation.
         deploy(&mut state, "blog", &service_file(1, "/blog", 1));
 
         assert!(matches!(apply(&mut state, stale), CommandResult::Refused(Refusal::StalePlan { .. })));
@@ -633,6 +656,7 @@ pub(crate) mod tests {
         let refused = check_rollback(&state, &web(), Some(first)).unwrap_err();
         assert!(refused.to_string().contains("shop/web needs secret KEY, which is not set"), "{refused}");
 
+        // Revision 9 does not exist, which the command itself reports.
         for to in [None, Some(deployed(&mut state).target), Some(Revision(9))] {
             assert_eq!(check_rollback(&state, &web(), to), Ok(()));
         }
@@ -648,6 +672,8 @@ pub(crate) mod tests {
     #[test]
     fn deploys_and_rollbacks_keep_the_autoscaled_count_within_their_bounds() {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
+
+        // The autoscaler starts from the count of 8. A lower `max` reduces it, and a higher one does not restore it.
         assert_eq!(deploy_and_count(&mut state, 1, "replicas = 8"), 8);
         assert_eq!(deploy_and_count(&mut state, 2, "autoscale = { max = 10, cpu = 70 }"), 8);
         assert_eq!(deploy_and_count(&mut state, 3, "autoscale = { max = 5, cpu = 70 }"), 5);
@@ -656,6 +682,7 @@ pub(crate) mod tests {
         settle(&mut state);
         assert_eq!(deployed(&mut state).desired_replicas(), 5);
 
+        // `orca scale` is refused, but a deploy can return to a fixed count.
         assert!(check_scale(&state, &web(), 3).unwrap_err().to_string().contains("[service.autoscale]"));
         let scaled = apply(&mut state, Command::Scale { service: web(), replicas: 3 });
         assert!(matches!(scaled, CommandResult::Refused(Refusal::CannotScale { .. })), "{scaled:?}");
@@ -701,6 +728,7 @@ pub(crate) mod tests {
 
             for image in [2, 3] {
                 fail_update(&mut state, image);
+                // A deploy that does not list the service withdraws nothing.
                 deploy(&mut state, "shop", "[[service]]\nname = 'other'\nimage = 'other'\n");
                 assert!(deployed(&mut state).abandoned_update().is_some());
 
@@ -719,7 +747,8 @@ pub(crate) mod tests {
     fn applying_a_scale_uses_the_rules_of_the_first_version() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        // A rule of a later version rejects this.
+
+        // The current rules reject this image name, but the first ones check only the count, which is limited to 500.
         let target = deployed(&mut state).target;
         deployed(&mut state).revisions.get_mut(&target).unwrap().spec.source = Source::Image("NOT/an image".to_owned());
         assert!(matches!(check_scale(&state, &web(), 2), Err(Refusal::CannotScale { .. })));

@@ -6,7 +6,10 @@
 //!
 //! The *polled repository* is the one in the `[gitops]` settings. It has no webhook, so a command refers to it with an
 //! `id` of `None`. A *confirmed* webhook is one that an admin of the cluster has allowed to redeploy its service with
-//! an admin's rights. A result of `Ok(None)` means that the command has changed nothing.
+//! an admin's rights. A *delivery* is one request from the Git host, whose ID reveals duplicates. A *preview* is a
+//! temporary copy of a project for a pull request.
+//!
+//! A result of `Ok(None)` means that the command has changed nothing.
 
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -63,6 +66,7 @@ impl StateChange<'_> {
             WebhookUpdate::FinishPullRequest { id, number, since, handled } => {
                 Ok(self.finish_pull_request(&id, number, since, handled))
             }
+            // A webhook for previews deploys no branch, so a sync retries its pull requests instead.
             WebhookUpdate::RequestSync { id: Some(id) } if self.creates_previews(&id) => {
                 let at = self.at;
                 let progress = &mut self.webhook(&id)?.progress;
@@ -88,10 +92,11 @@ impl StateChange<'_> {
         // A commit dated in the future would make all later commits appear older.
         push.commit.at = push.commit.at.min(wall_time);
 
-        // A Git host announces a commit before CI has published its image, so later deliveries for it must be accepted.
+        // A Git host announces a commit before CI has published its image. If the service pulls that image, a later
+        // delivery for the same commit must not be ignored as a duplicate.
         let awaits_image = self.state.version >= ClusterVersion::V2 && self.follows_tag(id);
 
-        // Of two concurrent pushes, the second is checked against the result of the first.
+        // The check runs while the log is applied, so that the second of two concurrent pushes sees the first.
         let webhook = self.state.webhooks.hooks.get(id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
         if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall_time).is_err() {
             return Ok(None);
@@ -114,8 +119,10 @@ impl StateChange<'_> {
         };
         progress.pending = Some(PendingPush { since, commit: None });
 
-        // The leader skips work that it has repeatedly started without finishing. A user's request overrides that.
-        if id.is_none() {
+        // The leader skips work that it has repeatedly started without finishing. A user's request overrides that, so
+        // the attempts to deploy the polled repository are forgotten.
+        let is_polled_repo = id.is_none();
+        if is_polled_repo {
             self.state.started_work.retain(|source| *source != WorkSource::PolledRepo);
         }
         Ok(Some(CommandDetail::None))
@@ -251,7 +258,9 @@ impl StateChange<'_> {
         }
 
         // A confirmation survives only an edit by an admin of the cluster, which sets `keeps_confirmation`.
-        edited.is_confirmed &= keeps_confirmation && edited.confirmable_service().is_some();
+        if !keeps_confirmation || edited.confirmable_service().is_none() {
+            edited.is_confirmed = false;
+        }
 
         let role = format!("{:?}", edited.role).to_lowercase();
         let note = if webhook.is_confirmed && !edited.is_confirmed { "; it is no longer confirmed" } else { "" };
@@ -290,7 +299,7 @@ impl StateChange<'_> {
         let version = self.state.version;
         let kind = if handled.status == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
         let (progress, name): (&mut Progress, String) = match id {
-            // It may have been removed meanwhile.
+            // The webhook or the polled repository may have been removed meanwhile.
             Some(id) => match self.state.webhooks.hooks.get_mut(id) {
                 Some(webhook) => (&mut webhook.progress, webhook.name.clone()),
                 None => return Ok(None),
@@ -301,7 +310,8 @@ impl StateChange<'_> {
             },
         };
 
-        if progress.finish(since, handled, version) {
+        let should_report = progress.finish(since, handled, version);
+        if should_report {
             self.emit(kind, None, format!("{name}: {text}"));
         }
 

@@ -9,7 +9,7 @@ const KEYWORD_LENGTH_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LineKind {
-    /// An empty or indented line.
+    /// A line that continues the previous message, as in a stack trace: it is empty, indented or a closing brace.
     Continuation,
     Normal,
     /// A warning, or a line without a level that may report a problem.
@@ -67,6 +67,7 @@ pub(super) fn classify(line: &[u8]) -> LineKind {
         }
     }
 
+    // A system error counts even at the warning level. For other errors, the level takes precedence over the words.
     let is_error = match level {
         Some(level) => level == Keyword::ErrorLevel,
         None => has_error,
@@ -89,18 +90,28 @@ fn next_word<'a>(line: &'a [u8], position: &mut usize) -> Option<Word<'a>> {
         start += 1;
     }
 
-    // The `m` that ends a colour sequence such as `ESC[1;31m` is not part of the word. The search for a nearby escape
-    // byte is a cheap first test.
-    if line[start] == b'm' && line[start.saturating_sub(12)..start].contains(&0x1b) {
-        let parameters = line[..start].iter().rev().take_while(|byte| byte.is_ascii_digit() || **byte == b';').count();
-        if line[..start - parameters].ends_with(b"\x1b[") {
-            start += 1;
-        }
+    // The `m` that ends a colour sequence such as `ESC[1;31m` is not part of the word.
+    if line[start] == b'm' && ends_with_open_colour_sequence(&line[..start]) {
+        start += 1;
     }
 
     let length = line[start..].iter().take_while(|byte| byte.is_ascii_alphanumeric()).count();
     *position = start + length;
     Some(Word { before: &line[..start], text: &line[start..*position], after: &line[*position..] })
+}
+
+/// Whether the text ends with a terminal colour sequence that lacks only its final `m`, such as `ESC[1;31`.
+fn ends_with_open_colour_sequence(text: &[u8]) -> bool {
+    const ESCAPE: u8 = 0x1b;
+    const SEQUENCE_LENGTH_MAX: usize = 12;
+
+    // The search for a nearby escape byte is a cheap first test.
+    if !text[text.len().saturating_sub(SEQUENCE_LENGTH_MAX)..].contains(&ESCAPE) {
+        return false;
+    }
+
+    let parameters_length = text.iter().rev().take_while(|byte| byte.is_ascii_digit() || **byte == b';').count();
+    text[..text.len() - parameters_length].ends_with(b"\x1b[")
 }
 
 /// The meaning of a word in its context, if it has one. A phrase such as "connection refused" is recognized at one of
@@ -114,6 +125,7 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
         return Some(Keyword::Error);
     }
 
+    // A word that does not fit into the buffer is no keyword.
     let mut buffer = [0; KEYWORD_LENGTH_MAX];
     let lowercase = buffer.get_mut(..word.text.len())?;
     lowercase.copy_from_slice(word.text);
@@ -121,7 +133,7 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
 
     // Each arm yields a keyword, and whether the context confirms it. The first matching arm decides.
     let (keyword, applies) = match &*lowercase {
-        // PHP-FPM forwards the errors of its workers as notices.
+        // PHP-FPM forwards the errors of its workers as notices, so this level is ignored and the message decides.
         b"notice" if word.precedes(&[": php message"]) => return None,
         b"info" | b"inf" | b"debug" | b"dbg" | b"trace" | b"notice" => (Keyword::InfoLevel, word.is_level()),
         b"warn" | b"wrn" | b"warning" if word.is_level() => (Keyword::WarningLevel, true),
@@ -177,27 +189,33 @@ fn keyword(word: Word<'_>) -> Option<Keyword> {
 impl Word<'_> {
     /// Whether it is written as a log level: `ERROR`, `[error]`, `level=error`, or `error:` at the start.
     fn is_level(&self) -> bool {
+        // A key, as in `ERROR=0`, or part of an identifier, as in `ON_ERROR`, is no level.
         let is_key = matches!(self.after.first(), Some(b'=' | b'_')) || self.after.starts_with(b"\":");
         if is_key || self.before.ends_with(b"_") {
             return false;
         }
 
+        // Uppercase, or delimited as in `[error]` and Apache's `[core:error]`.
         self.text.iter().all(u8::is_ascii_uppercase)
             || (self.follows(&["[", ":"]) && matches!(self.after.first(), Some(b']' | b' ')))
+            // The value of a field in logfmt or JSON.
             || self.follows(&["level=", "level=\"", "lvl=", "level\":\"", "level\": \"", "severity\":\""])
+            // The prefix of the line, or a column between tabs.
             || (self.before.is_empty() && self.after.starts_with(b":"))
             || (self.before.ends_with(b"\t") && self.after.starts_with(b"\t"))
     }
 
     /// Whether it has the form of `KeyError:` or `java.io.IOException`.
     fn is_exception(&self) -> bool {
-        let is_class = (self.text.len() > 5 && self.text.ends_with(b"Error")) || self.text.ends_with(b"Exception");
+        let is_error_class = self.text.ends_with(b"Error") && self.text != b"Error";
+        let is_class = is_error_class || self.text.ends_with(b"Exception");
         is_class && matches!(self.after, [] | [b':', b' ', ..] | [b'(', ..])
     }
 
     /// Whether a description follows, and not a count or a statement that there was no error.
     fn introduces_message(&self) -> bool {
         let is_negated = self.follows(&["no ", " 0 ", "without "]) || self.precedes(&[": none", ": null", ": nil"]);
+        // A digit starts a count, and `<` starts Go's `<nil>`.
         let has_text = matches!(self.after, [b':', b' ', next, ..] if !next.is_ascii_digit() && *next != b'<');
         !is_negated && (has_text || self.precedes(&[" to ", " while ", " connecting", " processing", " with "]))
     }
@@ -206,8 +224,13 @@ impl Word<'_> {
     fn is_count(&self) -> bool {
         let value = self.after.iter().find(|byte| !matches!(byte, b':' | b'=' | b'"' | b' '));
         let has_empty_value = self.precedes(&["\":null", "\": null", ": none", ": null", ": nil", "=none", "=<nil>"]);
-        let follows_number = matches!(self.before, [.., b' ', b'0'..=b'9', b' '] | [.., b'_']);
-        value.is_some_and(u8::is_ascii_digit) || has_empty_value || follows_number || self.follows(&["no ", "without "])
+        let follows_single_digit = matches!(self.before, [.., b' ', b'0'..=b'9', b' ']);
+        let ends_field_name = self.before.ends_with(b"_");
+        value.is_some_and(u8::is_ascii_digit)
+            || has_empty_value
+            || follows_single_digit
+            || ends_field_name
+            || self.follows(&["no ", "without "])
     }
 
     /// Whether this text appears anywhere after the word.
@@ -276,7 +299,8 @@ mod tests {
 
     #[test]
     fn an_info_level_decides_whatever_follows() {
-        // Each line consists of random prefixes of the examples and random bytes, from a linear congruential generator.
+        // Each line consists of three random prefixes of the examples, each followed by a random byte. The numbers come
+        // from a linear congruential generator with an arbitrary seed. Each choice uses different bits.
         let mut seed = 47_u64;
         for _ in 0..2000 {
             let mut line = Vec::new();

@@ -2,6 +2,7 @@
 //!
 //! An *image volume* is one that Docker creates for a `VOLUME` of the image. The cluster learns of it from a node's
 //! *scan* of its volumes. Most tests list pairs of the mounts that `shop/db` has, and a command that changes them.
+//! Empty mounts (`""`) mean that its data is in an image volume.
 
 use expect_test::expect;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
@@ -65,6 +66,7 @@ fn state_with_data(mounts: &str) -> State {
     state
 }
 
+/// Records a volume that is ready on node 1.
 fn add_volume_record(state: &mut State, name: &VolumeName, kind: VolumeKind, location: Location) {
     state.put_volume(name, (NodeId(1), location), kind, VolumeStatus::Ready, Timestamp(1));
 }
@@ -80,6 +82,7 @@ fn deploy_command(text: &str) -> Command {
     Command::PutServices(put("shop", text))
 }
 
+/// A deploy that also removes the project's services that `text` does not list.
 fn prune_command(text: &str) -> Command {
     Command::PutServices(PutServices { prune: true, ..put("shop", text) })
 }
@@ -111,6 +114,7 @@ fn only_a_change_that_can_abandon_an_image_volume_needs_a_scan() {
 
 #[test]
 fn an_unreachable_node_must_have_reported_a_scan() {
+    // One replica runs with an image volume, which a second replica would abandon.
     let (node, replica, start) = (NodeId(1), ReplicaId(1), Timestamp(1));
     let mut state = state_with_data("");
     let (revision, serve) = (Revision(1), PlacementState::Serve);
@@ -128,10 +132,15 @@ fn an_unreachable_node_must_have_reported_a_scan() {
         if let Some(report) = report {
             inventory.record(node, report, start);
         }
+
+        // The node has sent nothing since `start`, so it is unreachable by now.
         let view = testing::view(&state, &inventory, start + FIRST_REPORT_TIMEOUT);
 
         let refusal = check_scans(view, &scale, &Intent::default()).err();
-        assert_eq!(refusal.map(|hazard| hazard.message.contains("is unreachable")), is_refused.then_some(true));
+        assert_eq!(refusal.is_some(), is_refused);
+        if let Some(hazard) = refusal {
+            assert!(hazard.message.contains("is unreachable"), "{hazard:?}");
+        }
         assert_eq!(check_scans(view, &scale, &allowing_empty_volumes()), Ok(()));
     }
 }
@@ -159,9 +168,12 @@ fn a_change_that_hides_data_needs_allow_empty_volumes() {
         let state = state_with_data(mounts);
         let refusal = check(&state, &command, &Intent::default()).unwrap_err();
         assert!(refusal.hint.ends_with("--allow-empty-volumes"), "{refusal:?}");
+        // With the flag, the same message is only a warning.
         assert_eq!(check(&state, &command, &allowing_empty_volumes()), Ok(vec![refusal.message.clone()]));
         messages.push(refusal.message);
     }
+
+    // There is one line for each case above, in the same order.
     expect![[r#"
         shop/db would start without its data at /data: volume shop/pg replaces volume shop/data there
         shop/db would start without its data at /data: subpath `pg` of volume shop/data replaces volume shop/data there
@@ -233,6 +245,7 @@ fn no_flag_allows_an_undeclared_second_writer() {
 
 #[test]
 fn a_writer_that_a_request_omits_does_not_count_as_deleted() {
+    // Both requests contain only `worker`. The first says that the files declare `db`, and the second that they may.
     let selected = Intent { unselected: put("shop", &service("db", DATA)).services, ..Intent::default() };
     let older_client = Intent { is_partial: true, ..Intent::default() };
     for intent in [selected, older_client] {
@@ -243,6 +256,7 @@ fn a_writer_that_a_request_omits_does_not_count_as_deleted() {
 #[test]
 fn the_mount_of_a_failed_first_deploy_can_be_corrected() {
     let mut state = state_with_data(DATA);
+    // No rollout of the service has ever succeeded.
     state.services.get_mut(&db()).unwrap().settled = None;
 
     let corrected = deploy_command(&service("db", "{ name = 'data', path = '/other' }"));
@@ -251,6 +265,7 @@ fn the_mount_of_a_failed_first_deploy_can_be_corrected() {
 
 #[test]
 fn a_rollback_does_not_return_to_a_volume_that_another_service_has_taken() {
+    // Revision 1 of `db` mounts the volume. Revision 2 does not, and `pg` then takes it over.
     let mut state = state_with_data(DATA);
     deploy(&mut state, "shop", &service("db", ""));
     settle(&mut state);
@@ -266,6 +281,7 @@ fn a_rename_never_replaces_another_volume() {
     add_volume_record(&mut state, &"shop/old".parse().unwrap(), VolumeKind::Named, Location::Docker("old".to_owned()));
     let before = state.clone();
 
+    // The new name is the same, is mounted, or belongs to an unmounted volume. In the last case, the source is missing.
     for (from, to) in [("shop/data", "data"), ("shop/data", "wal"), ("shop/data", "old"), ("shop/none", "new")] {
         assert!(matches!(rename(&mut state, from, to), CommandResult::Refused(_)), "{from} to {to}");
         assert_eq!(state, before);
@@ -310,6 +326,7 @@ fn backups_follow_their_volumes_when_two_names_are_exchanged() {
 
 #[test]
 fn a_restore_names_the_last_backup_of_a_deleted_volume() {
+    // Volume 1 was backed up at the times 10 and 20. It was then deleted, and volume 2 was created with its name.
     let all = [snapshot("shop/data", 1, 10), snapshot("shop/data", 1, 20), snapshot("shop/data", 2, 30)];
 
     assert!(recreated_volume_warning(&all[2], &all).unwrap().contains("--snapshot 20"));

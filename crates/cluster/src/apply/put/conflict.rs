@@ -18,9 +18,9 @@ use crate::apply::ownership::domains::DomainOwners;
 /// The rule set used to check services for conflicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConflictRules {
-    /// The rules of the first release. A replayed log entry must be accepted or refused as it originally was.
+    /// The rules of Orca's first release. A replayed log entry must be accepted or refused as it originally was.
     FirstRelease,
-    /// All rules of this version, checked before a proposal.
+    /// All rules of this release, which are checked before the command is proposed for the log.
     Current,
 }
 
@@ -36,6 +36,8 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
 
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
+
+        // Each secret must have a value after the put, and substituting it must not make a value too long.
         let secrets = match rules {
             ConflictRules::FirstRelease => spec.env_and_registry_secrets(),
             ConflictRules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
@@ -53,16 +55,18 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
             conflicts.push(Refusal::TooLong { service: name.clone(), too_long });
         }
 
+        // A route or port is not taken if this put changes or removes its owner.
         for route in &spec.routes {
             if let Some(owner) = route_owners.owner(route, &name)
                 && !changes_or_removes(put, owner)
             {
-                let service = name.clone();
-                let owner = owner.clone();
-                conflicts.push(Refusal::RouteTaken { service, route: route.clone(), owner });
+                conflicts.push(Refusal::RouteTaken {
+                    service: name.clone(),
+                    route: route.clone(),
+                    owner: owner.clone(),
+                });
             }
         }
-
         for port in spec.expose.keys() {
             if let Some(owner) = state.port_owner(*port, &name)
                 && !changes_or_removes(put, owner)
@@ -71,6 +75,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
             }
         }
 
+        // A wildcard host needs a way to get its certificate, and no domain may belong to another project.
         if rules == ConflictRules::Current {
             let uncertified = uncertified_wildcards(state, put, &name, spec).into_iter();
             conflicts.extend(uncertified.map(|host| Refusal::NoCertificate { service: name.clone(), host }));
@@ -81,6 +86,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
             conflicts.push(conflict);
         }
 
+        // Each dependency must exist after the put.
         for dependency in &spec.depends_on {
             let dependency_name = ServiceName::new(put.project.clone(), dependency.clone());
             let is_in_put = put.services.contains_key(dependency);
@@ -91,6 +97,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
         }
     }
 
+    // A host with TLS passthrough cannot be shared with another service.
     if rules == ConflictRules::Current {
         conflicts.extend(find_shared_hosts(state, put));
     }

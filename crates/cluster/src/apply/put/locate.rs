@@ -61,6 +61,7 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
                 let hint = "give it a domain of its own, or deploy it with a token that is not limited to a project";
                 add_error(service, Kind::Conflict, at, message, hint.to_owned());
             }
+            // Domains and ports are shared by all projects, and this service may not use the one that it requests.
             Refusal::ClaimRefused(claim) => {
                 let key = match claim.name {
                     SharedName::Domain(_) => "domain",
@@ -71,24 +72,7 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
             }
             Refusal::HostForbidden { service, required_access: allowance } => {
                 let Some(spec) = project.services.get(&service.service) else { continue };
-                let at = match allowance {
-                    Allowance::Privileged => KeyPath::of("privileged"),
-                    Allowance::Network => KeyPath::of("network"),
-                    Allowance::Capability(_) => KeyPath::of("cap_add"),
-                    Allowance::Device(_) => KeyPath::of("devices"),
-                    Allowance::DockerSocket => KeyPath::of("docker_socket"),
-                    Allowance::Sysctl(_) => KeyPath::of("sysctls"),
-                    Allowance::Monitoring if spec.container.host_pid => KeyPath::of("pid"),
-                    Allowance::Monitoring | Allowance::Nfs(_) => KeyPath::of("volume"),
-                    Allowance::PathTree(path) => {
-                        let index = spec
-                            .volumes
-                            .iter()
-                            .position(|volume| matches!(&volume.source, VolumeSource::Host(host) if host == path))
-                            .unwrap_or_default();
-                        KeyPath::of("volume").index(index).key("host")
-                    }
-                };
+                let at = allowance_key_path(spec, allowance);
                 let message =
                     format!("`{}` needs {}, which this cluster does not allow", service.service, allowance.describe());
                 add_error(service, Kind::Value, at, message, allowance_hint(allowance));
@@ -120,7 +104,7 @@ pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Lab
                     add_error(service, Kind::Missing, secret_key_path(spec, secret), message, hint);
                 }
             }
-            // `conflicts_of` lists the refusals that have a position in a file.
+            // The other refusals have no position in a file, and `conflicts_of` does not return them.
             _ => {}
         }
     }
@@ -135,6 +119,28 @@ pub fn allowance_hint(allowance: &Allowance) -> String {
         "ask an administrator to add \"{allowance}\" to the list `allow_host` under [policy] in cluster.toml and to \
          deploy it{warning}"
     )
+}
+
+/// The key with which a service requests this access to the host.
+fn allowance_key_path(spec: &Service, allowance: &Allowance) -> KeyPath {
+    match allowance {
+        Allowance::Privileged => KeyPath::of("privileged"),
+        Allowance::Network => KeyPath::of("network"),
+        Allowance::Capability(_) => KeyPath::of("cap_add"),
+        Allowance::Device(_) => KeyPath::of("devices"),
+        Allowance::DockerSocket => KeyPath::of("docker_socket"),
+        Allowance::Sysctl(_) => KeyPath::of("sysctls"),
+        Allowance::Monitoring if spec.container.host_pid => KeyPath::of("pid"),
+        Allowance::Monitoring | Allowance::Nfs(_) => KeyPath::of("volume"),
+        Allowance::PathTree(path) => {
+            let index = spec
+                .volumes
+                .iter()
+                .position(|volume| matches!(&volume.source, VolumeSource::Host(host) if host == path))
+                .unwrap_or_default();
+            KeyPath::of("volume").index(index).key("host")
+        }
+    }
 }
 
 /// Where a service first refers to a secret.

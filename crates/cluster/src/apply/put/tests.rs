@@ -52,11 +52,11 @@ fn all_conflicts_are_reported_together() {
          shop/api needs secret A, which is not set: `orca secrets set A --project shop`"
     );
 
-    // A service does not conflict with its own route.
+    // A service does not conflict with its own route. No replica has run, so its first rollout is still in progress.
     let again = dry_run(&state, &hello, &Rights::CLUSTER_ADMIN).unwrap().services.into_values().next();
-    let unproven =
+    let unchanged =
         ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: true, is_known_to_become_ready: false };
-    assert_eq!(again, Some(unproven));
+    assert_eq!(again, Some(unchanged));
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn missing_secrets_of_commands_and_probes_are_reported() {
     let request = put("shop", text);
     let refusal = dry_run(&state, &request, &Rights::CLUSTER_ADMIN).unwrap_err();
     let project = Project { name: request.project.clone(), services: request.services.clone() };
-    let faults = validation_errors_of(&project, conflicts_of(&refusal));
-    let locations: Vec<String> = faults.iter().map(|(_, error)| error.to_string()).collect();
+    let errors = validation_errors_of(&project, conflicts_of(&refusal));
+    let locations: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
     assert_eq!(
         locations,
         [
@@ -95,7 +95,8 @@ fn missing_secrets_of_commands_and_probes_are_reported() {
         ]
     );
 
-    // A log entry that the first version accepted must always be accepted.
+    // Orca's first release did not check these secrets. Replaying its log must give the same state, so the command
+    // itself is accepted although the dry run refuses it.
     let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(request) };
     assert!(matches!(State::default().apply(1, entry), CommandResult::Done { .. }));
 }
@@ -146,9 +147,12 @@ fn untrusted_hosts_are_reported_when_their_service_changes() {
     assert_eq!(untrusted_hosts(&without_email, public), single_host("shop.example.com", NoEmail));
     assert_eq!(untrusted_hosts(&with_email, public), []);
     assert_eq!(untrusted_hosts(&without_email, "domain = \"*.example.com\""), single_host("*.example.com", Wildcard));
-    // No certificate is expected for such hosts until ordering is enabled.
+
+    // A host that is not public is reported only once the ordering of certificates is enabled.
     assert_eq!(untrusted_hosts(&without_email, "domain = \"shop.test\""), []);
     assert_eq!(untrusted_hosts(&with_email, "domain = \"shop.test\""), single_host("shop.test", NotPublic));
+
+    // A local host, a route without a host, and a host without TLS are never reported.
     for keys in ["domain = \"shop.localhost\"", "routes = [\"/*\"]", "domain = \"a.example.com\"\ntls = \"off\""] {
         assert_eq!(untrusted_hosts(&without_email, keys), [], "{keys}");
         assert_eq!(untrusted_hosts(&with_email, keys), [], "{keys}");
@@ -179,7 +183,8 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
     let (_, error) = validation_errors_of(&project, conflicts_of(&refusal)).remove(0);
     assert_eq!((error.at.to_string().as_str(), error.kind), ("domain.*.example.com", Kind::Value));
 
-    // The wildcard was deployed before certificates were ordered, and works over HTTP.
+    // `state_with` skips the dry run, as if the wildcard had been deployed before certificates were ordered. It works
+    // over HTTP, so a later change of its service is accepted.
     let served = state_with(Some("ops@example.com"), "shop", &wildcard);
     let other = put("shop", &wildcard.replace("port = 1", "port = 2"));
     let outcome = dry_run(&served, &other, &Rights::CLUSTER_ADMIN).unwrap();
@@ -209,6 +214,8 @@ fn a_value_that_is_too_long_after_secret_substitution_is_refused_at_its_key() {
     let record =
         orca_model::state::SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca, last_replica: None };
     state.secrets.insert("LONG".parse().unwrap(), record);
+
+    // The secret fits into a variable once. Twice, with the two bytes of `A=`, it takes 2 * 65536 + 2 bytes.
     assert_eq!(first_error(&state, "env.A = \"${secrets.LONG}\"\n"), None);
     assert_eq!(
         first_error(&state, "env.A = \"${secrets.LONG}${secrets.LONG}\"\n").as_deref(),
@@ -217,6 +224,8 @@ fn a_value_that_is_too_long_after_secret_substitution_is_refused_at_its_key() {
              most 131071 for one variable"
         )
     );
+
+    // The limit does not apply to a file, but it does to an argument.
     assert_eq!(first_error(&state, "secrets_as = \"files\"\nenv.A = \"${secrets.LONG}${secrets.LONG}\"\n"), None);
     assert!(
         first_error(&state, "command = [\"a\", \"${secrets.LONG}${secrets.LONG}\"]\n")
@@ -225,6 +234,7 @@ fn a_value_that_is_too_long_after_secret_substitution_is_refused_at_its_key() {
     );
 }
 
+/// Applies the put, and returns its result with a copy of the state after it.
 fn apply_and_snapshot(state: &mut State, index: u64, put: PutServices) -> (CommandResult, State) {
     let command = Command::PutServices(put);
     let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
@@ -236,11 +246,14 @@ fn settings_and_services_are_applied_atomically() {
     let settings = Settings { allow_host: [Allowance::from("/srv".to_owned())].into(), ..Settings::default() };
     let with_settings = |text: &str| PutServices { settings: Some(Box::new(settings.clone())), ..put("shop", text) };
     let mut state = State::default();
+
+    // A refused put does not change the settings.
     let missing_secret = "[[service]]\nname = \"api\"\nimage = \"a\"\nenv = { A = \"${secrets.A}\" }\n";
     let (applied, after) = apply_and_snapshot(&mut state, 1, with_settings(missing_secret));
     assert!(matches!(applied, CommandResult::Refused(Refusal::SecretsMissing { .. })), "{applied:?}");
     assert_eq!(after.settings, Settings::default());
 
+    // An accepted put changes the settings and the services together.
     let web = "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n";
     let (done, after) = apply_and_snapshot(&mut state, 2, with_settings(web));
     let CommandResult::Done { detail: CommandDetail::Put(outcome), .. } = done else { panic!("{done:?}") };
@@ -249,8 +262,10 @@ fn settings_and_services_are_applied_atomically() {
     let events: Vec<&str> = after.events.iter().map(|event| event.text.as_str()).collect();
     assert_eq!(events, ["cluster settings changed: allow_host /srv added", "created as v1"]);
 
+    // Repeating it has no effect.
     let (again, _) = apply_and_snapshot(&mut state, 3, with_settings(web));
     assert!(matches!(again, CommandResult::Unchanged { .. }), "{again:?}");
+
     // A file without settings leaves them unchanged.
     let (_, after) =
         apply_and_snapshot(&mut state, 4, put("shop", "[[service]]\nname = \"web\"\nmodule = \"./other.wasm\"\n"));
@@ -305,6 +320,8 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     let text = "[[service]]\nname = \"web\"\nimage = \"web:latest\"\n";
     let name: ServiceName = "shop/web".parse().unwrap();
     let mut state = State::default();
+
+    // `mutable_image_names` lists the tags that must be resolved to tell whether the put changes an image.
     assert!(put("shop", text).mutable_image_names(&state).is_empty(), "the service is not deployed yet");
     apply_put(&mut state, put("shop", text));
     let unchanged = put("shop", text);
@@ -317,7 +334,8 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     let other_tag = put("shop", &text.replace("latest", "2"));
     assert!(other_tag.mutable_image_names(&state).is_empty(), "a different tag is a change in any case");
 
-    // The image is the same if its ID or one of its digests matches, or if no node has reported it.
+    // The image is the same if its ID or one of its digests matches, or if no node has reported it. The report of an
+    // unchanged image is dropped from the command.
     for mut same_image in
         [put_with_local_image(text, &old, &[]), put_with_local_image(text, &new, &[&old]), put("shop", text)]
     {
@@ -365,6 +383,8 @@ fn host_access_refusals(state: &State, put: &PutServices) -> Vec<String> {
 fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
     let mut state = State { settings: settings_allowing(&["/srv"]), ..State::default() };
     crate::apply::service::tests::deploy(&mut state, "shop", &service_with_host_mount("/srv/a"));
+
+    // Only a path under `/srv` may be mounted, unless the put's own settings allow another.
     assert!(host_access_refusals(&state, &put("blog", &service_with_host_mount("/srv/b"))).is_empty());
     let opt = put("blog", &service_with_host_mount("/opt"));
     assert_eq!(
@@ -376,7 +396,7 @@ fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
             .is_empty()
     );
 
-    // Another project's cluster.toml revokes an allowance of shop/web. shop itself can still be deployed unchanged.
+    // The settings in another project's put no longer allow the mount of shop/web, which is reported as revoked.
     let narrower = PutServices {
         settings: Some(Box::new(settings_allowing(&["/opt"]))),
         ..put("blog", &service_with_host_mount("/opt"))
@@ -387,12 +407,15 @@ fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
     assert_eq!(outcome.revoked_host_access, revoked);
     assert_eq!(revoked_host_access(&state, &settings_allowing(&[]), None), revoked);
     assert!(revoked_host_access(&state, &settings_allowing(&["/srv/a"]), None).is_empty());
+
+    // shop itself can still be deployed unchanged.
     let unchanged = PutServices {
         settings: Some(Box::new(settings_allowing(&[]))),
         ..put("shop", &service_with_host_mount("/srv/a"))
     };
     assert!(forbidden_host_access(&state, &unchanged).is_empty());
     assert_eq!(dry_run(&state, &unchanged, &Rights::CLUSTER_ADMIN).unwrap().revoked_host_access, revoked);
+
     // A service that stops using the allowance is not affected.
     let without_mount = PutServices {
         settings: Some(Box::new(settings_allowing(&[]))),

@@ -2,6 +2,8 @@
 //!
 //! A *move* copies a volume to another node, stops its services for a final copy, and then switches the volume's record
 //! to the new copy. The copy that is no longer current is *retained*. A *seed* fills a new volume before its first use.
+//!
+//! A volume's *generation* numbers its copies: it starts at 1, and a finished move or a restore raises it.
 
 use orca_model::command::step::Step;
 use orca_model::command::volume::Deletion;
@@ -52,11 +54,12 @@ fn apply(state: &mut State, command: Command) -> Result<(), Refusal> {
 }
 
 impl MoveFixture {
-    /// A move whose services are stopped for the final copy.
+    /// A move of `shop/data` from one node to another, whose services are stopped for the final copy.
     fn new() -> MoveFixture {
         MoveFixture::of(FILE)
     }
 
+    /// Like `new`, with the services in `file` instead of [`FILE`].
     fn of(file: &str) -> MoveFixture {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for name in ["a", "b"] {
@@ -123,10 +126,13 @@ fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
             .to_string()
             .contains("starts automatically")
     );
+
+    // The move starts `db` again, but not `report`, which a user has stopped in the meantime.
     apply(&mut fixture.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
     fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
     assert_eq!(fixture.stopped(), [false, true]);
-    // The leader may not have learned that the switch was committed.
+
+    // A leader that has not learned of the switch may abort the move. That has no effect: the new copy stays current.
     fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "timeout".to_owned() }).unwrap();
     assert_eq!(fixture.copies(), (fixture.to, 2, (fixture.from, RetainedReason::Superseded, false)));
 }
@@ -143,6 +149,7 @@ fn a_move_continues_the_wal_archive_a_restore_starts_another_and_a_rehearsal_has
     fixture.state.volumes.get_mut(&data_volume()).unwrap().generation += 1;
     assert_eq!(fixture.state.wal_archiving_of(&data_volume()).unwrap().source.generation, 3);
 
+    // A rehearsal is an isolated copy of the cluster, which contacts no external service.
     fixture.state.recovery.is_rehearsal = true;
     assert_eq!(fixture.state.wal_archiving_of(&data_volume()), None);
 }
@@ -151,6 +158,7 @@ fn a_move_continues_the_wal_archive_a_restore_starts_another_and_a_rehearsal_has
 fn a_container_placed_during_the_final_copy_prevents_the_switch() {
     let mut fixture = MoveFixture::new();
     fixture.step(Step::Place { service: db(), node: fixture.from });
+    // The replica is removed again, but it may have written to the old copy.
     fixture.step(Step::Forget { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
     assert!(
         fixture
@@ -188,8 +196,12 @@ fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
 fn a_mounted_volume_is_deleted_only_if_its_data_is_missing_and_the_request_is_up_to_date() {
     let mut fixture = MoveFixture::new();
     fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
+
+    // The volume now has generation 2. It is mounted, and its data is not missing, whatever the request claims.
     assert!(fixture.update(delete(2, VolumeStatus::Ready)).unwrap_err().to_string().contains("in use by shop/db"));
     assert!(fixture.update(delete(2, VolumeStatus::Missing)).unwrap_err().to_string().contains("in the meantime"));
+
+    // Once the data is missing, only a request that names the current generation succeeds.
     fixture.state.volumes.get_mut(&data_volume()).unwrap().status = VolumeStatus::Missing;
     assert!(fixture.update(delete(1, VolumeStatus::Missing)).unwrap_err().to_string().contains("in the meantime"));
     fixture.update(delete(2, VolumeStatus::Missing)).unwrap();
@@ -200,6 +212,8 @@ fn a_mounted_volume_is_deleted_only_if_its_data_is_missing_and_the_request_is_up
 #[test]
 fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_move_begins() {
     let mut fixture = MoveFixture::new();
+
+    // When the move ends, `db` has only a draining replica. `report` then gets a new one.
     fixture.step(Step::Place { service: db(), node: fixture.from });
     fixture.step(Step::Drain { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
     fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "the leader was lost".to_owned() }).unwrap();
@@ -207,6 +221,7 @@ fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_mov
     fixture.step(Step::Place { service: report.clone(), node: fixture.from });
     assert_eq!(fixture.state.restarting_after_move(), SortedSet::from([db()]), "its old replica is still stopping");
 
+    // A second move replaces the record of the first, and `db` still counts as stopped for a move.
     let destinations =
         [(data_volume(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
     fixture.update(VolumeUpdate::BeginMove { id: MOVE_ID + 1, to: fixture.to, destinations }).unwrap();
@@ -227,7 +242,8 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
     let web: ServiceName = "blog/web".parse().unwrap();
     let template = fixture.state.volumes[&data_volume()].clone();
 
-    // A path without a host directory has an image volume. At `/hidden`, the named volume `new` is mounted instead.
+    // A path without a host directory has an image volume, which Docker creates for a `VOLUME` of the image. The one at
+    // `/hidden` is unused, because the named volume `new` is mounted there instead.
     for (path, host, is_used) in [
         ("/shared", Some("/srv/shared"), false),
         ("/own", Some("/srv/own"), true),
@@ -249,8 +265,12 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
             ),
         };
         fixture.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
+
+        // An image volume belongs to its service, so the service moves with it even if it is hidden.
         let moves_with_volume = fixture.state.volume_group([&volume]).services.contains(&web);
         assert_eq!(moves_with_volume, is_used || host.is_none(), "{volume}");
+
+        // Only a volume that is not in use can be deleted.
         let current = Some(VolumeStatus::Ready);
         let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
         assert_eq!(fixture.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
@@ -278,6 +298,7 @@ fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted(
     seed(&mut state, "partial", INCOMPLETE).unwrap();
     assert!(state.current_volume(&data_volume()).is_none());
 
+    // A complete seed creates the volume, and only another complete one replaces it.
     seed(&mut state, "outdated", COMPLETE).unwrap();
     seed(&mut state, "failed", INCOMPLETE).unwrap();
     assert_eq!(state.volumes[&data_volume()].location, docker_volume("outdated"));
@@ -287,6 +308,7 @@ fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted(
     seed(&mut state, "whole", INCOMPLETE).unwrap();
     assert!(state.volumes[&data_volume()].is_unused_seed());
 
+    // Once a service has mounted the volume, every seed is refused, even after the removal of that service.
     deploy(&mut state, "shop", FILE);
     seed(&mut state, "late", COMPLETE).unwrap_err();
     assert!(state.services.remove(&db()) && state.services.remove(&"shop/report".parse().unwrap()));
@@ -295,6 +317,7 @@ fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted(
     let record = &state.volumes[&data_volume()];
     assert_eq!((&record.location, record.status), (&docker_volume("whole"), VolumeStatus::Ready));
 
+    // The incomplete and the replaced seeds are being deleted.
     let retained: Vec<_> = record.retained.iter().map(|copy| (copy.location.clone(), copy.deleting)).collect();
     assert_eq!(retained, ["partial", "failed", "outdated"].map(|name| (docker_volume(name), true)));
 }
