@@ -8,6 +8,10 @@
 //! test restore of the newest backup. [*WAL*](wal) is PostgreSQL's write-ahead log, with which a snapshot can be
 //! recovered to a later time.
 //!
+//! The cluster state holds two kinds of record about a volume. Its [`Record`] here has its latest backup results. Its
+//! [`VolumeRecord`](crate::volume::VolumeRecord) has its identity and location, and is the one that is meant where a
+//! volume "had a record".
+//!
 //! An "earlier release" is an older version of Orca, whose snapshots and nodes may still be in use. A field "from
 //! cluster version 3" is written only after all nodes understand it. The serde names that differ from the Rust names
 //! are the stored format, and must not change.
@@ -132,11 +136,11 @@ pub struct Backups {
     /// The repository's password, sealed by a data key of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<SealedValue>,
-    /// The time up to which scheduled runs have been handled.
+    /// For each operation, the time up to which its scheduled runs have completed or failed.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "begun")]
     pub handled_until: SortedMap<ScheduledOperation, Timestamp>,
-    /// The repository to which each node has written backups since `repository` was set.
+    /// The repository to which each node has written backups since `[backup] repository` was set.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "written")]
     pub written_repositories: SortedMap<NodeId, Repository>,
@@ -200,7 +204,7 @@ pub struct Drill {
     pub reason: Option<String>,
 }
 
-/// The result of a backup operation, as a log entry.
+/// A change to [`Backups`], such as the result of a backup operation. It is applied through the Raft log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupUpdate {
@@ -384,8 +388,10 @@ impl Snapshot {
         Some(self.origin.as_ref()?.lineage?.id)
     }
 
-    /// Whether `reason` says that the copy lacks files. The other use of `reason` is to say why the containers could
-    /// not be paused, which does not apply to a point-in-time copy.
+    /// Whether `reason` says that the copy lacks files.
+    ///
+    /// A reason says either that, or why the containers could not be paused. For a point-in-time copy no pause has
+    /// failed, so any reason means missing files. For another copy, only the text distinguishes the two.
     pub fn is_incomplete(&self) -> bool {
         let Some(reason) = &self.reason else { return false };
         self.consistency.is_point_in_time() || reason.starts_with(Snapshot::MISSING_DATABASE_FILES)
@@ -404,12 +410,12 @@ impl Snapshot {
 
     /// The warning for a copy that is not point-in-time, or that lacks files which its service needs.
     pub fn warning(&self) -> Option<String> {
-        if self.consistency.is_point_in_time() || self.is_incomplete() {
-            return self.reason.as_ref().map(|reason| format!("incomplete: {reason}"));
+        match &self.reason {
+            Some(reason) if self.is_incomplete() => Some(format!("incomplete: {reason}")),
+            Some(reason) => Some(format!("not a point-in-time copy: {reason}")),
+            None if self.consistency.is_point_in_time() => None,
+            None => Some("not a point-in-time copy".to_owned()),
         }
-
-        let reason = self.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        Some(format!("not a point-in-time copy{reason}"))
     }
 
     /// The ID, shortened for display.

@@ -1,4 +1,8 @@
 //! The list of the files in a build context, and the names of the images that Orca builds.
+//!
+//! A *build context* is the directory from which an image is built, as in `docker build`, and a [`Manifest`] lists its
+//! contents. A built image has a name such as `build.orca.invalid/shop/api:0123`. The tag is the *fingerprint*, which
+//! identifies the source of the build.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +26,7 @@ const IMAGE_PREFIX: &str = "build.orca.invalid/";
 /// The files, directories and symbolic links of a build context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The path of a file among the entries.
+    /// The path of the Dockerfile, which must be a file in `entries`.
     pub dockerfile: String,
     /// The entries by relative path. A directory sorts before its contents.
     pub entries: SortedMap<String, Entry>,
@@ -47,6 +51,7 @@ impl Manifest {
         }
 
         for (path, entry) in &self.entries {
+            // The parent must be a listed directory, so a path cannot pass through a link.
             let is_inside = is_valid_path(path)
                 && path.split('/').count() <= DEPTH_MAX
                 && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
@@ -114,8 +119,9 @@ pub fn project_of_built_image(image: &str) -> Option<&str> {
     image.strip_prefix(IMAGE_PREFIX)?.split_once('/').map(|(project, _)| project)
 }
 
-/// A label as a part of an image name. Labels allow sequences such as `_-` that image names do not. In such a label,
-/// every `_` becomes `0.0`. No label has a dot, so the result cannot equal another label.
+/// Spells the name of a project or a service as a part of an image name. A [`Label`] may contain sequences such as `_-`
+/// that an image name may not. In such a label, every `_` becomes `0.0`, so `a_-b` becomes `a0.0-b`. No label has a
+/// dot, so the result cannot equal another label.
 pub fn image_name_component(label: &Label) -> String {
     let text = label.as_str();
     if image::check(text).is_ok() { text.to_owned() } else { text.replace('_', "0.0") }
@@ -129,6 +135,7 @@ mod tests {
         Entry::File { mode, size, sha256: "0".repeat(64) }
     }
 
+    /// A valid context with a Dockerfile, a directory and a link, to which `entry` is added at `path`.
     fn manifest_with(dockerfile: &str, path: &str, entry: Entry) -> Manifest {
         let entries = [
             ("Dockerfile", file(0o644, 1)),
@@ -146,6 +153,7 @@ mod tests {
         for path in ["", "/a", "..", "src/..", "src/../../a", "src//a", "./a", "link/a", "absent/a", "a\0"] {
             assert!(manifest_with("Dockerfile", path, file(0o644, 1)).check().is_err(), "{path}");
         }
+        // The first file has the setuid bit, and the second exceeds the size limit.
         for entry in [file(0o4755, 1), file(0o644, u64::MAX)] {
             assert!(manifest_with("Dockerfile", "a", entry).check().is_err());
         }
@@ -161,6 +169,7 @@ mod tests {
             let name = image_name(&service, "0123");
             assert_eq!(image::check(&name), Ok(()));
             assert!(is_built_image(&name) && is_built_for(&name, &service.project));
+            // Neither the service's name nor a prefix of the project's name is taken for the project.
             assert!(!is_built_for(&name, &service.service) && !is_built_for(&name, &Label::new("sho").unwrap()));
         }
     }

@@ -2,7 +2,9 @@
 //! [`State`](crate::state::State), and `orca_cluster::apply` executes it.
 //!
 //! Every server applies every entry, and must reach the same state. An [`Entry`] therefore contains all inputs of its
-//! command, including the time. A log can contain entries of earlier releases, so their commands remain here.
+//! command, including the time. A log can contain entries that older versions of Orca wrote ("entries of earlier
+//! versions"), so their commands remain here. The *cluster version* determines which commands may be proposed; see
+//! [`requirement`]. The serde names that differ from the Rust names are the stored format, and must not change.
 //!
 //! The *generation* of the state counts its changes. A command with a `parent` was planned for the state of that
 //! generation, and does not apply to any other.
@@ -89,6 +91,7 @@ pub enum Command {
         targets: SortedMap<ReplicaId, NodeId>,
     },
     SetSettings(Box<Settings>),
+    /// Deploys the services of a project.
     PutServices(PutServices),
     Scale {
         service: ServiceName,
@@ -146,7 +149,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         if_generation: Option<Generation>,
     },
-    /// Applies the leader's plan, if the state has not changed since planning.
+    /// Applies the steps that the leader has planned, such as placing or stopping a replica, and records their events.
+    /// The state must not have changed since planning.
     #[serde(rename = "adopt")]
     ApplyPlan {
         parent: Generation,
@@ -206,18 +210,19 @@ pub enum Command {
     /// Records the start or end of work that every new leader retries, such as a push, so that crashes during it are
     /// counted.
     Work(crate::state::work::WorkUpdate),
-    /// Stores a new or changed long operation.
+    /// Stores a new or changed record of a long-running [operation](crate::operation).
     Operation(Box<crate::operation::OperationUpdate>),
-    /// Applies all of these commands or none, and records them as one deploy. Its detail is a [`PutOutcome`].
+    /// Applies all of these commands or none, and records them as one deploy. Its result is a [`CommandDetail::Put`].
     StartDeploy {
         start: Box<crate::operation::deploy::DeployStart>,
         commands: Vec<Command>,
     },
+    /// Records the result of a deploy that [`StartDeploy`](Command::StartDeploy) began.
     FinishDeploy {
         id: crate::id::OperationId,
         result: crate::operation::deploy::DeployResult,
     },
-    /// Creates or updates a temporary copy of a project.
+    /// Creates or updates a preview, which is a temporary copy of a project.
     PutPreview(Box<PutPreview>),
     RemovePreview {
         project: Label,
@@ -228,9 +233,9 @@ pub enum Command {
     Volume(VolumeUpdate),
     /// Only records events, such as a denied request or a replica's exit.
     Announce(Vec<Announcement>),
-    /// External receivers have processed all events up to these cursors.
+    /// Records that the receivers of notifications have processed all events up to these cursors.
     Notified(DeliveryCursors),
-    /// Problems that the monitor has found, or that have cleared.
+    /// Records the problems that the monitor has found, and those that have cleared.
     UpdateProblems(Vec<ProblemChange>),
     Image(ImageCommand),
     /// Raises the cluster version to `to`, which every node of the state at `parent` supports.
@@ -273,7 +278,7 @@ pub struct NewNode {
     /// The join token. The bootstrap node has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenId>,
-    /// The root key of the vault, sealed to `sealing_key`. Only a server needs it.
+    /// The cluster's root key, which seals the data keys. It is itself sealed to `sealing_key`. Only a server needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<NodeSealedValue>,
     /// A server that runs no workloads.
@@ -295,7 +300,7 @@ impl NewNode {
     }
 }
 
-/// An event without the fields that `apply` fills in.
+/// An event to record, without the fields that are filled in when the entry is applied, such as its time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     pub kind: EventKind,

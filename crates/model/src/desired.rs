@@ -6,6 +6,10 @@
 //! agent the complete desired state, and then only the differences ([`DesiredStateDelta`]).
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
+//! It is unrelated to the type [`Template`], which is a text that may refer to secrets, such as `${secrets.DB_URL}`.
+//!
+//! A field "from cluster version 3" is set only after all nodes understand it. The serde names that differ from the
+//! Rust names are the stored format, and must not change.
 
 pub mod delta;
 pub mod drill;
@@ -48,11 +52,13 @@ pub const RUN_START_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 /// The replicas, routing tables, secrets and volumes that one node must have.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DesiredState {
+    /// Orders the desired states of a node, so that it can reject an outdated one.
     pub number: DesiredStateVersion,
-    /// The generation of the state it was derived from.
+    /// The generation of the cluster state from which it was derived. The generation counts that state's changes.
     pub generation: Generation,
     /// Consecutive desired states share the entries that did not change.
     pub replicas: SortedMap<ReplicaId, Arc<DesiredReplica>>,
+    /// The routing tables of the node's proxy.
     pub tables: Tables,
     /// The newest version of every secret that the replicas or the tables refer to, sealed to this node.
     pub secrets: SortedMap<SecretName, NodeSealedValue>,
@@ -62,7 +68,7 @@ pub struct DesiredState {
     #[serde(default, skip_serializing_if = "LogDestinations::is_empty")]
     #[serde(rename = "forwarding")]
     pub log_destinations: LogDestinations,
-    /// `[policy] allow_outbound`.
+    /// The networks that `[policy] allow_outbound` in `cluster.toml` lists.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub allow_outbound: SortedSet<IpNet>,
     #[serde(default, skip_serializing_if = "DesiredVolumes::is_empty")]
@@ -84,7 +90,7 @@ impl DesiredState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredReplica {
     pub service: ServiceName,
-    /// The template it was created from. It never changes for a replica.
+    /// The revision from which it was created, which is its template. It never changes for a replica.
     pub revision: Revision,
     #[serde(rename = "duty")]
     pub phase: DesiredPhase,
@@ -101,7 +107,7 @@ pub struct DesiredReplica {
     #[serde(rename = "datagrams")]
     pub is_udp_only: bool,
     pub env: SortedMap<String, Template>,
-    /// The secret that each name in a template resolves to: the project's own, or else the global one. Names that
+    /// The secret that each name in a [`Template`] resolves to: the project's own, or else the global one. Names that
     /// resolve to no secret are absent.
     pub secrets: SortedMap<String, SecretName>,
     pub resources: Resources,
@@ -118,7 +124,7 @@ pub struct DesiredReplica {
     /// Present while the node reports that its machine is shutting down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown_step: Option<ShutdownStep>,
-    /// The scheduled runs that this replica must execute once: due times by cron expression.
+    /// The scheduled runs that this replica must execute, once each. Maps a cron expression to the run's due time.
     #[serde(default)]
     pub runs: SortedMap<String, Timestamp>,
     pub deploy: Deploy,
@@ -132,9 +138,11 @@ pub enum ProbeTimeoutPolicy {
     /// A timeout is a failure.
     #[default]
     Fail,
-    /// No other replica can take the traffic, so the probe that would reach the threshold gets more time.
+    /// No other replica can take the traffic, so the probe whose timeout would reach `failure_threshold` gets more
+    /// time.
     Extend,
-    /// No other replica can take the traffic, and the service is responding to requests.
+    /// A timeout is not counted, because no other replica can take the traffic and the service still responds to
+    /// requests.
     Ignore,
 }
 
@@ -193,6 +201,7 @@ pub struct Container {
     /// The project whose access limits the images that the name may resolve to. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_user: Option<Box<ImageUser>>,
+    /// The service's own login, from `[service.registry]`.
     pub registry: Option<Registry>,
     /// The login that `[[registry]]` grants to the project for this image. Absent if the service has its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -200,8 +209,8 @@ pub struct Container {
     pub command: Vec<String>,
     pub secrets_as: SecretsAs,
     pub volumes: Vec<Volume>,
-    /// The storage of the volumes that have records, by the path in the container. A named volume without an entry is
-    /// created under its plain name.
+    /// Where the data of each volume is stored, by its path in the container. Only volumes that the cluster state
+    /// tracks have an entry. Any other named volume is created under its plain name.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub mounts: SortedMap<String, Mount>,
     pub host: HostAccess,
@@ -216,8 +225,8 @@ pub struct Container {
     /// Present for a PostgreSQL server that archives its WAL. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<Box<WalArchiving>>,
-    /// The role of a PostgreSQL server that has or is a standby. It is absent for a replica that stops, which never
-    /// releases the commits that wait for a standby. From cluster version 3.
+    /// The role of a PostgreSQL server that has or is a standby. A replica that stops gets no role, so that it is never
+    /// told to release the commits that still wait for the standby. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<Box<DesiredPostgres>>,
 }
@@ -238,6 +247,7 @@ impl Container {
     /// Whether it writes to a volume or a host directory that outlives it.
     pub fn has_data(&self) -> bool {
         let has_writable_volume = self.volumes.iter().any(|volume| !volume.read_only);
+        // An exclusive mount is storage that only one container of the service may use at a time.
         let has_exclusive_mount = self.mounts.values().any(|mount| mount.exclusive);
         has_writable_volume || has_exclusive_mount
     }
@@ -274,7 +284,8 @@ impl DesiredReplica {
         own_login.chain(cluster_login).collect()
     }
 
-    /// The secrets in its variables, arguments and files; see
+    /// The secrets that the process itself receives, in its variables, arguments and files. Unlike
+    /// [`secret_names`](DesiredReplica::secret_names), this omits those that only pull the image; see
     /// [`Service::replica_secrets`](crate::spec::Service::replica_secrets).
     pub fn replica_secrets(&self) -> SortedSet<&SecretName> {
         let mut names: Vec<&str> = self.env.values().flat_map(Template::secrets).collect();

@@ -8,6 +8,10 @@
 //! - An error is *recognized* if [`line::classify`] knows it, and so has advice for it.
 //! - A recognized error is *vague* if another line is likely to say more, as with a failed connection without a host.
 //! - A line is *fatal* if it belongs to an exception or has a level such as FATAL.
+//! - A line is *optional* if it is about something that the service can work without, such as a client that has left.
+//! - A line is *harmless* if its error is known not to affect the service, as with a request for a missing robots.txt.
+//! - A line is *advisory* if it is a warning or only informational.
+//! - A line is *noise* if it may contain the words of an error without stating one, as a stack frame does.
 //! - A *message* is the text that several lines share if their times, IDs and counters are ignored.
 //! - A *suspicion* is a measurement that is often normal, and is reported only if a log line [confirms](Confirmation)
 //!   it.
@@ -107,7 +111,8 @@ pub fn startup_line(lines: &[String]) -> Option<DecisiveLine> {
     let mut ranked = rank_serving_lines(lines);
     ranked.retain(|(_, line)| {
         let has_connected_since = last_connection.is_some_and(|index| index >= line.index);
-        !line.is_about_server() || !has_connected_since
+        let is_resolved = line.is_about_server() && has_connected_since;
+        !is_resolved
     });
     select_best(ranked)
 }
@@ -138,15 +143,16 @@ pub fn confirming_line(
     let accepts_single_line = confirmation == Confirmation::Halt;
     ranked.retain(|(_, line)| (line.is_repeated || accepts_single_line) && !line.is_optional());
 
-    // The cause of a halt may follow the line that announces it, so all lines remain candidates if one shows a halt.
     let has_halted = ranked.iter().any(|(_, line)| line.shows_halt());
     ranked.retain(|(_, line)| match confirmation {
+        // The cause of a halt may follow the line that announces it, so every line is kept if one shows a halt.
         Confirmation::Halt => has_halted,
         Confirmation::Rejection => line.shows_wrong_rejection(),
         Confirmation::AnyFailure if !finishes_work => true,
-        // These kinds are ordered from the strictest, and each includes those before it.
+        // These kinds are ordered from the strictest to the most lenient, and a line of a stricter kind is accepted
+        // too. For example, an exhausted limit also confirms a suspicion that needs a fault.
         Confirmation::Limit | Confirmation::Fault | Confirmation::Bug | Confirmation::AnyFailure => {
-            line.confirms(others, finishes_work).is_some_and(|confirmed| confirmed <= confirmation)
+            line.strictest_confirmation(others, finishes_work).is_some_and(|kind| kind <= confirmation)
         }
     });
     select_best(ranked)
@@ -163,16 +169,16 @@ fn printed_lines(diagnosis: &Diagnosis) -> Vec<String> {
 
 /// The line that best explains why a process has exited or is not ready.
 pub fn find_decisive_line(lines: &[String]) -> Option<DecisiveLine> {
-    let messages = messages(lines);
+    let cleaned = clean_lines(lines);
     // Errors before a successful start did not stop the process.
-    let started = messages.iter().rposition(|(_, text)| is_success(text)).unwrap_or(0);
-    select_best(rank_lines(&messages[started..], lines, rank))
+    let started = cleaned.iter().rposition(|(_, text)| is_success(text)).unwrap_or(0);
+    select_best(rank_lines(&cleaned[started..], lines, rank))
 }
 
 /// Ranks the lines of a process that keeps running, and marks those that are repeated.
 fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
-    let messages: Vec<_> = messages(lines).into_iter().map(|(index, text)| (index, line::simplify(&text))).collect();
-    let mut ranked = rank_lines(&messages, lines, serving_rank);
+    let cleaned: Vec<_> = clean_lines(lines).into_iter().map(|(index, text)| (index, line::simplify(&text))).collect();
+    let mut ranked = rank_lines(&cleaned, lines, serving_rank);
 
     let keys: Vec<String> = ranked.iter().map(|(_, line)| message_key(&line.text)).collect();
     for ((_, line), key) in ranked.iter_mut().zip(&keys) {
@@ -186,23 +192,24 @@ fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
     ranked.retain(|(rank, line)| {
         let is_single_vague_error = !line.is_repeated && matches!(rank, Rank::Vague | Rank::VagueFatal);
         let is_superseded = last_repeated.is_some_and(|index| index >= line.index);
-        !is_single_vague_error || !is_superseded
+        let is_dropped = is_single_vague_error && is_superseded;
+        !is_dropped
     });
     ranked
 }
 
-/// Ranks the cleaned `messages` with `rank`, and omits those that explain nothing. The original `lines` show whether a
-/// stack trace follows a message.
+/// Ranks the `cleaned` lines with `rank_of`, and omits those that explain nothing. Cleaning removes stack frames, so
+/// the original `lines` are needed to see whether a stack trace follows.
 fn rank_lines(
-    messages: &[(usize, String)],
+    cleaned: &[(usize, String)],
     lines: &[String],
-    rank: fn(&str, Option<&LineError>, bool) -> Option<Rank>,
+    rank_of: fn(&str, Option<&LineError>, bool) -> Option<Rank>,
 ) -> Vec<(Rank, DecisiveLine)> {
     let mut ranked = Vec::new();
-    for (index, text) in messages.iter().filter(|(_, text)| !line::is_harmless(text)) {
+    for (index, text) in cleaned.iter().filter(|(_, text)| !line::is_harmless(text)) {
         let error = line::classify(text);
         let has_trace = lines.get(index + 1).is_some_and(|next| is_frame(next));
-        if let Some(rank) = rank(text, error.as_ref(), has_trace) {
+        if let Some(rank) = rank_of(text, error.as_ref(), has_trace) {
             ranked.push((rank, DecisiveLine { index: *index, text: text.clone(), error, is_repeated: false }));
         }
     }
@@ -234,12 +241,18 @@ fn serving_rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Optio
         return Some(Rank::Hint);
     }
 
-    rank(text, error, has_trace).or_else(|| {
-        line::is_warning(text).then_some(match error.map(LineError::category) {
-            Some(Category::Limit | Category::Rejection) => Rank::Specific,
-            Some(Category::Fault | Category::Ambiguous) => Rank::Warning,
-            None => Rank::Hint,
-        })
+    if let Some(error_rank) = rank(text, error, has_trace) {
+        return Some(error_rank);
+    }
+    if !line::is_warning(text) {
+        return None;
+    }
+
+    Some(match error.map(LineError::category) {
+        // An exhausted limit or a setting that rejects valid requests is a problem at any log level.
+        Some(Category::Limit | Category::Rejection) => Rank::Specific,
+        Some(Category::Fault | Category::Ambiguous) => Rank::Warning,
+        None => Rank::Hint,
     })
 }
 
@@ -250,6 +263,8 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
     let is_fatal = score >= ERROR_SCORE_MIN && (has_trace || line::is_exception(text));
 
     Some(match error {
+        // A process usually continues after an advisory line, so a recognized error on it counts only if it is a failed
+        // connection or login.
         Some(LineError::Unreachable(_) | LineError::NoSuchHost(_) | LineError::LoginRefused)
             if line::is_advisory(text) =>
         {
@@ -262,7 +277,8 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
             (false, true) => Rank::SpecificFatal,
             (false, false) => Rank::Specific,
         },
-        // An exception that only reports a failed connection or start is the effect of an earlier line.
+        // An unrecognized exception ranks high only if it can be the cause itself. One that mentions a server or the
+        // start is the effect of an earlier line, and gets the lower rank of the next arm.
         None if is_fatal && !line::mentions_server(text) && !line::mentions_startup(text) => Rank::Exception,
         None if score >= ERROR_SCORE_MIN => Rank::Unrecognized(score),
         None => return None,
@@ -273,11 +289,12 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
 /// [`decisive_line_of`]: the latest occurrences of each error, warning or success, and the line after each, which may
 /// continue it or start its stack trace.
 pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
-    // The number of occurrences of each message that are still wanted.
-    let mut wanted: SortedMap<String, usize> = SortedMap::new();
+    // For each message, the number of further occurrences to keep.
+    let mut remaining_by_message: SortedMap<String, usize> = SortedMap::new();
     let mut relevant = SortedSet::new();
     let mut last_harmless = None;
-    let (mut errors, mut minor_messages) = (0, 0);
+    // The numbers of distinct messages of each kind that have been seen.
+    let (mut error_count, mut minor_count) = (0, 0);
     let optional = optional_exceptions(lines);
 
     // The log is read backwards, so that the limits keep the latest lines.
@@ -291,19 +308,22 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
         // Only the latest harmless error is kept. It shows that the log was read, and more could displace a real error.
         if line::is_harmless(&text) {
             let is_problem = line::error_score(&text) >= ERROR_SCORE_MIN || line::is_warning(&text);
-            last_harmless = last_harmless.or(is_problem.then_some(index));
+            if is_problem && last_harmless.is_none() {
+                last_harmless = Some(index);
+            }
             continue;
         }
 
         // When a message is first seen, it counts towards the limit of its kind. Beyond that limit, no occurrence is
         // kept.
-        let remaining = wanted.entry(message_key(&text)).or_insert_with(|| {
+        let remaining = remaining_by_message.entry(message_key(&text)).or_insert_with(|| {
             let names_missing_setting = lines.get(index + 1).is_some_and(|next| is_required_field(next));
             let (count, count_max) = if names_missing_setting || is_error_or_start(&text) {
-                (&mut errors, RELEVANT_MESSAGES_MAX)
+                (&mut error_count, RELEVANT_MESSAGES_MAX)
             } else if line::is_warning(&text) || line::is_finished_work(&text) {
-                (&mut minor_messages, MINOR_MESSAGES_MAX)
+                (&mut minor_count, MINOR_MESSAGES_MAX)
             } else {
+                // An ordinary message explains nothing, so none of its occurrences is kept.
                 return 0;
             };
 
@@ -317,6 +337,7 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
     }
 
     relevant.extend(last_harmless);
+    // The loop has also added the line after each kept one, which may belong to an optional failure.
     &relevant - &optional
 }
 
@@ -325,17 +346,20 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
 /// real problem.
 fn optional_exceptions(lines: &[&str]) -> SortedSet<usize> {
     let mut exceptions = SortedSet::new();
-    // The last line that is neither an exception nor part of a stack trace.
+    // The line that introduces the current stack trace: the last one that is neither an exception nor part of a trace.
     let mut header: Option<&str> = None;
 
     for (index, text) in lines.iter().copied().enumerate() {
-        if line::is_exception(text) {
-            if line::mentions_server(text) && header.is_some_and(is_optional_failure) {
-                exceptions.insert(index);
-            }
-        } else if !continues_trace(text) {
+        let is_exception = line::is_exception(text);
+        if !is_exception && !continues_trace(text) {
             header = Some(text);
-        } else if text.starts_with(' ') && !line::is_noise(text) && header.is_some_and(is_optional_failure) {
+            continue;
+        }
+
+        // An exception may name a failed connection, and an indented line may be a field of the error.
+        let looks_like_problem =
+            if is_exception { line::mentions_server(text) } else { text.starts_with(' ') && !line::is_noise(text) };
+        if looks_like_problem && header.is_some_and(is_optional_failure) {
             exceptions.insert(index);
         }
     }
@@ -375,8 +399,9 @@ fn is_required_field(text: &str) -> bool {
     text.trim().to_lowercase().starts_with("field required")
 }
 
-/// The cleaned lines with their indexes. A message that spans two lines is joined.
-fn messages(lines: &[String]) -> Vec<(usize, String)> {
+/// The lines without empty ones and noise, each with its index in `lines`. A line whose meaning depends on the next
+/// one, such as an error that ends with a colon, is completed from it.
+fn clean_lines(lines: &[String]) -> Vec<(usize, String)> {
     let cleaned = lines.iter().map(|text| line::sanitize(text).trim().to_owned()).enumerate();
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
 
@@ -450,19 +475,21 @@ impl DecisiveLine {
     }
 
     /// The strictest kind of confirmation that the line gives. `finishes_work` is true if the log also shows progress.
-    fn confirms(&self, others: &[ReachableService], finishes_work: bool) -> Option<Confirmation> {
+    fn strictest_confirmation(&self, others: &[ReachableService], finishes_work: bool) -> Option<Confirmation> {
         /// Words which show that the service's own login to another server was refused, and not that of a user.
         const OWN_LOGINS: [&str; 5] =
             ["password authentication", "access denied for user", "wrongpass", "noauth", "smtp"];
 
-        let is_error = !line::is_advisory(&self.text);
+        let has_error_level = !line::is_advisory(&self.text);
         let lowercase = self.text.to_lowercase();
         let is_fault = match (self.peer(), self.error.as_ref().map(LineError::category)) {
             (_, Some(Category::Limit)) => return Some(Confirmation::Limit),
             // A program that calls many servers logs the failures of some, and continues with the others. A failed
             // connection therefore counts only if no work is finished, or if the server is a service of the cluster.
-            (Some(peer), Some(Category::Fault)) => (is_error && !finishes_work) || names_service(peer, others),
-            (None, Some(Category::Fault)) => is_error || self.error == Some(LineError::SchemaMismatch),
+            (Some(peer), Some(Category::Fault)) => (has_error_level && !finishes_work) || names_service(peer, others),
+            // A schema mismatch counts even if it is logged as a warning.
+            (None, Some(Category::Fault)) => has_error_level || self.error == Some(LineError::SchemaMismatch),
+            // Of the remaining lines, only a refusal of the service's own login is a fault.
             (_, Some(Category::Rejection | Category::Ambiguous) | None) => {
                 self.error == Some(LineError::LoginRefused) && OWN_LOGINS.iter().any(|words| lowercase.contains(words))
             }
@@ -470,7 +497,7 @@ impl DecisiveLine {
 
         match is_fault {
             true => Some(Confirmation::Fault),
-            false => (is_error && self.is_bug()).then_some(Confirmation::Bug),
+            false => (has_error_level && self.is_bug()).then_some(Confirmation::Bug),
         }
     }
 
@@ -509,9 +536,10 @@ impl DecisiveLine {
     /// Whether the outage of another server can be the reason for the line.
     pub fn is_about_server(&self) -> bool {
         let lowercase = self.text.to_lowercase();
+        // A recognized error has a cause of its own, unless it is about a connection pool or an unusable connection.
         let may_wait_for_server =
             self.error.is_none() || ["pool", "closed", "queryable"].iter().any(|word| lowercase.contains(word));
-        self.peer().is_some() || may_wait_for_server && line::mentions_server(&self.text)
+        self.peer().is_some() || (may_wait_for_server && line::mentions_server(&self.text))
     }
 
     /// Appends the cause that the line shows to the diagnosis of a symptom, a failed release command or a failed job,
@@ -525,6 +553,7 @@ impl DecisiveLine {
         let advice = self.explain(name, deployed.spec(), &reachable_services(view, name));
         let cause = match may_quote(view, name, diagnosis) {
             true => advice.cause,
+            // The advice may quote the line, so that quotation is removed.
             false => advice.cause.replace(&format!(": {}", line::quote(&self.text)), ""),
         };
         diagnosis.cause = format!("{}; according to its log, {cause}", diagnosis.cause);
@@ -590,31 +619,37 @@ impl DecisiveLine {
         let mut advice = line::advice(name, others, error, &self.text);
         line::adapt_to_settings(&mut advice, error, spec, &self.text);
 
-        // For a failed connection, look for the environment variable that configures the server. If the line names no
-        // host, the server may be localhost, except after a failed DNS lookup.
         if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = error {
-            let hosts = match peer.host.as_deref() {
-                Some(host) if !peer.is_own_container() => vec![host],
-                None if matches!(error, LineError::NoSuchHost(_)) => Vec::new(),
-                Some(_) | None => vec!["localhost", "127.0.0.1"],
-            };
-            match variable_with(spec, &hosts) {
-                Some(variable) if peer.host.is_none() => {
-                    advice.cause += &format!("; {variable} points to localhost, which is its own container");
-                    advice.fix =
-                        format!("if {variable} refers to that server, use the name of its service as the host");
-                }
-                // Advice without a weight blames the other service, in which case the variable is not the problem.
-                Some(variable) if advice.weight.is_some() => advice.fix += &format!(" (see {variable})"),
-                Some(_) | None => {}
-            }
+            mention_host_variable(&mut advice, error, peer, spec);
         }
 
+        // The usual fix is to set `init = false`, which does not help a service that already has it.
         if advice.code == Some(Code::NotPidOne) && spec.init == Some(false) {
             "`init = false` is already set: make the image's entry point start it with `exec`"
                 .clone_into(&mut advice.fix);
         }
         advice
+    }
+}
+
+/// Adds to the advice for a failed connection to `peer` the environment variable that configures that server, if any.
+fn mention_host_variable(advice: &mut Advice, error: &LineError, peer: &Peer, spec: &Service) {
+    let hosts = match peer.host.as_deref() {
+        Some(host) if !peer.is_own_container() => vec![host],
+        // A DNS lookup has failed for an unknown host, which cannot be localhost.
+        None if matches!(error, LineError::NoSuchHost(_)) => Vec::new(),
+        // The line names the service's own container, or it names no host and the server may be localhost.
+        Some(_) | None => vec!["localhost", "127.0.0.1"],
+    };
+    let Some(variable) = variable_with(spec, &hosts) else { return };
+
+    // Advice has no weight if it blames the other service, in which case the variable is not the problem.
+    let blames_this_service = advice.weight.is_some();
+    if peer.host.is_none() {
+        advice.cause += &format!("; {variable} points to localhost, which is its own container");
+        advice.fix = format!("if {variable} refers to that server, use the name of its service as the host");
+    } else if blames_this_service {
+        advice.fix += &format!(" (see {variable})");
     }
 }
 

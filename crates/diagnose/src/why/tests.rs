@@ -51,7 +51,7 @@ pub(super) struct World {
     recent: SortedMap<ServiceName, Window>,
     /// The planner's reasons for which `shop/api` waits.
     waiting: Vec<WaitReason>,
-    /// The desired state last sent to the node.
+    /// The version of the desired state that was last sent to n1.
     sent: DesiredStateVersion,
     /// The wall-clock time at [`NOW`].
     pub(super) wall_time: Timestamp,
@@ -245,6 +245,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
 }
 
 /// Checks the diagnosis of a service whose replica r7 has exited `failures` times in a row, and starts again in 4 s.
+/// From three failures on, it counts as crash-looping.
 #[track_caller]
 fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
     let mut world = World::new(extra_toml);
@@ -270,7 +271,7 @@ fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     }
 }
 
-/// The record of a rollout that was abandoned at `ended`.
+/// The record of a rollout from v1 to v2 that was abandoned at `ended`, because of [`rollout_failure`].
 fn rollback_receipt(ended: Timestamp) -> Receipt {
     Receipt {
         revision: Revision(2),
@@ -328,6 +329,7 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
     "#]],
     );
 
+    // Without a domain, the header has the replica's address, which is shown if the node has reported it.
     let mut world = World::new("readiness.path = \"/healthz\"\n");
     let report = world.report("api", R7, Phase::Starting);
     report.address = Some("172.18.0.2:8080".parse().unwrap());
@@ -366,6 +368,7 @@ fn a_variable_that_is_too_long_is_named_with_its_size() {
 
 #[test]
 fn an_init_that_is_not_process_1_is_reported_with_the_fix() {
+    // The init system s6-overlay prints this line and exits. The fix depends on whether `init = false` is already set.
     let s6 = ["s6-overlay-suexec: fatal: can only run as pid 1"];
     check_exit(
         "",
@@ -464,6 +467,7 @@ fn a_requested_stop_takes_precedence_over_replica_progress() {
           fix: orca start shop/api
     "#]]);
 
+    // A restore has stopped the service, so the user need not start it.
     world.state.backups.stopped.insert(name("api"));
     world.assert_diagnosis(&expect![[r#"
         stopped: its volumes are being replaced by a backup
@@ -474,6 +478,7 @@ fn a_requested_stop_takes_precedence_over_replica_progress() {
 #[test]
 fn image_errors_are_diagnosed() {
     let image = "reg.example/api:1".to_owned();
+    // In these causes, `present` says whether the node already has a copy of the image.
     let missing = Cause::ImageMissing { image: image.clone(), present: false };
     check_error(
         "",
@@ -722,6 +727,7 @@ fn invalid_module(reason: &str) -> Cause {
 
 #[test]
 fn each_kind_of_exit_has_its_own_diagnosis() {
+    // A process that a signal ends has the code 128 plus that signal: 137 is SIGKILL, 139 SIGSEGV and 143 SIGTERM.
     check_exit(
         "",
         1,
@@ -856,16 +862,19 @@ fn a_current_or_past_engine_outage_is_reported() {
           fix: on n1: systemctl start docker
     "#]]);
 
+    // The container answers its probe, although with an error, so it has not stopped with the engine.
     let report = world.report("api", R7, Phase::Unready);
     report.current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
     report.address = Some("172.18.0.2:8080".parse().unwrap());
     assert!(!render(world.why()).starts_with("engine-away"), "it answers");
 
+    // The probe times out, but the new report has no address, so the replica is taken for a module again.
     let report = world.report("api", R7, Phase::Unready);
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     assert!(!render(world.why()).starts_with("engine-away"), "a module needs no engine");
 
+    // The same timeout of a container is attributed to the engine.
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
     world.replica_report_mut(R7).current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
@@ -876,6 +885,7 @@ fn a_current_or_past_engine_outage_is_reported() {
           fix: on n1: systemctl start docker
     "#]]);
 
+    // The engine is back, and the container that stopped with it has been restarted.
     world.node_report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
     let exit = Exit { end_reason: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
@@ -1115,6 +1125,7 @@ fn other_probe_failures_are_explained_by_the_result() {
 fn a_changed_probe_that_fails_on_a_ready_replica_is_reported() {
     let mut world = World::new("[service.readiness]\npath = \"/healthz\"");
     let report = world.report("api", R7, Phase::Ready);
+    // The probe was changed while the replica was running, and has neither passed nor failed yet.
     report.is_probe_unconfirmed = true;
     world.assert_diagnosis(&expect!["nothing"]);
 
@@ -1155,6 +1166,7 @@ fn a_service_of_a_restored_cluster_waits_until_the_proxies_have_its_routes() {
     world.state.recovery.incarnations.push("n1+recovered-1-0000000a".to_owned());
     assert_eq!(waiting_in_status(&world), [WaitReason::ForProxies]);
 
+    // n1 acknowledges that desired state. `acknowledged` is a pair of its version and its generation.
     world.node_report.acknowledged.0 = world.sent;
     assert_eq!(waiting_in_status(&world), []);
 }
@@ -1214,6 +1226,7 @@ fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
         Some(ModuleMemoryUse { total: Memory(96 << 20), used: Memory(90 << 20), refused })
     };
 
+    // Only the refusals of the service's own requests count.
     world.node_report.facts.module_memory = memory("other");
     assert_eq!(render(world.why()), "nothing");
     world.node_report.facts.module_memory = memory("api");
@@ -1232,19 +1245,19 @@ fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
 #[test]
 fn errors_are_reported_if_most_requests_fail() {
     let mut world = World::new("");
-    let mut window = |requests, errors| {
+    let mut diagnose_traffic = |requests, errors| {
         world.recent.insert(name("api"), Window { requests, errors, ..Window::default() });
         render(world.why())
     };
 
     // At least five requests must fail, and at least half of all.
-    assert_eq!(window(4, 4), "nothing");
-    assert_eq!(window(1000, 499), "nothing");
+    assert_eq!(diagnose_traffic(4, 4), "nothing");
+    assert_eq!(diagnose_traffic(1000, 499), "nothing");
     expect![[r#"
         errors: it is ready, but 37 of its 40 requests in the last minute ended in an error (5xx)
           fix: read its log: orca logs shop/api --tail 50
     "#]]
-    .assert_eq(&window(40, 37));
+    .assert_eq(&diagnose_traffic(40, 37));
 
     // Requests rejected while the service had no replica do not count against its current replicas.
     world.recent.insert(name("api"), Window { requests: 40, errors: 37, unserved: 36, ..Window::default() });
@@ -1253,7 +1266,8 @@ fn errors_are_reported_if_most_requests_fail() {
 
 #[test]
 fn invalid_responses_are_reported_with_their_defect() {
-    // Fewer than five lost responses are not reported, and neither is a defect of 11 minutes ago.
+    // A response is lost if the replica does not send it. Fewer than five lost responses are not reported, and neither
+    // is a defect of 11 minutes ago.
     assert_eq!(diagnose_defects("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
     assert_eq!(diagnose_defects("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
     expect![[r#"
@@ -1273,6 +1287,7 @@ fn invalid_responses_are_reported_with_their_defect() {
           fix: send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now 128Ki)
     "#]].assert_eq(&diagnose_defects("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
 
+    // A response that cannot be parsed suggests the wrong protocol, so the fix is to switch to the other one.
     let diagnose_syntax_error = |extra_toml| diagnose_defects(extra_toml, 0, &[(ResponseDefect::Syntax, 1)]);
     assert!(diagnose_syntax_error("").contains("set `protocol = \"h2c\"`"));
     assert!(diagnose_syntax_error("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
@@ -1525,6 +1540,8 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
         trial: None,
         verification: None,
     };
+
+    // The rollout is still returning to v1.
     world.api().rollout = Some(rollout);
     world.assert_diagnosis(&expect![[r#"
         rolled-back: v2 was abandoned: it exits with code 1 after 0.3 s
@@ -1532,6 +1549,7 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
           fix: the reason is in its last lines
     "#]]);
 
+    // The rollout has ended, and only its receipt remains.
     world.api().rollout = None;
     world.api().receipts.push_back(rollback_receipt(NOW));
     world.assert_diagnosis(&expect![[r#"
@@ -1560,6 +1578,7 @@ fn a_withdrawn_update_is_not_reported() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Ready);
     world.api().receipts.push_back(rollback_receipt(NOW));
+    // A later deploy of the unchanged v1 has withdrawn the failed v2.
     world.api().withdrawn = Some(Revision(2));
     world.assert_diagnosis(&expect!["nothing"]);
 }
@@ -1581,10 +1600,10 @@ fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     report.failures = 2;
-    report.last_exit = Some(exit(9, &["no licence"]));
+    report.last_exit = Some(exit(1, &["no licence"]));
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
     let failure = world.failure_of_r7();
-    assert_eq!(failure.cause, "it exited with code 9 after 0.3 s");
+    assert_eq!(failure.cause, "it exited with code 1 after 0.3 s");
 }
 
 #[test]
@@ -1592,6 +1611,7 @@ fn a_start_in_progress_is_not_the_cause_of_a_rollout_failure() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Starting);
     let failure = world.failure_of_r7();
+    // 120 s is the default of `ready_timeout_secs`. The phase has lasted 9 s, and `replica_failure` subtracts one.
     assert_eq!(failure.cause, "it was not ready after 120 s");
     assert_eq!(evidence_text(&failure), "r7 has been starting for 8 s");
     assert_eq!(failure.fix.unwrap(), "read its logs, or raise `ready_timeout_secs` in [service.deploy]");
@@ -1608,6 +1628,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     report.current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
     let failure = world.failure_of_r7();
+    // The phase has lasted 9 s, and `replica_failure` subtracts one.
     expect![[r#"
         its readiness probe fails: GET /healthz -> status 500
         GET /healthz -> status 500, 14 tries in 10.0 s
@@ -1615,14 +1636,16 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     "#]]
     .assert_eq(&format!("{}\n{}\n", failure.cause, evidence_text(&failure)));
 
-    let none = world.with_view(|view| placement_failure(view, Some(&SortedMap::new())));
-    expect!["there is no node it could run on"].assert_eq(&none.cause);
+    // No replica could be placed, and no node was rejected, so there was no node to consider.
+    let unplaced = world.with_view(|view| placement_failure(view, Some(&SortedMap::new())));
+    expect!["there is no node it could run on"].assert_eq(&unplaced.cause);
 }
 
 #[test]
 fn routes_are_named_as_they_are_written() {
     let mut world = World::new("routes = [\"/x/*\"]");
     let route = world.api().spec().routes.first().unwrap().clone();
+    // Another service claims the same route, and currently has it.
     world.add("old", ReplicaId(8), "routes = [\"/x/*\"]");
     world.state.routes.insert(RouteKey(route.clone()), name("old"));
     world.assert_diagnosis(&expect![[r#"
@@ -1630,6 +1653,7 @@ fn routes_are_named_as_they_are_written() {
           fix: remove the route from shop/old or from shop/api, and deploy again
     "#]]);
 
+    // `api` is being removed, and waits to hand the route over to that service.
     world.api().removal = Some(Removal { volumes: false, awaits_route_handover: true });
     world.waiting = vec![WaitReason::ForRouteHandover { route: RouteKey(route), service: name("old") }];
     world.assert_diagnosis(&expect![[r#"
@@ -1641,17 +1665,19 @@ fn routes_are_named_as_they_are_written() {
 #[test]
 fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     let mut world = World::new("");
+    // Waiting for a stop is not a problem by itself.
     world.placement().state = PlacementState::Stop { erase: false };
     world.waiting = vec![WaitReason::ForStop { replica: R7 }];
     world.assert_diagnosis(&expect!["nothing"]);
 
-    let reason = "nothing listens on /run/docker.sock".to_owned();
+    // An error from before the replica began to stop is not a failure of the stop.
     let report = world.report("api", R7, Phase::Stopping);
-    // The error predates the stop instruction.
     let before = Timestamp(report.since.0 - 1);
     report.current_error = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
     world.assert_diagnosis(&expect!["nothing"]);
 
+    // The stop fails, first because the engine does not answer, and then because it refuses.
+    let reason = "nothing listens on /run/docker.sock".to_owned();
     let report = world.report("api", R7, Phase::Stopping);
     let retry_at = Some(NOW + Duration::from_secs(4));
     report.current_error = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
@@ -1669,6 +1695,7 @@ fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
           fix: read the log of its node's Docker engine; Orca keeps trying
     "#]]);
 
+    // The replica is still ready, because its node could not save the instruction to stop it.
     world.report("api", R7, Phase::Ready);
     world.node_report.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
@@ -1701,18 +1728,21 @@ fn a_stuck_removal_is_reported_with_its_cause() {
 #[test]
 fn a_node_that_does_not_apply_an_instruction_is_named() {
     let mut world = World::new("");
+    // r7 has just been placed, and n1 does not report it yet.
     world.node_report.replicas.clear();
     world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pending
           fix: none
     "#]]);
 
+    // A node has 5 s to apply an instruction, and 12 s have passed.
     world.placement().since = Timestamp(NOW.0 - 12_000);
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 has not applied an instruction sent 12 s ago
           fix: read the log of `orca server` on n1
     "#]]);
 
+    // The node reports why it cannot apply the instruction.
     world.node_report.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 starts nothing new, because it cannot save its instructions to disk
@@ -1720,6 +1750,7 @@ fn a_node_that_does_not_apply_an_instruction_is_named() {
           fix: free space on the disk of n1's data directory, or correct the directory's permissions
     "#]]);
 
+    // A rollout that is abandoned because of r7 records the same cause.
     let failure =
         world.with_view(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
     expect!["it was not ready after 120 s: n1 starts nothing new, because it cannot save its instructions to disk"]
@@ -1729,6 +1760,7 @@ fn a_node_that_does_not_apply_an_instruction_is_named() {
 #[test]
 fn a_proxy_that_does_not_apply_new_routes_is_named() {
     let mut world = World::new("");
+    // r7 has been draining for 40 s, since generation 5, and n1 has only acknowledged generation 0.
     let at = Timestamp(NOW.0 - 40_000);
     world.placement().state = PlacementState::Drain { since: Generation(5), at };
     world.assert_diagnosis(&expect![[r#"
@@ -1740,9 +1772,12 @@ fn a_proxy_that_does_not_apply_new_routes_is_named() {
     world.node_report.acknowledged.1 = Generation(5);
     world.assert_diagnosis(&expect!["nothing"]);
 
+    // Waiting for the proxies is not a problem while n1 has acknowledged everything that was sent.
     world.placement().state = PlacementState::Serve;
     world.waiting = vec![WaitReason::ForProxies];
     world.assert_diagnosis(&expect!["nothing"]);
+
+    // The leader sends a newer desired state, which n1 does not acknowledge. r7 has been ready for 9 s.
     world.sent = DesiredStateVersion { term: 1, count: 2 };
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: waiting for the proxies to apply new routes: n1 has not applied an instruction sent 9 s ago
@@ -1778,9 +1813,12 @@ fn the_later_of_an_exit_and_a_rollback_is_reported() {
     let report = world.report("api", R7, Phase::Ready);
     report.restarts = 1;
     report.last_exit = Some(exit(137, &[]));
+
+    // The exit was 12 s ago, so a rollback that has just ended is the later event.
     world.api().receipts.push_back(rollback_receipt(NOW));
     assert!(render(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
 
+    // A rollback of a minute ago precedes the exit.
     world.api().receipts = [rollback_receipt(Timestamp(NOW.0 - 60_000))].into();
     assert!(render(world.why()).starts_with("exited: it serves, but was restarted 12 s ago"));
 }
@@ -1809,6 +1847,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
     use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
+    // The volume is on n1, and has one backup.
     let mut world = World::new("volume = [{ name = \"data\", path = \"/data\" }]");
     let volume: VolumeName = "shop/data".parse().unwrap();
     let record = VolumeRecord {
@@ -1838,12 +1877,14 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     };
     world.state.backups.volumes.entry(volume).or_default().last = Some(last);
 
+    // n2 could take the service. n1 is unreachable, but has not been declared dead yet.
     let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
     world.state.nodes.insert(NodeId(2), other);
     world.idle_nodes.push(NodeId(2));
     world.waiting = vec![WaitReason::ForNode { node: N1, last_contact_at: None }];
     assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
+    // Once n1 is dead, the diagnosis offers to restore the backup on n2.
     world.state.nodes.get_mut(&N1).unwrap().dead = true;
     let diagnosis = render(world.why());
     assert!(diagnosis.contains("its newest backup is 01234567"), "{diagnosis}");

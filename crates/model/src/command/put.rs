@@ -8,7 +8,13 @@
 //! registry has, because it was built or loaded on a node.
 //!
 //! Before the command is proposed, its copies are processed in this order: [`PutServices::record_built_images`],
-//! [`PutServices::resolve_images`] and [`PutServices::retain_changed_images`]. The last two remove copies.
+//! [`PutServices::resolve_images`] and [`PutServices::retain_changed_images`]. The last two remove copies. Three
+//! fields result: `images` has the copies that make a service change, `built_images` has the nodes that hold each local
+//! image, and `resolved_images` has the one image that new replicas run for each name.
+//!
+//! "Entries of earlier versions" are entries of the Raft log that an older version of Orca wrote. A field "from cluster
+//! version 2" is written only after all nodes understand it. A *plan* is the [`PutOutcome`] of a deploy that is only
+//! computed, and not applied.
 
 use std::time::Duration;
 
@@ -106,18 +112,19 @@ impl PutServices {
 
     /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.
     pub fn record_built_images(&mut self) {
-        // For each name: whether any copy has a registry digest, and the nodes that have a copy.
-        let mut by_name: SortedMap<&String, (bool, SortedSet<NodeId>)> = SortedMap::new();
+        let mut nodes_by_name: SortedMap<String, SortedSet<NodeId>> = SortedMap::new();
+        let mut registry_names = SortedSet::new();
         for (node, images) in &self.images {
             for (name, image) in images {
-                let (has_digest, nodes) = by_name.entry(name).or_default();
-                *has_digest |= !image.digests.is_empty();
-                nodes.insert(*node);
+                nodes_by_name.entry(name.clone()).or_default().insert(*node);
+                if !image.digests.is_empty() {
+                    registry_names.insert(name.clone());
+                }
             }
         }
 
-        let built = by_name.into_iter().filter(|(_, (has_digest, _))| !has_digest);
-        self.built_images = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
+        nodes_by_name.retain(|name, _| !registry_names.contains(name));
+        self.built_images = nodes_by_name;
     }
 
     /// Chooses one image for each name, and drops the others from `images`: an outdated copy on one node would
@@ -129,25 +136,28 @@ impl PutServices {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
             let Some(chosen) = newest(&copies).cloned() else { continue };
 
-            // If all copies are one image from a registry, the name is normally left for the first replica to resolve.
-            // But a service that runs a local image of this name would then pass that image on to its next revision.
+            // `resolve` returns `None` if all copies are one image from a registry, and so leaves the name for the
+            // first replica to resolve. But a service that runs a local image of this name would then keep that image
+            // in its next revision, so in that case the registry's digest is set explicitly.
             let mut resolution = resolve(&copies);
             if resolution.is_none() && runs_local_image(state, &name) {
                 resolution = chosen.digests.first().cloned().map(ResolvedImage::Registry);
             }
             let Some(mut resolved) = resolution else { continue };
 
+            // Drop the copies of this name that differ from the chosen one.
             for images in self.images.values_mut() {
-                images.retain(|other, image| *other != name || image.is_same_as(&chosen));
+                images.retain(|image_name, image| *image_name != name || image.is_same_as(&chosen));
             }
 
             if let ResolvedImage::Local(local) = &mut resolved {
-                // A witness runs no workloads. Without a second node that does, the image needs no second copy.
+                // A local image is normally replicated to a second node that runs workloads, which a witness does not.
+                // If there is no such node, the image counts as replicated, so that nothing waits for that copy.
                 let workload_node_count = state.nodes.values().filter(|node| !node.witness).count();
                 local.is_replicated |= workload_node_count < 2;
 
-                // Every node can copy a local image, so list it for all nodes: it then counts as a change wherever the
-                // replicas run.
+                // `find_changed_image` only compares the copies on the nodes that run the service. Any node can fetch a
+                // local image from another, so it is listed for all nodes, and is noticed wherever the replicas run.
                 for node in state.nodes.keys() {
                     self.images.entry(*node).or_default().entry(name.clone()).or_insert_with(|| chosen.clone());
                 }
@@ -156,8 +166,8 @@ impl PutServices {
         }
     }
 
-    /// The image names that may now resolve to another image than the running one: those that this deploy leaves
-    /// unchanged.
+    /// The names, such as `web:latest`, that must be looked up to tell whether this deploy changes an image. These are
+    /// the mutable tags that a service already runs and keeps. A different name is a change in any case.
     pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> SortedSet<&'a str> {
         let images = self.services.iter().filter_map(|(label, spec)| {
             let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
@@ -168,15 +178,14 @@ impl PutServices {
 
     /// Removes the entries of `images` that cause no change, so that the log entry stays small.
     pub fn retain_changed_images(&mut self, state: &State) {
+        // One copy per service is enough to show its change. A copy is identified by its node and its image name.
         let mut changed = SortedSet::new();
         for (label, spec) in &self.services {
             let name = ServiceName::new(self.project.clone(), label.clone());
             let Some(deployed) = state.services.get(&name) else { continue };
-            if let Some((node, _, _)) = self.find_changed_image(state, &name, deployed, spec)
-                && let Some((image, _)) = pinned_image(deployed, spec)
-            {
-                changed.insert((node, image.to_owned()));
-            }
+            let Some((node, _digest, _copy)) = self.find_changed_image(state, &name, deployed, spec) else { continue };
+            let Some((image_name, _digest)) = pinned_image(deployed, spec) else { continue };
+            changed.insert((node, image_name.to_owned()));
         }
 
         for (node, images) in &mut self.images {
@@ -212,12 +221,13 @@ fn runs_local_image(state: &State, name: &str) -> bool {
     })
 }
 
-/// The image name and the digest that it resolved to, if the deploy keeps the name and the name is a mutable tag.
+/// The image name of a deployed service, and the digest to which its template is pinned. Returns `None` unless the new
+/// `spec` keeps that name, the name is a mutable tag, and the digest is known.
 pub fn pinned_image<'a>(deployed: &'a DeployedService, spec: &'a Service) -> Option<(&'a str, &'a str)> {
     let Source::Image(image) = &spec.source else { return None };
-    let is_same = matches!(&deployed.spec().source, Source::Image(before) if before == image);
+    let keeps_name = matches!(&deployed.spec().source, Source::Image(before) if before == image);
     let digest = deployed.revisions.get(&deployed.template())?.digest.as_deref()?;
-    (is_same && is_mutable_tag(image)).then_some((image, digest))
+    (keeps_name && is_mutable_tag(image)).then_some((image, digest))
 }
 
 /// The effect of the command on each service and on the cluster settings.

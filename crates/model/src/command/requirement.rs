@@ -4,13 +4,15 @@
 //! A [`Requirement`] is a cluster version with the name of the feature that needs it, which the refusal shows. Each
 //! function returns the requirement of the type that it is named after, which is the strictest requirement of its
 //! fields ([`Requirement::all`]). `field: _` means that the field needs no newer version than the type that contains
-//! it.
+//! it. `Requirement::all` also accepts an `Option`, and an absent value requires nothing. A function is called as
+//! `self::name` where a field of the same name hides it.
 //!
 //! No pattern here has `..` or a `_` arm, so that a new field or variant stops the build until it is classified; see
 //! [`version`](crate::version). This is also the purpose of the functions that always return [`Requirement::NONE`].
 //!
 //! A *receipt* is the record of a finished rollout. A *trial* is the measurement of a canary. A *drill* is a test
-//! restore of the newest backup.
+//! restore of the newest backup. A *witness* is a server that runs no workloads. A *preview* is a temporary copy of a
+//! project, which `orca env create` makes.
 
 pub mod spec;
 
@@ -30,6 +32,7 @@ use crate::version::{ClusterVersion, Requirement};
 use crate::volume::step::VolumeStep;
 use crate::{backup, certificate, webhook};
 
+// These requirements have names because several places use them. The others are written where they apply.
 pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
 pub const AUDIT_EVENTS: Requirement =
     Requirement::new(ClusterVersion::V3, "an event for `orca proxy` or a backup request");
@@ -59,7 +62,7 @@ pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`or
 pub const WEBHOOK_CONFIRMATION: Requirement = Requirement::new(ClusterVersion::V3, "confirming a webhook");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
 
-/// The oldest version whose nodes can read a log entry with this command.
+/// The format version of a log entry with this command, which is the oldest version whose nodes can read it.
 ///
 /// It differs from [`command`] only for the commands that set the version. For example, a raise to version 3 is
 /// proposed while the cluster has version 2, but only a node that supports version 3 can read it.
@@ -109,6 +112,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Volume(VolumeUpdate::Use(_) | VolumeUpdate::DeleteUnrecorded(_)) => VOLUME_COPIES,
         Command::Volume(VolumeUpdate::Create { volume: _, node: _, location: _ }) => VOLUME_RESTORE,
         Command::Volume(VolumeUpdate::Standby { volume: _, epoch: _, request: _ }) => STANDBY,
+        // Every other update needs only the version that introduced volume commands.
         Command::Volume(_) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
@@ -117,6 +121,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
         Command::Image(value) => image_command(value),
         Command::Rollback { service: _, to: _, if_generation: Some(_) } => CONDITIONAL_ROLLBACK,
+        // A raise must be allowed at the old version; see `format`.
         Command::RaiseVersion { parent: _, to: _ } => Requirement::NONE,
         Command::RemoveNode { node: _ }
         | Command::MoveNode { node: _, address: _ }
@@ -170,7 +175,7 @@ fn step(value: &Step) -> Requirement {
         Step::Complete { service: _, revision: _, after } => window(after),
         Step::FinishRun { service: _, cron: _, due: _, end_reason } => run_outcome(end_reason),
         Step::AddAttempt { service: _, purpose, tries: _ } => self::purpose(purpose),
-        Step::CancelAttempt { service: _, number: _, cancelled } => self::cancelled(cancelled),
+        Step::CancelAttempt { service: _, number: _, cancelled } => cancel_reason(cancelled),
         Step::EndAttempt { service: _, number: _, result } => attempt_result(result),
         Step::Place { service: _, node: _ }
         | Step::Prepare { service: _, node: _ }
@@ -273,6 +278,7 @@ fn put_services(value: &PutServices) -> Requirement {
         secrets,
     } = value;
 
+    // The inputs of a deploy are the description of its files, and the secrets that it sets.
     let records_inputs = record.is_some() || secrets.is_some();
     Requirement::all([
         if records_inputs { PROJECT_RECORDS } else { Requirement::NONE },
@@ -449,6 +455,7 @@ fn receipt(value: &Receipt) -> Requirement {
 
     Requirement::all([
         self::outcome(outcome),
+        // `was_ready` marks a revision that was abandoned after it became ready, which is part of verification.
         if *was_ready { VERIFICATION } else { Requirement::NONE },
         window(before),
         window(during),
@@ -543,7 +550,7 @@ fn purpose(value: &AttemptPurpose) -> Requirement {
     }
 }
 
-fn cancelled(value: &CancelReason) -> Requirement {
+fn cancel_reason(value: &CancelReason) -> Requirement {
     match value {
         CancelReason::TimedOut { after_secs: _ } | CancelReason::Aborted { reason: _ } => Requirement::NONE,
     }
@@ -551,7 +558,7 @@ fn cancelled(value: &CancelReason) -> Requirement {
 
 fn attempt_result(value: &AttemptResult) -> Requirement {
     match value {
-        AttemptResult::Cancelled(reason) => cancelled(reason),
+        AttemptResult::Cancelled(reason) => cancel_reason(reason),
         AttemptResult::Exited { code: _, out_of_memory: _, last_lines: _ }
         | AttemptResult::NotStarted { reason: _ }
         | AttemptResult::Unknown { reason: _ } => Requirement::NONE,

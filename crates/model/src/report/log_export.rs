@@ -1,4 +1,6 @@
-//! The progress of an export to a collector: its position, its result and the lines that were lost.
+//! A node can export the log lines of its replicas to a *collector*, an external server such as Loki. It sends them in
+//! batches, and retries a batch that fails. These types describe how far an export has come, the result of each
+//! request, and the lines that were lost.
 
 use std::fmt;
 use std::time::Duration;
@@ -47,7 +49,7 @@ impl Loss {
     }
 }
 
-/// The message sent to the collector.
+/// The message that tells the collector about the loss.
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Loss { lines, is_count_incomplete, from, until } = *self;
@@ -74,7 +76,7 @@ pub enum ExportResult {
     RetryLater { after: Option<Duration> },
 }
 
-/// The delay after `failures` consecutive failures. `after` is the delay that the receiver requested.
+/// The delay after `failures` consecutive failures. `after` is the delay that the collector requested.
 pub fn retry_delay(failures: u32, after: Option<Duration>) -> Duration {
     after.map_or(RETRY_BACKOFF.delay_after(failures), |after| after.min(RETRY_AFTER_MAX))
 }
@@ -82,13 +84,14 @@ pub fn retry_delay(failures: u32, after: Option<Duration>) -> Duration {
 /// The position up to which a replica's lines are acknowledged or lost, and so must not be read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct ExportPosition {
+    /// The timestamp of the last such line.
     pub at: Timestamp,
-    /// The number of lines covered within that millisecond.
+    /// The number of such lines with exactly that timestamp. Several lines can be written in one millisecond.
     pub lines: u32,
 }
 
 impl ExportPosition {
-    /// Advances the position past a line with this timestamp.
+    /// Advances the position past a line with this timestamp. A line from before the position changes nothing.
     pub fn pass(&mut self, at: Timestamp) {
         if at > self.at {
             *self = ExportPosition { at, lines: 1 };
@@ -103,8 +106,11 @@ impl ExportPosition {
 pub struct ExportStatus {
     /// The collector's address, as it was configured.
     pub to: String,
+    /// The number of lines that the collector has accepted.
     pub acknowledged: u64,
+    /// The number of lines that were lost since the node's process started.
     pub lost: u64,
+    /// The number of lines that wait to be sent.
     #[serde(rename = "held")]
     pub queued: u64,
     /// Why the last request failed; absent if it succeeded.

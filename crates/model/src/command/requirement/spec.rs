@@ -4,7 +4,8 @@
 //! A [`Requirement`] is a cluster version with the name of the feature that needs it, which the refusal shows. Each
 //! function returns the requirement of the type that it is named after, which is the strictest requirement of its
 //! fields ([`Requirement::all`]). `field: _` means that the field needs no newer version than the type that contains
-//! it.
+//! it. `Requirement::all` also accepts an `Option`, and an absent value requires nothing. A function is called as
+//! `self::name` where a field of the same name hides it.
 //!
 //! No pattern here has `..` or a `_` arm, so that a new field or variant stops the build until it is classified; see
 //! [`version`](crate::version). This is also the purpose of the functions that always return the same requirement.
@@ -348,6 +349,7 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::all(autoscale.as_deref().map(self::autoscale)),
         Requirement::all(routes.iter().map(route)),
         self::secrets_as(secrets_as),
+        // A template is a text that may refer to secrets. `templates` collects them from several fields, such as `env`.
         Requirement::all(value.templates().iter().map(template)),
         self::resources(resources),
         Requirement::all(liveness.iter().map(probe)),
@@ -363,6 +365,7 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::when(!aliases.is_empty(), ClusterVersion::V2, "`aliases`"),
         Requirement::when(!dotted_aliases.is_empty(), ClusterVersion::V3, "an alias with a dot"),
         Requirement::all(expose.iter().map(exposure)),
+        // Cluster version 1 allows at most 32 exposed ports per service.
         Requirement::when(expose.len() > 32, ClusterVersion::V2, "a service with more than 32 exposed ports"),
         self::container(container),
         Requirement::all(release.iter().map(self::release)),

@@ -4,6 +4,9 @@
 //! node adds a sample of its requests and log lines to its history, as a real node does. The clocks of both nodes
 //! differ from the leader's, so a comparison of times from different clocks gives wrong results.
 //!
+//! A *symptom* is a problem that the traffic or the log shows by itself. A *suspicion* is a measurement that is often
+//! normal, and is reported only if a log line confirms it.
+//!
 //! A test describes the traffic with a script, such as `100 every 50: /a 200 9x, /b 500; wait 60`. Its steps are
 //! separated by `;`:
 //!
@@ -73,7 +76,7 @@ pub struct Simulation {
 struct Node {
     id: NodeId,
     clock_ahead: Duration,
-    /// The requests since the last sample, by the replica that received them, if any.
+    /// The requests since the last sample, by the replica that received them. `None` has the unserved requests.
     samples: SortedMap<Option<(ReplicaId, Revision)>, RequestSample>,
     history: RequestHistory,
     /// The log lines since the last sample.
@@ -83,9 +86,9 @@ struct Node {
 }
 
 impl Simulation {
-    /// Runs a script against a service with these keys, until the sample after its last step.
-    pub fn run(keys: &str, script: &str) -> Simulation {
-        let mut simulation = Simulation::new(keys);
+    /// Runs a script until the sample after its last step. `extra_toml` is appended to the definition of the service.
+    pub fn run(extra_toml: &str, script: &str) -> Simulation {
+        let mut simulation = Simulation::new(extra_toml);
         for step in script.split(';') {
             simulation.step(step.trim());
         }
@@ -105,9 +108,9 @@ impl Simulation {
         self.with_view(summary).unwrap().to_string()
     }
 
-    fn new(keys: &str) -> Simulation {
+    fn new(extra_toml: &str) -> Simulation {
         let name: ServiceName = "shop/web".parse().unwrap();
-        let text = format!("[[service]]\nname = \"web\"\nimage = \"app:1\"\n{keys}");
+        let text = format!("[[service]]\nname = \"web\"\nimage = \"app:1\"\n{extra_toml}");
         let project = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
         let admissions = ["n1", "n2"].map(|node| NewNode::server(node, "", SealingPublicKey(OpaqueBytes(vec![]))));
         let deploy = Command::PutServices(PutServices::replacing_project(project));
@@ -118,6 +121,7 @@ impl Simulation {
             state.apply(index, Entry { at: START, actor: Actor::Orca, source: None, command });
         }
 
+        // The offsets are arbitrary: the clock of n1 is a few seconds ahead, and that of n2 more than a day.
         let nodes = [(1, 7), (2, 90_000)].map(|(id, ahead_secs)| Node {
             id: NodeId(id),
             clock_ahead: Duration::from_secs(ahead_secs),
@@ -128,6 +132,7 @@ impl Simulation {
             name,
             state,
             nodes,
+            // The call of `deploy` below raises this to 1, and places the first replicas.
             revision: Revision(0),
             now: START,
             sample_due: START + SAMPLE_INTERVAL,
@@ -166,6 +171,7 @@ impl Simulation {
         ReplicaId(self.revision.0 * 10 + index)
     }
 
+    /// Lets one sample interval pass, and then replaces the replicas with ready ones of the next revision.
     fn deploy(&mut self) {
         self.advance(SAMPLE_INTERVAL);
         for index in 0..REPLICAS {
@@ -189,8 +195,10 @@ impl Simulation {
         }
     }
 
+    /// Lets two sample intervals pass, and then reports that every replica has exited and is ready again.
     fn crash(&mut self) {
         self.advance(2 * SAMPLE_INTERVAL);
+        // Deserialization supplies the defaults of the other fields.
         let exit = serde_json::json!({
             "at": self.now, "code": 1, "out_of_memory": false, "after_ms": 1000, "last_lines": [],
         });
@@ -202,7 +210,8 @@ impl Simulation {
         let replica = (self.replica(self.sent % REPLICAS), self.revision);
         let replica = (!request.contains("unserved")).then_some(replica);
         // Three of every seven requests arrive through n2, so the choice of the node is independent of the replica.
-        let node = &mut self.nodes[usize::from(self.sent % 7 < 3)];
+        let arrives_through_n2 = self.sent % 7 < 3;
+        let node = &mut self.nodes[usize::from(arrives_through_n2)];
 
         // The word for `#` is the number of the request, with letters in place of its digits.
         let word: String = self.sent.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect();
@@ -216,8 +225,10 @@ impl Simulation {
         let end = self.now + time;
         while self.sample_due <= end {
             self.now = self.sample_due;
-            // Nothing happens during a long wait, so most of its samples are skipped.
-            self.sample_due = self.now + SAMPLE_INTERVAL.max(end.since(self.now) / 4);
+            // Nothing happens during a long wait, so each step skips a quarter of the remaining time. Near the end,
+            // samples are taken at the normal interval again.
+            let remaining = end.since(self.now);
+            self.sample_due = self.now + SAMPLE_INTERVAL.max(remaining / 4);
 
             let first_replica = self.replica(0);
             for node in &mut self.nodes {
@@ -267,7 +278,9 @@ impl Node {
     ) {
         let now = leader_time + self.clock_ahead;
         let samples = self.samples.iter_mut().filter_map(|(replica, sample)| {
-            Some((SampleSource { service: service.clone(), replica: *replica }, sample.take(now, now)?))
+            // `take` converts times from one clock to another. Here the node's clock is both.
+            let requests = sample.take(now, now)?;
+            Some((SampleSource { service: service.clone(), replica: *replica }, requests))
         });
         self.symptoms.requests = self.history.advance(samples.collect(), now);
 
@@ -285,6 +298,7 @@ fn repetitions(request: &str) -> usize {
     request.split(' ').find_map(|word| word.strip_suffix('x')?.parse().ok()).unwrap_or(1)
 }
 
+/// Parses `PATH STATUS` and the options that the module header lists.
 fn parse_request(text: &str, at: Timestamp) -> RequestRecord {
     let words: Vec<&str> = text.split(' ').collect();
     let millis = words.iter().find_map(|word| word.strip_suffix("ms")?.parse::<u64>().ok()).unwrap_or(40);
