@@ -1,12 +1,15 @@
 //! The routing tables of a node, which map requests to replicas. They are always complete, and [`Tables`] is
 //! the data plane's only input.
 //!
-//! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
-//! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::overlay_address`]):
-//! an address that Docker chose identifies a different container on another node.
+//! Tables are specific to one node. A local replica is listed by address. A remote replica is listed by its ID, which
+//! its own node resolves, because an address that Docker chose identifies a different container on each node. Only an
+//! address that is unique in the cluster is listed for a remote replica too ([`Backend::overlay_address`]).
 //!
 //! The *target revision* of a service is the one that it should run. The tables have its settings, but during a rollout
 //! they also list replicas of other revisions. [`RevisionOverrides`] has the settings in which those differ.
+//!
+//! The *edge* settings of a service ([`Edge`]) control how the proxy handles its requests. The *health path* is a URL
+//! path at which the proxy tells an external load balancer whether to use this node. A *module* is a Wasm replica.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -47,7 +50,7 @@ pub struct Tables {
     /// The peers that NAT separates from this node.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub nat_peers: SortedMap<NodeId, NatPeer>,
-    /// The range of the services' virtual addresses. Absent in tables of earlier versions.
+    /// The range of the services' virtual addresses. Absent in tables from earlier releases of Orca.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
     #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
@@ -67,7 +70,8 @@ pub struct Tables {
     /// Absent if all of its fields have their default values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Arc<Ingress>>,
-    /// The nodes that the leader has declared dead. They do not stop the replicas that leave the tables.
+    /// The nodes that the leader has declared dead. When a replica of such a node is removed from the tables, its node
+    /// does not stop it.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub dead_nodes: SortedSet<NodeId>,
 }
@@ -79,7 +83,7 @@ pub struct Ingress {
     pub settings: ProxySettings,
     /// The node is drained, so its health path fails. Set only if there is a health path.
     pub is_draining: bool,
-    /// The cluster has at least three voters. Set only if there is a health path or a floating address.
+    /// The cluster has at least three Raft voters. Set only if there is a health path or a floating address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_three_voters: bool,
     /// The node is cut off from the replicas of its routes, so its health path fails. The node itself sets this.
@@ -92,8 +96,8 @@ pub struct Ingress {
 }
 
 impl Tables {
-    /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the
-    /// port is not exposed.
+    /// Whether a replica of this revision expects a PROXY protocol header on connections from an exposed port. `None`
+    /// if the port is not exposed.
     pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
         let Exposed { service, exposure, .. } = self.exposed.get(&port)?;
 
@@ -108,7 +112,8 @@ impl Tables {
         Some(exposure.proxy_protocol)
     }
 
-    /// Whether any replica behind an exposed port expects a PROXY header, which the kernel cannot send.
+    /// Whether any replica behind an exposed port expects a PROXY header, which the kernel's forwarding cannot
+    /// add to a connection.
     pub fn needs_proxy_header(&self, port: ExposedPort) -> bool {
         let Some(Exposed { service, exposure, .. }) = self.exposed.get(&port) else { return false };
         if exposure.proxy_protocol {
@@ -165,8 +170,10 @@ impl Certificates {
     /// Whether a proxy with these certificates uses this private key. A node without a proxy uses none.
     pub fn needs_key(&self, name: &KeyName) -> bool {
         match name {
+            // Every proxy needs the key of the internal CA, and the `Edge` key for cookies and session tickets.
             KeyName::Edge | KeyName::Authority => self.authority.is_some(),
             KeyName::Host(host) => self.chains.contains_key(host),
+            // Only control nodes have the key of the ACME account.
             KeyName::Account => false,
         }
     }
@@ -192,7 +199,7 @@ pub struct Upstream {
     /// How long a sent request may wait for the first byte of the response head. For a module, slightly longer than its
     /// own timeout.
     pub response_timeout: Duration,
-    /// The maximum size of a response head. Absent in tables of earlier versions.
+    /// The maximum size of a response head. Absent in tables from earlier releases of Orca.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_head_max: Option<Memory>,
     /// Whether the replicas are Wasm: they are called in this process, not over a socket.
@@ -280,7 +287,7 @@ pub struct RevisionOverrides {
 }
 
 impl RevisionOverrides {
-    /// The settings of `spec`, if they differ from those of `target`.
+    /// The overrides for replicas of `spec`, or `None` if they expect requests in the same form as those of `target`.
     pub fn between(spec: &Service, target: &Service) -> Option<RevisionOverrides> {
         // A port that the target does not expose needs no override.
         let mut proxy_protocol: SortedMap<ExposedPort, bool> = SortedMap::new();
@@ -291,14 +298,16 @@ impl RevisionOverrides {
             }
         }
 
-        let strip_prefix = &spec.edge.strip_prefix;
-        let headers = &spec.edge.headers.request;
         let has_other_port_routes = spec.edge.port_routes != target.edge.port_routes;
         let port_routes = has_other_port_routes.then(|| spec.edge.port_routes.clone());
         let tls_passthrough = match (spec.edge.tls_passthrough, target.edge.tls_passthrough) {
             (Some(port), Some(target_port)) if port != target_port => Some(port),
             _ => None,
         };
+
+        // Unlike the settings above, these two are stored even if they equal those of the target.
+        let strip_prefix = &spec.edge.strip_prefix;
+        let headers = &spec.edge.headers.request;
 
         let is_same = *strip_prefix == target.edge.strip_prefix
             && *headers == target.edge.headers.request
@@ -323,7 +332,8 @@ impl RevisionOverrides {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
-    /// The same on every node for the lifetime of the service. `None` in an upgraded cluster until its next deploy.
+    /// The service's virtual address, which is the same on every node for the lifetime of the service. In a cluster
+    /// that was upgraded from a release without such addresses, it is `None` until the next deploy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<Ipv4Addr>,
     /// The declared port, TCP and UDP, which is the only one that other projects may use. Without one, the backends
@@ -370,7 +380,7 @@ pub enum BackendLocation {
     Local(SocketAddr),
     /// A module, which runs in this process.
     Module,
-    /// A replica on another node, which identifies it by number.
+    /// A replica on another node, which finds it by its ID.
     #[serde(rename = "via")]
     Remote(NodeId),
 }
@@ -479,7 +489,7 @@ impl TryFrom<String> for RouteKey {
 mod tests {
     use super::*;
 
-    /// The exhaustive match stops compiling if a variant is added.
+    /// The match stops compiling if a variant is added, as a reminder that older nodes could not parse it.
     fn serialize_known_variant(no_backend_reason: NoBackendReason) -> serde_json::Value {
         match no_backend_reason {
             NoBackendReason::Starting

@@ -2,6 +2,9 @@
 //! Whether `orca_config` reads it from TOML or a server decodes it from a request, it passes the same checks, which are
 //! in `orca_rules`. Values read from the log or a snapshot are not validated again, because a rule that has become
 //! stricter must not prevent a control node from starting. Only [`change`] compares two services.
+//!
+//! A service runs either a container image or a *module*, which is a Wasm component. A [`Template`] is a string that
+//! may refer to secrets, as in `${secrets.DB_PASSWORD}`. The *file* of a project is its TOML configuration.
 
 pub mod acme;
 pub mod ai;
@@ -108,6 +111,7 @@ pub struct Service {
     pub schedules: Vec<Schedule>,
     pub limits: ModuleLimits,
     pub registry: Option<Registry>,
+    /// The privileges that its containers have on their node.
     pub host: HostAccess,
     /// The configured value, if any; see [`Service::response_timeout`]. A module has its own limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,13 +120,15 @@ pub struct Service {
     /// unless the image has its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
-    /// The first domain in the file, if it is not also the first in the sorted `routes`. See [`Service::probe_host`].
+    /// The first domain in the file, which [`Service::probe_host`] needs. `routes` is sorted and loses that order, so
+    /// the domain is stored here unless it is also the first in `routes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub main_domain: Option<String>,
     /// The configured value, if any; see [`Service::response_head_max`]. It applies only to responses that are read
     /// from a connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_head_max: Option<Memory>,
+    /// How the proxy handles its requests, such as redirects, headers and authentication.
     #[serde(default, skip_serializing_if = "Edge::is_default")]
     pub edge: Edge,
     /// Whether services of other projects may use it too.
@@ -279,8 +285,8 @@ pub struct Deploy {
     /// How long the first new replicas of a rollout must stay healthy; see [`Service::min_healthy`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_healthy: Option<Duration>,
-    /// If present, the process may not listen on `port`. A TCP readiness probe then delays readiness for at most this
-    /// long, and never withdraws it.
+    /// Present if it is uncertain whether the process listens on `port`. A TCP readiness probe then delays readiness
+    /// for at most this long, and never makes a ready replica unready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_wait: Option<Duration>,
     /// How long the requests and connections of a draining replica may continue.
@@ -392,6 +398,7 @@ pub struct ModuleLimits {
     pub concurrency: u32,
     /// Hosts it may connect to besides services of its project.
     pub outbound: SortedSet<String>,
+    /// Limits on what an instance may request from the Wasm runtime.
     #[serde(default, skip_serializing_if = "HostLimits::is_default")]
     pub host: HostLimits,
 }
@@ -411,15 +418,16 @@ impl Deploy {
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
     /// Long enough that clients do not all reconnect simultaneously, and short enough that they miss few messages.
     pub const WEBSOCKET_DRAIN: Duration = Duration::from_secs(5);
+    /// The default of `hold`.
     pub const REQUEST_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
-    /// Clients, and proxies in front of Orca, do not wait longer than this.
+    /// The maximum of `hold`. Clients, and proxies in front of Orca, do not wait longer than this.
     pub const HOLD_MAX: Duration = Duration::from_secs(60);
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
     /// A percentage that is large enough to show errors in the deploy receipt, and small enough to limit their impact.
     pub const CANARY_WEIGHT: u8 = 10;
     pub const AUTO_PROMOTE: AutoPromote = AutoPromote { after: Duration::from_secs(300), success_per_10_000: 9_950 };
 
-    // Serde uses these functions to omit the default values, because services of earlier versions had no such keys.
+    // Serde uses these functions to omit the default values, because earlier releases of Orca had no such keys.
     fn websocket_drain_default() -> Duration {
         Deploy::WEBSOCKET_DRAIN
     }
@@ -503,15 +511,16 @@ impl ModuleLimits {
 }
 
 impl Service {
-    /// The effective `min_healthy_secs`. A module has no default, because it has no process that could crash.
+    /// The default of `response_timeout`, as in nginx and HAProxy.
+    pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+    /// The default of `response_head_max`. It is enough for applications with large cookies that run behind nginx with
+    /// its usual large buffers.
+    pub const RESPONSE_HEAD_MAX: Memory = Memory(64 << 10);
+
+    /// The effective [`Deploy::min_healthy`]. A module's default is zero, because it has no process that could crash.
     pub fn min_healthy(&self, container_default: Duration) -> Duration {
         self.deploy.min_healthy.unwrap_or(if self.is_module() { Duration::ZERO } else { container_default })
     }
-
-    /// The default of nginx and HAProxy.
-    pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-    /// Enough for applications with large cookies that run behind nginx with its usual large buffers.
-    pub const RESPONSE_HEAD_MAX: Memory = Memory(64 << 10);
 
     /// The maximum number of replicas outside a rollout.
     pub fn replicas_max(&self) -> u32 {
@@ -564,6 +573,7 @@ impl Service {
         declared.or_else(|| self.first_exposed_port(Transport::Tcp)).or_else(|| self.first_exposed_port(Transport::Udp))
     }
 
+    /// The replica's port to which the first exposed port with this transport forwards.
     fn first_exposed_port(&self, transport: Transport) -> Option<(u16, Transport)> {
         let (_, exposure) = self.expose.iter().find(|(port, _)| port.transport == transport)?;
         Some((exposure.to.get(), transport))
@@ -581,8 +591,9 @@ impl Service {
     /// Whether the deadline of a gRPC call replaces the response timeout. It does if the service can serve gRPC, which
     /// needs HTTP/2, and does not configure a timeout.
     pub fn honors_grpc_deadlines(&self) -> bool {
-        let mut protocols = self.edge.port_routes.iter().map(|route| route.protocol).chain([self.edge.protocol]);
-        self.response_timeout.is_none() && protocols.any(|protocol| protocol == Protocol::H2c)
+        let has_http2_port_route = self.edge.port_routes.iter().any(|route| route.protocol == Protocol::H2c);
+        let can_serve_grpc = self.edge.protocol == Protocol::H2c || has_http2_port_route;
+        can_serve_grpc && self.response_timeout.is_none()
     }
 
     /// The largest head of a response that the proxy reads from its replicas.
@@ -597,10 +608,11 @@ impl Service {
 
     /// Every secret it refers to, except for the [`build_secrets`](Service::build_secrets).
     pub fn secrets(&self) -> SortedSet<&str> {
-        let release = self.release.iter().flat_map(|release| &release.command);
-        let arguments = self.command.iter().chain(release).flat_map(|argument| argument_secrets(argument));
-        let others = self.probe_secrets().chain(self.edge.secrets()).chain(self.container.secrets());
-        self.env_and_registry_secrets().into_iter().chain(arguments).chain(others).collect()
+        let release_command = self.release.iter().flat_map(|release| &release.command);
+        let in_commands = self.command.iter().chain(release_command).flat_map(|argument| argument_secrets(argument));
+        let in_options = self.probe_secrets().chain(self.edge.secrets()).chain(self.container.secrets());
+
+        self.env_and_registry_secrets().into_iter().chain(in_commands).chain(in_options).collect()
     }
 
     /// The secrets that a replica receives when it is created, and keeps until it is replaced.
@@ -612,8 +624,9 @@ impl Service {
     /// All values in which secret references are substituted.
     pub fn templates(&self) -> Vec<Template> {
         let mut templates: Vec<Template> = self.env.values().chain(&self.edge.basic_auth).cloned().collect();
-        templates
-            .extend(self.registry.iter().flat_map(|registry| [registry.username.clone(), registry.password.clone()]));
+        if let Some(registry) = &self.registry {
+            templates.extend([registry.username.clone(), registry.password.clone()]);
+        }
 
         // Arguments and file contents are stored as plain text, so they are collected here and parsed at the end.
         let mut texts: Vec<&String> = self.command.iter().chain(self.container.entrypoint.iter().flatten()).collect();
@@ -635,8 +648,8 @@ impl Service {
         [&self.liveness, &self.readiness].into_iter().flatten().flat_map(Probe::secrets)
     }
 
-    /// The secrets in `env` and `registry`. The first release checked only these when it applied a deploy. A log entry
-    /// must have the same effect in every release, so no other missing secret may cause an entry to be rejected.
+    /// The secrets in `env` and `registry`. Only these are required to exist when a deploy is applied from the Raft
+    /// log: Orca's first release checked no others, and a log entry must have the same effect in every release.
     pub fn env_and_registry_secrets(&self) -> SortedSet<&str> {
         let registry = self.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
         self.env.values().chain(registry).flat_map(Template::secrets).collect()
@@ -661,8 +674,9 @@ impl Service {
     }
 }
 
-// `remote = "Self"` turns the derived code into inherent functions, and only `Serialize` is implemented
-// with them. Without `Deserialize`, no project is decoded without validation by accident.
+// With `#[serde(remote = "Self")]`, the derives generate inherent functions instead of trait implementations, so the
+// call below is not recursive. `Deserialize` is not implemented, so that no project is decoded without validation by
+// accident.
 impl Serialize for Project {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Project::serialize(self, serializer)

@@ -8,6 +8,9 @@
 //! A service *claims* the routes of its target. While it may still return to its settled revision, it claims the routes
 //! of that revision too, so that no other service takes them in the meantime.
 //!
+//! A *placement* assigns a replica to a node. A *server* is a node that runs the control plane. A *sealed* value is
+//! encrypted; [`secret`](crate::secret) describes the keys.
+//!
 //! "From cluster version N" marks a field that is only written once every node supports that
 //! [version](crate::version).
 
@@ -113,10 +116,11 @@ pub struct State {
     /// From cluster version 3.
     #[serde(default, skip_serializing_if = "FloatingRecord::is_empty")]
     pub floating_address: FloatingRecord,
-    /// The moves of the last rebalance, in the order in which they run.
+    /// The replica moves of the last rebalance, for each service in the order in which they run.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub moves: SortedMap<ServiceName, Vec<Move>>,
-    /// The services that were placed while a node was unavailable. From cluster version 3.
+    /// The services that were placed while a node was unavailable, and may be spread again when it returns. From
+    /// cluster version 3.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub spread_records: SortedMap<ServiceName, spread::SpreadRecord>,
     /// The service that currently serves each route. `orca_cluster::plan::route` decides when a route changes hands.
@@ -167,7 +171,7 @@ pub struct State {
     #[serde(default, skip_serializing_if = "recovery::RecoveryRecord::is_empty")]
     pub recovery: recovery::RecoveryRecord,
     pub events: Events,
-    /// The last event that was delivered to each external receiver.
+    /// The last event that was delivered to each receiver of notifications.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
     /// The problems that the monitor has reported, by the key of their finding. From cluster version 2.
@@ -207,6 +211,7 @@ pub struct Cluster {
     /// The CA certificate in PEM format.
     pub ca_certificate: String,
     pub ca_key: SealedValue,
+    /// The root key, which seals the data keys, which in turn seal the secrets.
     pub root: SealedRoot,
 }
 
@@ -226,7 +231,7 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "Availability::is_default")]
     #[serde(rename = "duty")]
     pub availability: Availability,
-    /// The root key of the vault, sealed to this server. A server of version 0.1 has none until it is restarted.
+    /// The cluster's root key, sealed to this server. A server of Orca 0.1 has none until it is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<NodeSealedValue>,
     /// A server that votes and runs no workloads. It is not a role, because older clients cannot read a new role.
@@ -313,7 +318,7 @@ pub struct DeployedService {
     /// the due times of that period do not count as missed.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub schedules: SortedMap<String, ScheduleRecord>,
-    /// Its job runs, release commands and one-off commands.
+    /// Its job runs, release commands and one-off commands. An *attempt* is one container that runs to completion.
     #[serde(default, skip_serializing_if = "Attempts::is_empty")]
     pub attempts: Attempts,
     /// An event has reported that no replica is ready, and none has reported a recovery yet.
@@ -323,10 +328,11 @@ pub struct DeployedService {
     /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
-    /// Kept when a revision has no `autoscale`, because its rollout may return to one that has. From cluster version 2.
+    /// The replica count that the autoscaler has chosen. It is kept when a revision has no `autoscale`, because its
+    /// rollout may return to one that has. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaled: Option<AutoscaledCount>,
-    /// The replicas that are not restarted, by template. From cluster version 3.
+    /// The replicas that have exited and are not restarted, by template. From cluster version 3.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub finished: SortedMap<Revision, FinishedReplicas>,
     /// The last failed revision that a later deploy withdrew, by requesting the serving configuration again. From
@@ -429,7 +435,8 @@ pub struct SecretRecord {
     pub value: SealedValue,
     pub at: Timestamp,
     pub by: Actor,
-    /// The last replica that was placed before this value was set. From cluster version 2.
+    /// The last replica that was placed before this value was set. Replicas up to this one may still have the previous
+    /// value. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_replica: Option<ReplicaId>,
 }
@@ -509,7 +516,7 @@ impl State {
         self.services.keys().filter(move |name| self.is_pinned(name) && self.data_node(name) == Some(node))
     }
 
-    /// The services of a project that have this volume.
+    /// The services of a project whose target mounts this named volume.
     fn users_of_volume<'a>(
         &'a self,
         project: &'a Label,
@@ -520,8 +527,8 @@ impl State {
         })
     }
 
-    /// The node of the first other service that mounts this volume and has a replica. It is meant for a volume that has
-    /// no node yet: such a service only reads the volume, and was placed before any service that writes to it.
+    /// The node on which another service already reads this volume, which must not have a node of its own yet. A volume
+    /// gets its node when a replica that writes to it is placed, so any service that already has a replica is a reader.
     pub fn reader_of_volume(&self, service: &ServiceName, volume: &Label) -> Option<NodeId> {
         for (name, _) in self.users_of_volume(&service.project, volume) {
             if name == service {
@@ -570,8 +577,8 @@ impl State {
                 continue;
             }
 
-            let mut records = deployed.target_and_fallback_records();
-            if records.any(|record| record.spec.expose.contains_key(&port)) {
+            let mut revisions = deployed.target_and_fallback_records();
+            if revisions.any(|record| record.spec.expose.contains_key(&port)) {
                 return Some(name);
             }
         }
@@ -624,7 +631,8 @@ impl DeployedService {
 
     /// All routes that the service claims. A route may appear twice.
     fn claimed(&self) -> impl Iterator<Item = &Route> {
-        // The service can return to its settled revision until the replicas of the target are known to become ready.
+        // The service may return to its settled revision during a rollout, and also without one while the replicas of
+        // the target are not known to become ready. `target_and_fallback_records` covers only the first case.
         let may_return = self.rollout.is_some() || !self.target_uses_settled_template();
         let fallback = if may_return { self.settled_record() } else { None };
         let fallback_routes = fallback.into_iter().flat_map(|record| &record.spec.routes);
@@ -638,14 +646,14 @@ impl DeployedService {
         std::iter::once(self.target_record()).chain(fallback)
     }
 
-    /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
+    /// Whether any revision has [host access](crate::spec::host), such as a privileged container. A user would gain
+    /// that access by running a command in a replica or by changing its image.
     pub fn has_revision_with_host_access(&self) -> bool {
         self.revisions.values().any(|record| !record.spec.requested_host_access().is_empty())
     }
 
-    /// The specifications that a rollback could restore, and whose host access must be checked first. Without `to`, a
-    /// rollback may restore any revision. The host access of the target is already allowed, so revisions that have the
-    /// same are omitted.
+    /// The specifications whose host access must be checked before a rollback to the revision `to`, or to any revision
+    /// if `to` is `None`. The host access of the target is already allowed, so revisions with the same are omitted.
     pub fn rollback_specs_with_other_host_access(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
         let candidates = self.revisions.iter().filter(move |(revision, _)| to.is_none_or(|to| to == **revision));
         let specs = candidates.map(|(_, record)| &record.spec);
@@ -684,7 +692,7 @@ impl DeployedService {
         self.revisions.values().rev().find(|record| record.template == template)
     }
 
-    /// The desired number of replicas. Those that have completed are no longer desired.
+    /// The desired number of replicas, without those that have completed and are not restarted.
     pub fn desired_replicas(&self) -> u32 {
         if self.is_stopped_or_being_removed() {
             return 0;
@@ -717,7 +725,7 @@ impl DeployedService {
         }
     }
 
-    /// Whether the release command of the target has not succeeded yet.
+    /// Whether the target's release command, which runs once before its replicas start, has not succeeded yet.
     pub fn is_release_pending(&self) -> bool {
         self.revisions.get(&self.template()).is_some_and(|record| record.awaits_release_command)
     }

@@ -140,10 +140,11 @@ pub struct Webhook {
     pub status_reporting: StatusReporting,
     /// The permissions of its deploys, regardless of who pushes.
     pub role: Role,
+    /// The only project in which `role` applies, if it is limited to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Label>,
-    /// Whether an admin of the cluster has lifted the limit to `project` for the webhook's service; see
-    /// [`Webhook::rights`]. From cluster version 3.
+    /// Whether an admin of the cluster has *confirmed* this webhook of a service. It then has the rights of such an
+    /// admin, which include host access, despite `project`; see [`Webhook::rights`]. From cluster version 3.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_confirmed: bool,
     pub created: Timestamp,
@@ -176,20 +177,24 @@ impl WebhookTarget {
 }
 
 /// The processed and pending commits of one repository.
+///
+/// Three fields describe the latest activity. Suppose that commit A was deployed, and B was then pushed while the Git
+/// host is unreachable. `newest` is then B, `head` is still A, and `last` is the failed attempt to read the repository.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// The recently accepted pushes, with their delivery IDs.
+    /// The time and the ID of each recently accepted delivery, oldest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub deliveries: VecDeque<(Timestamp, String)>,
     /// The IDs of the known commits, newest last.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub commits: VecDeque<String>,
+    /// The push that a leader has yet to apply. A later push replaces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingPush>,
-    /// The last completed or attempted deploy.
+    /// The result of the last deploy or attempt to deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<PushResult>,
-    /// The most recently accepted commit.
+    /// The newest known commit of the branch, whether or not it has been applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest: Option<Commit>,
     /// The last commit whose files were applied, successfully or not.
@@ -202,7 +207,7 @@ pub struct Progress {
     /// From cluster version 2.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub awaited: VecDeque<(Timestamp, String)>,
-    /// For a webhook that creates previews. `pending` is set while any of them is pending.
+    /// The pull requests of a webhook that creates previews. `pending` is set while any pull request is pending.
     #[serde(default, skip_serializing_if = "PullRequests::is_empty")]
     pub pull_requests: PullRequests,
 }
@@ -263,7 +268,7 @@ pub enum WebhookUpdate {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         keeps_confirmation: bool,
     },
-    /// Gives a service's admin webhook the rights of an admin of the cluster. From cluster version 3.
+    /// Sets [`Webhook::is_confirmed`] for a service's webhook that has the role `admin`. From cluster version 3.
     Confirm {
         id: TokenId,
     },
@@ -378,7 +383,7 @@ impl Webhook {
             return Err(IgnoreReason::DuplicateDelivery);
         }
 
-        // In these two cases, the commit is already known but the delivery is not a replay.
+        // A known commit is accepted again if its image is still awaited, or if the branch was reset to it.
         let awaits_image = self.progress.awaits(&push.commit.id, now);
         let is_reset = version >= ClusterVersion::V2 && self.progress.is_reset(push);
         if awaits_image || is_reset {
@@ -409,11 +414,12 @@ impl Progress {
         self.awaited.iter().any(|(since, id)| id == commit && now.since(*since) < IMAGE_AWAITED_FOR)
     }
 
-    /// Whether the push moves the branch from its newest commit to an earlier one, or back to the deployed one. Its
-    /// commit is known, but the push is not a replay.
+    /// Whether the push is a *reset*: it moves the branch from its newest commit to an earlier one, or back to the
+    /// deployed one. Its commit is known, but the push is not a replay.
     fn is_reset(&self, push: &Push) -> bool {
         let Some(newest) = &self.newest else { return false };
 
+        // `push.before` is the commit at which the branch was before the push.
         let leaves_newest = push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id;
         let adds_no_commits = push.commit_ids.is_empty();
         let returns_to_deployed = self.head.as_ref() == Some(&push.commit.id);
@@ -435,12 +441,14 @@ impl Progress {
     pub fn accept(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
         self.remember_delivery(delivery.unwrap_or_else(|| push.commit.id.clone()), now);
 
-        // CI may report on a commit after the next one was pushed, so a known commit becomes the newest only by a
-        // reset.
-        if self.is_reset(&push) || !self.commits.contains(&push.commit.id) {
+        // A delivery from CI for one commit may arrive after the next commit was pushed. A known commit therefore
+        // becomes the newest again only by a reset.
+        let is_new_commit = !self.commits.contains(&push.commit.id);
+        if is_new_commit || self.is_reset(&push) {
             self.newest = Some(push.commit.clone());
         }
 
+        // The commits are remembered from oldest to newest: the previous head, and then those of the push.
         let Push { before, commit, commit_ids, .. } = push;
         for id in before.into_iter().chain(commit_ids) {
             self.remember_commit(id);
@@ -450,7 +458,7 @@ impl Progress {
         self.pending = Some(PendingPush { since: now, commit: Some(commit) });
     }
 
-    /// Accepts a registry's announcement. It is coalesced with a pending push, whose commit is kept.
+    /// Accepts a registry's announcement of a new image. It is coalesced with a pending push, whose commit is kept.
     pub fn publish(&mut self, fingerprint: String, now: Timestamp) {
         self.remember_delivery(fingerprint, now);
         let commit = self.pending.take().and_then(|pending| pending.commit);
@@ -496,7 +504,7 @@ impl Progress {
 
         self.expire_awaited(handled.at);
         // An image does not identify its commit, and the deploy for a push may pull the image of the previous commit.
-        // Each deploy therefore ends only the oldest wait, and the newest commit still awaits its own image.
+        // A successful deploy therefore removes only the oldest awaited commit. Later ones still await their images.
         if handled.status == PushOutcome::Done {
             self.awaited.pop_front();
         }
@@ -514,17 +522,7 @@ impl Progress {
                 // The deploy was not for a push, as after a poll.
                 None => since.is_none(),
             };
-            // A push that is still pending may have moved the branch again.
-            let is_branch_head = was_read_from_git && self.pending.is_none();
-
-            let replaces_newest = match &self.newest {
-                None => true,
-                // Version 1 compares commit times, although they can tie or run backwards.
-                Some(newest) if version < ClusterVersion::V2 => newest.at <= commit.at,
-                // The same commit is stored again, because its delivery and Git may give different details.
-                Some(newest) => is_branch_head || newest.id == commit.id,
-            };
-            if replaces_newest {
+            if self.should_replace_newest(commit, was_read_from_git, version) {
                 self.newest = Some(commit.clone());
             }
         }
@@ -535,13 +533,31 @@ impl Progress {
         is_new
     }
 
+    /// Whether the commit of a finished deploy becomes `newest`. `was_read_from_git` means that the deploy found the
+    /// commit at the head of the branch, instead of receiving it in a delivery.
+    fn should_replace_newest(&self, commit: &Commit, was_read_from_git: bool, version: ClusterVersion) -> bool {
+        let Some(newest) = &self.newest else { return true };
+
+        // Cluster version 1 compares commit times, although they can tie or run backwards.
+        if version < ClusterVersion::V2 {
+            return newest.at <= commit.at;
+        }
+
+        // The same commit is stored again, because its delivery and Git may give different details.
+        if newest.id == commit.id {
+            return true;
+        }
+
+        // A push that is still pending may have moved the branch since it was read.
+        was_read_from_git && self.pending.is_none()
+    }
+
     /// Sets `pending` from the pull requests, after they have changed.
     pub fn schedule_pull_requests(&mut self) {
         self.pending = self.pull_requests.next_pending().map(|(since, _)| PendingPush { since, commit: None });
     }
 
-    /// Whether the files of the newest commit could not be applied. An unreachable Git host does not count as such a
-    /// failure.
+    /// Whether the files of `head` could not be applied. An unreachable Git host does not count as such a failure.
     pub fn has_failed(&self) -> bool {
         self.head_failed
     }
@@ -600,7 +616,7 @@ pub fn check_deploy_needed(
 ) -> Result<(), &'static str> {
     match (trigger, relation) {
         (SyncTrigger::Manual, _) | (_, CommitRelation::First | CommitRelation::Follows) => Ok(()),
-        // A missing dependency, such as a secret, may exist by now.
+        // A poll retries a failed commit, because a missing dependency, such as a secret, may exist by now.
         (SyncTrigger::Poll, CommitRelation::Same) if last_failed => Ok(()),
         (_, CommitRelation::Same) => Err("the commit has already been processed"),
         (_, CommitRelation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),

@@ -4,6 +4,10 @@
 //! A [`NodeReport`] has the [`HostFacts`] of the node and a [`ReplicaReport`] for each replica. Some of their fields
 //! are *continuous measurements*, such as the available memory, which differ in nearly every report. The
 //! `differs_for_planning` methods ignore those, so that the leader can tell whether a report may change its plan.
+//!
+//! A replica is either a container or a *module*, which is a Wasm component that runs in the node's process. The *mesh*
+//! consists of the connections between nodes. A *status* is the view of the cluster that the leader builds from these
+//! reports for clients.
 
 mod changes;
 
@@ -44,7 +48,7 @@ pub struct NodeReport {
     pub at: Timestamp,
     /// Consecutive reports share the entries that did not change, and the map if none did.
     pub replicas: CowMap<ReplicaId, Arc<ReplicaReport>>,
-    /// The newest desired state whose tables every part of the data plane uses, and its generation.
+    /// The newest desired state whose routing tables are in effect in the node's whole data plane, and its generation.
     pub acknowledged: (DesiredStateVersion, Generation),
     pub traffic: Traffic,
     /// Absent if the node has not measured symptoms, because it runs an older release or has just started.
@@ -57,17 +61,17 @@ pub struct NodeReport {
 
 impl NodeReport {
     /// Subtracts `millis` from the report's timestamps. The leader uses this to convert the report of a node whose
-    /// clock differs from its own. `at` and the proxy's start time, which identifies the proxy, are unchanged, because
-    /// they are never compared with other times.
+    /// clock differs from its own. `self.at` and `traffic.started`, which only identifies the proxy, are unchanged,
+    /// because they are never compared with other times.
     #[must_use]
     pub fn shifted_back(mut self, millis: i64) -> NodeReport {
-        for report in self.replicas.values_mut() {
-            let report = Arc::make_mut(report);
-            shift_back(&mut report.since, millis);
-            if let Some(exit) = &mut report.last_exit {
+        for replica in self.replicas.values_mut() {
+            let replica = Arc::make_mut(replica);
+            shift_back(&mut replica.since, millis);
+            if let Some(exit) = &mut replica.last_exit {
                 shift_back(&mut exit.at, millis);
             }
-            if let Some(error) = &mut report.current_error {
+            if let Some(error) = &mut replica.current_error {
                 shift_back(&mut error.at, millis);
                 if let Some(retry_at) = &mut error.retry_at {
                     shift_back(retry_at, millis);
@@ -93,10 +97,11 @@ impl NodeReport {
     pub fn differs_for_planning(&self, before: &NodeReport) -> bool {
         let NodeReport { at: _, symptoms: _, replicas: _, acknowledged, traffic, facts, volumes } = self;
         let proxy_restarted = traffic.started != before.traffic.started;
+        let proxy_lost_counts = traffic.gaps != before.traffic.gaps;
 
         *acknowledged != before.acknowledged
             || proxy_restarted
-            || traffic.gaps != before.traffic.gaps
+            || proxy_lost_counts
             || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
             || !self.replicas_changed_for_planning(before).is_empty()
@@ -238,8 +243,8 @@ impl HostFacts {
 
     /// Whether the facts differ in more than continuous measurements, such as the available memory.
     pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
-        // Of the network, only the key, the paths to peers and the floating address affect the plan. Its other fields
-        // are copied from `before`, so that they compare as equal.
+        // The fields to ignore are copied from `before`, so that the final comparison finds only other differences.
+        // Of the network, only the tunnel key, the paths to peers and the floating address affect the plan.
         let network = NetworkReport {
             key: self.network.key,
             peers: self.network.peers.clone(),
@@ -247,7 +252,6 @@ impl HostFacts {
             ..before.network.clone()
         };
 
-        // The measurements are copied from `before` too, so that the comparison finds only the other differences.
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
@@ -313,8 +317,8 @@ pub struct ReplicaReport {
     /// The start period of the image's health check, while it extends the ready timeout of a starting replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_period_ms: Option<u64>,
-    /// A probe was changed while the replica ran, and has not passed yet. Until it passes, its failures do not affect a
-    /// replica that was ready according to the old probe.
+    /// A readiness or liveness probe was changed while the replica ran, and has not passed yet. Until it passes, its
+    /// failures do not affect a replica that was ready according to the old probe.
     #[serde(default)]
     #[serde(rename = "on_trial")]
     pub is_probe_unconfirmed: bool,
@@ -352,7 +356,8 @@ impl ReplicaReport {
         }
     }
 
-    /// The number of consecutive probes that have timed out while the replica stayed ready.
+    /// The number of consecutive probes that have timed out while the replica stayed ready. The failures of an
+    /// [unconfirmed](ReplicaReport::is_probe_unconfirmed) probe do not count.
     pub fn consecutive_probe_timeouts(&self) -> u32 {
         if self.phase != Phase::Ready || self.is_probe_unconfirmed {
             return 0;
@@ -488,6 +493,7 @@ impl Phase {
     }
 }
 
+// The field comments are published, so they use the serialized names: `ending` is `end_reason`.
 /// The exit of a replica's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -628,6 +634,7 @@ pub enum Cause {
         image: String,
         digest: String,
     },
+    /// The registry denied access to the image.
     ImageDenied {
         image: String,
         /// Why the pull had no credentials, if the node or the project has any.
@@ -642,6 +649,7 @@ pub enum Cause {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         present: bool,
     },
+    /// The image is built for the architecture `has`, and the node `needs` another.
     WrongArchitecture {
         image: String,
         has: String,
@@ -751,7 +759,8 @@ impl Cause {
     /// Whether a retry cannot succeed until a user changes something, so that a rollout need not wait.
     pub fn is_final(&self) -> bool {
         match self {
-            Cause::ImageDenied { login, .. } => !login.as_ref().is_some_and(LoginProblem::is_transient),
+            Cause::ImageDenied { login: Some(problem), .. } => !problem.is_transient(),
+            Cause::ImageDenied { login: None, .. } => true,
             Cause::ImageMissing { .. }
             | Cause::ImageGone { .. }
             | Cause::WrongArchitecture { .. }
@@ -824,6 +833,7 @@ mod tests {
         let before = NodeReport::default();
         let mut after = NodeReport::default();
 
+        // `pinned_addresses` is one of the network fields that the comparison ignores.
         after.facts.network.pinned_addresses.insert(NodeId(2), SortedMap::new());
         assert!(!after.differs_for_planning(&before));
 
@@ -844,10 +854,10 @@ mod tests {
         assert_eq!(progress(12_400_000, Some(80_100_000)), "pulling 12.4 of 80.1 MB");
         assert_eq!(progress(90_000_000, Some(2_300_000_000)), "pulling 0.1 of 2.3 GB");
         assert_eq!(progress(12_400_000, None), "pulling, 12.4 MB so far");
+        assert_eq!(progress(900_000, Some(900_000)), "unpacking 900 kB");
 
         let compilation = |bytes, total| PullProgress { bytes, total, compiling: true }.to_string();
         assert_eq!(compilation(5_400_000, Some(13_500_000)), "compiling 13.5 MB, 40%");
         assert_eq!(compilation(0, None), "waiting to be compiled");
-        assert_eq!(progress(900_000, Some(900_000)), "unpacking 900 kB");
     }
 }

@@ -2,17 +2,19 @@
 //! three visits an hour, so the latest requests of each replica are kept individually, next to the counts of the last
 //! minute.
 //!
-//! A worker records requests in a [`RequestSample`], and the node's `RequestHistory` collects the samples. Times are
-//! on the node's monotonic clock, like [`NodeReport::at`](crate::report::replica::NodeReport::at).
+//! Each worker of the proxy records requests in a [`RequestSample`], which the node's `RequestHistory` collects. Times
+//! are on the node's monotonic clock, like [`NodeReport::at`](crate::report::replica::NodeReport::at).
 //!
-//! A request has one of these results, or none of them, as for an ordinary redirect:
+//! Requests are classified as follows. An ordinary redirect is in no class, and a truncated 404 response is in two.
 //!
 //! - A *success* delivered content.
 //! - A *failure* got a 5xx status or an incomplete response.
 //! - A *rejection* got a response that the client cannot use, such as a 4xx status.
 //! - An *abandoned* request was cancelled by a client that had waited for the response.
 //!
-//! A *series* of failures, for example, starts with the first failure and lasts while the recent requests include one.
+//! A *problem* is a failure, a slow response, an abandoned request, or a 4xx status for a path that only an earlier
+//! revision has served. A *series* starts with the first problem and lasts while the recent requests include one.
+//!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 mod path;
@@ -40,11 +42,12 @@ pub const SLOW_WAIT_MIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceRequests {
+    /// The requests that were sent to each replica.
     pub replicas: SortedMap<ReplicaId, RecentRequests>,
     /// Requests for which no replica accepted a connection.
     #[serde(skip_serializing_if = "is_zero")]
     pub unserved: RecentRequests,
-    /// All requests of the most recently used templates.
+    /// The counts of all requests, not only the recent ones, for each of the most recently used templates.
     pub totals: SortedMap<Revision, RequestCounts>,
     /// The paths with the most problems.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -73,6 +76,7 @@ pub struct RecentRequests {
     pub unsuccessful_since: Option<Timestamp>,
 }
 
+/// The numbers of requests by result, regardless of their path.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestCounts {
@@ -82,7 +86,7 @@ pub struct RequestCounts {
     /// See [`RequestRecord::is_success`]. Reports leave out those of [health
     /// endpoints](RequestPath::is_health_endpoint).
     pub successes: u64,
-    /// The successes for [scripts and style sheets](RequestPath::is_asset). Only the totals of a report have them.
+    /// The successes for [scripts and style sheets](RequestPath::is_asset). Set only in [`ServiceRequests::totals`].
     #[serde(skip_serializing_if = "is_zero")]
     pub asset_successes: u64,
     /// See [`RequestRecord::is_failure`].
@@ -130,6 +134,7 @@ pub struct RequestRecord {
     /// The client waited, and disconnected before the response.
     #[serde(skip_serializing_if = "is_zero")]
     pub is_abandoned: bool,
+    /// Set only for a redirect that may lead nowhere, and not for an ordinary one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub redirect: Option<RedirectTarget>,
     /// For a client error, the number of earlier requests for the same path that succeeded, in any revision.
@@ -154,7 +159,7 @@ pub struct Endpoint {
     pub kind: RequestKind,
 }
 
-/// The destination of a redirect that a client cannot leave by following it once.
+/// The destination of a redirect that may lead nowhere, because it may be part of a loop or be unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RedirectTarget {
@@ -178,14 +183,15 @@ pub struct PathProblems {
     #[serde(skip_serializing_if = "is_zero")]
     pub kind: RequestKind,
     pub revision: Revision,
-    /// All requests that this revision has served without a failure or a rejection.
+    /// The total of [`PathCounts::served`] for this path and revision, not only for the recent requests.
     pub served: u64,
-    /// The requests of the last minute, or the latest ones if those are more.
+    /// The recent requests: those of the last minute, or the latest ones if those are more numerous.
     pub counts: PathCounts,
-    /// The first problem of the series.
+    /// The time of the first problem of the series, which may be older than the requests in `counts`.
     pub since: Timestamp,
-    /// The first and the last problem in `counts`.
+    /// The time of the first problem in `counts`.
     pub first: Timestamp,
+    /// The time of the last problem in `counts`.
     pub last: Timestamp,
     /// A lower bound of the requests after the last problem.
     pub requests_after: u64,
@@ -282,7 +288,8 @@ impl RequestCounts {
         self.failures += u64::from(request.is_failure());
         self.abandoned += u64::from(request.is_abandoned);
         if let Some(status) = request.status {
-            self.statuses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
+            let first_digit = usize::from(status / 100).clamp(1, 5);
+            self.statuses[first_digit - 1] += 1;
         }
         if let Some(wait) = request.wait() {
             self.waits.record(wait);
@@ -304,7 +311,8 @@ impl RequestCounts {
 
     /// The number of responses with a 4xx status.
     pub fn client_errors(&self) -> u64 {
-        self.statuses[3]
+        let [_, _, _, client_errors, _] = self.statuses;
+        client_errors
     }
 }
 

@@ -2,7 +2,8 @@
 //! diagnosis.
 //!
 //! Counts cover sliding windows, so they return to zero when a fault stops, and an idle node reports the same value
-//! every time. The windows start empty when the node's process starts; only the latest requests are restored.
+//! every time. The windows start empty when the node's process starts; only the latest requests, in
+//! [`Symptoms::requests`], survive a restart.
 
 use std::sync::Arc;
 
@@ -40,11 +41,12 @@ pub struct Symptoms {
     /// The replicas that have logged nothing since an error or a warning, with the time of that line.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub idle_since: SortedMap<ReplicaId, Timestamp>,
-    /// The recent part of [`Traffic::refused`](crate::report::traffic::Traffic::refused).
+    /// The requests that the proxy refused recently, by reason. It is the recent part of
+    /// [`Traffic::refused`](crate::report::traffic::Traffic::refused).
     pub refused: SortedMap<String, Count>,
     /// The calls that reached no service, by calling project. Projects without such calls are omitted.
     pub callers: SortedMap<Label, CallerSymptoms>,
-    /// The latest query from each project's network. A project that is absent was not checked.
+    /// The result of the latest DNS check from each project's network. A project that is absent was not checked.
     pub resolver: SortedMap<Label, ResolverCheck>,
     /// Queries that were forwarded to the host's resolvers. Empty if there were none, which proves nothing.
     pub upstream_dns: SortedMap<UpstreamResult, Count>,
@@ -124,7 +126,7 @@ pub enum Rejection {
     TlsCertificateRequired,
     /// The handshake with an HTTPS replica failed for another reason, such as no common version or cipher.
     TlsHandshakeFailed,
-    /// A reason of a newer release.
+    /// A reason that only a newer release of Orca knows.
     #[serde(other)]
     Other,
 }
@@ -224,6 +226,7 @@ mod tests {
 
     #[test]
     fn clock_skew_includes_a_step_of_the_wall_clock_after_the_start() {
+        // The node's wall clock was set back by 90 s, so it is that far behind the node's monotonic clock.
         let stepped = Symptoms { wall_ahead_ms: -90_000, ..Symptoms::default() };
         assert_eq!(stepped.clock_skew_ms(Timestamp(500_000), Timestamp(500_000)), -90_000);
         assert_eq!(stepped.clock_skew_ms(Timestamp(590_000), Timestamp(500_000)), 0, "the clock was corrected");

@@ -1,5 +1,8 @@
 //! Backup configuration: the repository, schedule and retention in `[backup]` of cluster.toml, and the per-service
-//! preparation in `[service.backup]`.
+//! preparation in `[service.backup]`. Backups are snapshots in a restic repository, and a *drill* is a test restore.
+//!
+//! WAL archiving and standbys must know which volume has the data of a PostgreSQL server, so this module also finds
+//! that volume. The *official images* are Docker Hub's `postgres` images.
 
 mod period;
 
@@ -120,7 +123,8 @@ pub struct ServiceBackup {
     /// `archive_wal = true`: the service is a PostgreSQL server whose [WAL is archived](crate::backup::wal).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub archives_wal: bool,
-    /// The default is [`WAL_SPOOL_MAX`](ServiceBackup::WAL_SPOOL_MAX).
+    /// The limit on WAL that waits on the node to be archived. The default is
+    /// [`WAL_SPOOL_MAX`](ServiceBackup::WAL_SPOOL_MAX).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_spool_max: Option<Memory>,
 }
@@ -132,7 +136,7 @@ impl ServiceBackup {
     pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
     /// The default of `wal_spool_max`, which equals PostgreSQL's default of `max_wal_size`.
     pub const WAL_SPOOL_MAX: Memory = Memory(1 << 30);
-    /// One segment of the default size.
+    /// The minimum of `wal_spool_max`: one WAL segment of the default size.
     pub const WAL_SPOOL_MIN: Memory = Memory(16 << 20);
 }
 
@@ -195,8 +199,8 @@ impl Service {
         // Of nested mounts, the innermost one has the data, and it has the longest path.
         let volume = match (pgdata, writable.as_slice()) {
             (Some(pgdata), _) => {
-                let parents = writable.iter().filter(|volume| Path::new(&pgdata).starts_with(&volume.path));
-                *parents.max_by_key(|volume| volume.path.len())?
+                let containing = writable.iter().filter(|volume| Path::new(&pgdata).starts_with(&volume.path));
+                *containing.max_by_key(|volume| volume.path.len())?
             }
             (None, [only]) => *only,
             (None, _) => {
@@ -220,7 +224,7 @@ impl RetentionPolicy {
         RetentionPolicy { within, ..*self } == RetentionPolicy::default()
     }
 
-    /// Whether `last` is the only rule. Only such a policy has the same result on a node of an earlier release.
+    /// Whether `last` is the only rule. A node with an earlier release of Orca applies any other policy differently.
     pub fn has_only_last(&self) -> bool {
         self.last > 0 && *self == RetentionPolicy { last: self.last, ..RetentionPolicy::default() }
     }
@@ -265,6 +269,8 @@ impl Repository {
 
 impl FromStr for Repository {
     type Err = RepositoryError;
+
+    /// Parses `/DIRECTORY` or `s3:[SCHEME://]HOST/BUCKET[/PREFIX]`.
     fn from_str(text: &str) -> Result<Repository, RepositoryError> {
         if text.starts_with('/') {
             return match text.trim_end_matches('/') {
@@ -319,13 +325,13 @@ impl From<Repository> for String {
     }
 }
 
-/// Whether further arguments of this command line become options of a PostgreSQL server. The entry point of the
-/// official images starts one if it has no arguments or only options.
+/// Whether arguments that are appended to this command line become options of a PostgreSQL server. The entry point of
+/// the official images, `docker-entrypoint.sh`, starts a server if it has no arguments or only options.
 pub fn is_postgres_command(words: &[String]) -> bool {
     // The options belong to the last word before them, as in `tini -- postgres -c fsync=off`.
     let before_options = words.iter().take_while(|word| !word.starts_with('-') || *word == "--");
     let Some(program) = before_options.last() else {
-        // The command has only options, or is empty.
+        // A command with only options, such as `-c fsync=off`, passes them to the image's entry point.
         return !words.is_empty();
     };
 
@@ -333,12 +339,15 @@ pub fn is_postgres_command(words: &[String]) -> bool {
     matches!(file_name, "postgres" | "docker-entrypoint.sh")
 }
 
-/// Whether a volume at this path has the data directory of an official image: `data` up to release 17, then
-/// `18/docker`.
+/// Whether a volume at this path contains the data directory of an official image. Below [`POSTGRES_HOME`], that
+/// directory is `data` up to PostgreSQL 17, and `VERSION/docker` from PostgreSQL 18.
 fn is_official_data_path(path: &str) -> bool {
     let Ok(relative) = Path::new(path).strip_prefix(POSTGRES_HOME) else { return false };
     let relative = relative.to_string_lossy();
-    matches!(&*relative, "" | "data") || relative.trim_end_matches("/docker").parse::<u32>().is_ok()
+
+    // This accepts both `18` and `18/docker`.
+    let is_versioned = relative.trim_end_matches("/docker").parse::<u32>().is_ok();
+    relative.is_empty() || relative == "data" || is_versioned
 }
 
 fn is_zero(count: &u32) -> bool {

@@ -3,6 +3,9 @@
 //! without `..`, so a new field does not compile until its effect is defined here.
 //!
 //! Queries on the [state](crate::state) use the comparison to find revisions with the same configuration.
+//!
+//! A service runs either a container image or a *module*, which is a Wasm component. The *effective value* of a setting
+//! is the one that applies after its default and the related settings are considered.
 
 mod backup;
 mod container;
@@ -78,7 +81,7 @@ impl Change {
         self.differences.push(Difference { effect, description: description.into() });
     }
 
-    /// Records `name old -> new` if the values differ.
+    /// Records `name old -> new`, such as `replicas 2 -> 3`, if the values differ. `show` formats a value.
     pub fn compare<T: PartialEq>(&mut self, effect: Effect, name: &str, old: &T, new: &T, show: impl Fn(&T) -> String) {
         if old != new {
             self.note(effect, format!("{name} {} -> {}", show(old), show(new)));
@@ -104,6 +107,7 @@ impl Change {
         }
     }
 
+    /// Records each element that was added or removed.
     pub fn compare_sets<T: Ord + Display>(
         &mut self,
         effect: Effect,
@@ -119,6 +123,8 @@ impl Change {
 /// comparisons here.
 pub fn change(old: &Service, new: &Service) -> Change {
     debug_assert_eq!(old.name, new.name, "only versions of the same service can be compared");
+
+    // Below, a plain field name is the new value, and `old.field` is the old one.
     let Service {
         name: _,
         source,
@@ -197,7 +203,8 @@ pub fn change(old: &Service, new: &Service) -> Change {
     });
 
     let Resources { memory, cpu, gpu } = resources;
-    // A module's memory is one of its limits, and the reservation does not affect running instances.
+    // For a module, `resources.memory` is only a reservation, which does not affect running instances. Their limit is
+    // `limits.memory`.
     let memory_effect = if new.is_module() { Effect::Remember } else { Effect::Replace };
     change.compare(memory_effect, "memory", &old.resources.memory, memory, or_none);
     change.compare(Effect::Replace, "cpu", &old.resources.cpu, cpu, or_none);
@@ -258,8 +265,8 @@ fn compare_response_timeout(change: &mut Change, old: &Service, new: &Service) {
     let old_timeout = old.response_timeout();
     let new_timeout = new.response_timeout();
 
-    // If the key is added or removed with its default value, the timeout stays the same. Only gRPC calls are affected,
-    // because their own deadline applies only while the key is absent.
+    // If the key `response_timeout` is added or removed with its default value, the effective timeout stays the same.
+    // gRPC calls are still affected, because their own deadline applies only while the key is absent.
     let changes_only_the_key = old_timeout == new_timeout && old.response_timeout != new.response_timeout;
     if changes_only_the_key && old.honors_grpc_deadlines() != new.honors_grpc_deadlines() {
         let limit = if new.honors_grpc_deadlines() { "their deadline" } else { "response_timeout" };
@@ -283,8 +290,8 @@ fn compare_autoscale(change: &mut Change, old: &Service, new: &Service) {
     }
 }
 
-/// No build key replaces replicas by itself. A change that affects the result of the build also changes the image name,
-/// and that replaces them.
+/// Compares the build settings, none of which replaces replicas by itself. A change that affects the result of the
+/// build also changes the image name, and [`compare_source`] then replaces them.
 fn compare_build(change: &mut Change, old: Option<&BuildSpec>, new: Option<&BuildSpec>) {
     match (old, new) {
         (None, None) => {}
@@ -341,8 +348,7 @@ fn compare_source(change: &mut Change, old: &Source, new: &Source) {
             let Module { path, digest, built_from, files, files_digest } = new;
             if old.digest != *digest {
                 change.note(Effect::Replace, format!("module {path} content changed"));
-            }
-            if old.digest == *digest && old.built_from != *built_from {
+            } else if old.built_from != *built_from {
                 change.note(Effect::Remember, "the module's source changed, with the same result");
             }
             if old.files_digest != *files_digest {
@@ -415,9 +421,10 @@ fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
     change.compare_maps(Effect::Replace, "volume", &volumes_by_description(old), &volumes_by_description(new));
 }
 
-/// The volumes without their `backup` key, which is compared separately because it replaces no replica.
+/// The volumes by a description such as `data at /var/lib/app`. Their `backup` key is cleared, because it replaces no
+/// replica and is compared separately.
 fn volumes_by_description(volumes: &[Volume]) -> SortedMap<String, Volume> {
-    // If two volumes have the same path, only the last one is compared.
+    // The first map removes duplicates: if two volumes have the same path, only the last one is compared.
     let by_path: SortedMap<String, Volume> =
         volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect();
     by_path.into_values().map(|volume| (volume_text(&volume), volume)).collect()
@@ -435,8 +442,10 @@ fn compare_module_limits(change: &mut Change, old: &Service, new: &ModuleLimits)
     change.compare(Effect::Replace, "concurrent requests", &old.limits.concurrency, concurrency, u32::to_string);
     change.compare_sets(Effect::Replace, "outbound host", &old.limits.outbound, outbound);
     change.compare(Effect::Replace, "max_resources", &old.limits.host.resources, &host.resources, u32::to_string);
-    for ((key, before), (_, after)) in old.limits.host.sizes().into_iter().zip(host.sizes()) {
-        change.compare(Effect::Replace, key, &before, &after, ToString::to_string);
+
+    // `sizes` lists the same keys in the same order for both.
+    for ((key, old_size), (_, new_size)) in old.limits.host.sizes().into_iter().zip(host.sizes()) {
+        change.compare(Effect::Replace, key, &old_size, &new_size, ToString::to_string);
     }
 }
 
@@ -451,7 +460,8 @@ fn compare_registry(change: &mut Change, old: Option<&Registry>, new: Option<&Re
     }
 }
 
-/// Compares the default host that probes send.
+/// Compares the default `Host` header of HTTP probes, if both specifications use it. Otherwise it has no effect, or
+/// [`compare_probe`] reports the probe that changed.
 fn compare_probe_host(change: &mut Change, old: &Service, new: &Service) {
     if sends_default_probe_host(old) && sends_default_probe_host(new) {
         let [old_host, new_host] = [old, new].map(|service| service.probe_host().map(str::to_owned));

@@ -2,7 +2,8 @@
 //!
 //! Each [`HostAccessRequest`] of a service needs an [`Allowance`], which is an entry of `[policy] allow_host` in
 //! `cluster.toml`. For example, the entry `/srv` allows a mount of `/srv/media`. No path entry allows a mount of a
-//! *protected* path, such as `/proc`, because it would give the container control of the host.
+//! *protected* path, such as `/proc`, because it would give the container control of the host. The entry
+//! `monitoring` allows read-only mounts of some protected paths, for agents that collect the host's metrics.
 
 use std::fmt;
 
@@ -43,7 +44,8 @@ pub enum HostAccessRequest<'a> {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Allowance {
-    // The variants are ordered by their text form, which is the stored order.
+    // The variants are declared in the order of their text, so that entries sort as their stored strings do. Each
+    // `String` is the whole entry, including a prefix such as `cap:`.
     /// This path of the host and all below it.
     PathTree(String),
     /// `cap:NET_ADMIN`.
@@ -94,7 +96,9 @@ impl Service {
 
         requests.extend(self.container.non_default_capabilities().map(HostAccessRequest::Capability));
         requests.extend(self.container.devices.iter().map(|device| HostAccessRequest::Device(Device::of(device).host)));
-        requests.extend(self.container.docker_socket.iter().map(|_| HostAccessRequest::DockerSocket));
+        if self.container.docker_socket.is_some() {
+            requests.push(HostAccessRequest::DockerSocket);
+        }
         requests.extend(self.container.sysctls.keys().map(|name| HostAccessRequest::Sysctl(name)));
         requests
     }
@@ -137,7 +141,7 @@ const READ_ONLY_PATHS: [&str; 11] = [
 /// The protected directories that monitoring agents read, together with everything in them.
 const MONITORING_TREES: [&str; 7] =
     ["/proc", "/sys", "/var/lib/docker", "/var/lib/containerd", "/run/containerd", "/run/systemd", "/run/dbus"];
-/// The directories that monitoring agents read, and that contain a protected path.
+/// The ancestors of protected paths that monitoring agents read. Only these exact paths match, not those below them.
 const MONITORING_PARENTS: [&str; 3] = ["/", "/run", "/var/run"];
 
 /// The reason why no path entry of the cluster's policy can allow a mount.
@@ -151,8 +155,8 @@ pub enum UnmountableReason {
     Writable,
 }
 
-/// Checks that a mount of this host path exposes no protected path. Both plans and nodes apply this rule. Only nodes
-/// also know about symlinks, their engine's socket path, and other locations of Orca's state.
+/// Checks that a mount of this host path exposes no protected path. The rule is applied when a deploy is planned, and
+/// again on the node, which also knows about symlinks, its engine's socket path, and other locations of Orca's state.
 pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableReason> {
     if path == "/" {
         return Err(UnmountableReason::RootDirectory);
@@ -160,6 +164,8 @@ pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableRea
     if READ_ONLY_PATHS.iter().any(|readable| is_within(path, readable)) {
         return if read_only { Ok(()) } else { Err(UnmountableReason::Writable) };
     }
+
+    // The mount must neither be inside a protected path nor contain one.
     match PROTECTED_PATHS.iter().find(|protected| is_within(path, protected) || is_within(protected, path)) {
         Some(protected) => Err(UnmountableReason::Exposes(protected)),
         None => Ok(()),
@@ -171,8 +177,8 @@ pub fn is_monitoring_mount(path: &str, read_only: bool) -> bool {
     read_only && (MONITORING_PARENTS.contains(&path) || MONITORING_TREES.iter().any(|tree| is_within(path, tree)))
 }
 
-/// Checks that allowing a path would have an effect. It has none if neither the path nor anything below it can be
-/// mounted.
+/// Checks that an `allow_host` entry for this path would have an effect. It has none if neither the path nor anything
+/// below it can be mounted.
 pub fn check_allowable(path: &str) -> Result<(), UnmountableReason> {
     let read_only = true;
     match check_mountable(path, read_only) {
@@ -181,8 +187,9 @@ pub fn check_allowable(path: &str) -> Result<(), UnmountableReason> {
             let has_readable = READ_ONLY_PATHS.iter().any(|readable| is_within(readable, path));
             if has_readable { Ok(()) } else { Err(UnmountableReason::Exposes(protected)) }
         }
-        // The path is mountable, or it only contains a protected path, as `/var` does, and other paths in it are.
-        Err(UnmountableReason::Exposes(_)) | Ok(()) => Ok(()),
+        // The path only contains a protected path, as `/var` does. Other paths below it can be mounted.
+        Err(UnmountableReason::Exposes(_)) => Ok(()),
+        Ok(()) => Ok(()),
         Err(unmountable @ (UnmountableReason::RootDirectory | UnmountableReason::Writable)) => Err(unmountable),
     }
 }
@@ -237,6 +244,7 @@ impl Allowance {
             (Allowance::Monitoring, request) => request == HostAccessRequest::Monitoring,
             (Allowance::Network, request) => request == HostAccessRequest::Network,
             (Allowance::DockerSocket, request) => request == HostAccessRequest::DockerSocket,
+            // A privileged container has every capability, so this entry allows single capabilities too.
             (Allowance::Privileged, request) => {
                 matches!(request, HostAccessRequest::Privileged | HostAccessRequest::Capability(_))
             }
@@ -256,7 +264,7 @@ impl Allowance {
         matches!(self, Allowance::DockerSocket | Allowance::Monitoring | Allowance::Privileged)
     }
 
-    /// Describes the access from the requester's point of view.
+    /// Describes the access as what a service requests, such as "the Docker socket" or "to be privileged".
     pub fn describe(&self) -> String {
         match self {
             Allowance::Privileged => "to be privileged".to_owned(),

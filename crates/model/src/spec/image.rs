@@ -3,6 +3,7 @@
 //!
 //! This module also describes the images that nodes have. An image has up to three kinds of digest: its *ID*, which
 //! depends on the node's engine, its *content ID*, which is the same in every engine, and its *registry digests*.
+//! A [`LocalImage`] is a node's copy of any image, and a [`LocalSource`] is an image that exists only on nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ pub struct LocalImage {
     /// The image's registry digests. Empty if it was built on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub digests: Vec<String>,
-    /// Identifies the image in every engine, unlike its ID. Absent if the engine reports no layers.
+    /// The content ID, which identifies the image in every engine. Absent if the engine reports no layers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,13 +31,14 @@ pub struct LocalImage {
     /// When it was created or last tagged on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed_at: Option<Timestamp>,
-    /// Used for the warnings of a plan, and never stored. An older node does not report it.
+    /// Used for the warnings of a deploy plan. An older node does not report it. Like the next two fields, it is not
+    /// stored in the log; see [`LocalImage::into_stored`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_paths: Option<ImageDataPaths>,
-    /// Used to select an image, and never stored.
+    /// The projects for which a deploy may select this copy.
     #[serde(default, skip_serializing_if = "ImageAccess::is_shared")]
     pub access: ImageAccess,
-    /// Orca pulled it under this name. Used to select an image, and never stored.
+    /// Whether Orca pulled it under this name. Used to select an image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pulled: bool,
 }
@@ -48,8 +50,8 @@ pub enum ImageAccess {
     /// A public image, a plain push, or an image that an operator put on the node.
     #[default]
     Shared,
-    /// The owners, spelled as in image names. Empty if Orca added the image without recording an owner: it is a copy
-    /// from another node, or it arrived before cluster version 3.
+    /// The projects that own the image, spelled as in image names. Empty if Orca added the image without recording an
+    /// owner: it is a copy from another node, or it arrived before cluster version 3.
     Restricted(SortedSet<String>),
 }
 
@@ -101,7 +103,7 @@ impl LocalImage {
         self.id == digest || self.content.as_deref() == Some(digest) || self.digests.iter().any(|known| known == digest)
     }
 
-    /// The digest that a revision would record.
+    /// The digest that a revision would record: a registry digest, or else the content ID, or else the ID.
     pub fn digest(&self) -> &str {
         self.digests.first().or(self.content.as_ref()).unwrap_or(&self.id)
     }
@@ -149,8 +151,8 @@ pub fn check(text: &str) -> Result<(), ImageError> {
         return Err(ImageError::Scheme(format!("{scheme}://")));
     }
 
-    let (text, digest) = match text.split_once('@') {
-        Some((text, digest)) => (text, Some(digest)),
+    let (name_and_tag, digest) = match text.split_once('@') {
+        Some((name_and_tag, digest)) => (name_and_tag, Some(digest)),
         None => (text, None),
     };
     if let Some(digest) = digest
@@ -160,9 +162,9 @@ pub fn check(text: &str) -> Result<(), ImageError> {
     }
 
     // A colon after the last slash starts a tag. An earlier colon starts a registry's port.
-    let (name, tag) = match text.rsplit_once(':') {
+    let (name, tag) = match name_and_tag.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
-        _ => (text, None),
+        _ => (name_and_tag, None),
     };
     if let Some(tag) = tag
         && !is_tag(tag)
@@ -213,7 +215,8 @@ pub fn is_mutable_tag(name: &str) -> bool {
 /// Whether an engine's message about a failed pull reports the registry's rate limit.
 pub fn is_rate_limit(message: &str) -> bool {
     const CODES: [&str; 3] = ["toomanyrequests", "too many requests", "http 429"];
-    // The containerd store omits the code. These are from Docker Hub, ECR, ECR Public, Google and GitHub.
+    // With containerd's image store, the message has no error code. It then has one of these phrases of Docker Hub,
+    // ECR, ECR Public, Google or GitHub.
     const PHRASES: [&str; 5] =
         ["rate limit", "rate exceeded", "data limit exceeded", "quota exceeded for", "retry-after: "];
 
@@ -232,6 +235,7 @@ fn is_tag(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
 }
 
+/// Whether this is a host name with an optional port, such as `localhost:5000`.
 pub fn is_registry(text: &str) -> bool {
     let (host, port) = match text.split_once(':') {
         Some((host, port)) => (host, Some(port)),
@@ -307,7 +311,7 @@ mod tests {
             assert!(check(name).is_err(), "{name}");
         }
 
-        assert!(check(&"a".repeat(256)).is_err());
-        assert!(check(&format!("a:{}", "t".repeat(129))).is_err());
+        assert!(check(&"a".repeat(NAME_LENGTH_MAX + 1)).is_err());
+        assert!(check(&format!("a:{}", "t".repeat(TAG_LENGTH_MAX + 1))).is_err());
     }
 }

@@ -143,8 +143,9 @@ pub fn path_prefix(text: &str) -> Result<String, PathError> {
     // Requests are matched by their normalized path, so routes are stored normalized too.
     let resolved = path::resolve(prefix.as_bytes()).map_err(PathError::Unreachable)?;
 
-    // `Ok(None)` means that the path has no escaped slash or backslash, which a server may treat as a separator.
-    if path::with_separators(&resolved) != Ok(None) {
+    // A server may treat an escaped slash or backslash as a separator. The result is `Ok(None)` if there is neither.
+    let has_hidden_separator = path::with_separators(&resolved) != Ok(None);
+    if has_hidden_separator {
         return Err(PathError::Unreachable(PathProblem::HiddenSeparator));
     }
 

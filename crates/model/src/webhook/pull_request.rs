@@ -1,9 +1,9 @@
 //! The pull requests of a webhook that creates previews. A *preview* is a temporary copy of a project.
 //!
-//! Deliveries can be repeated and can arrive out of order, so each pull request has a record of its latest state,
-//! ordered by the Git host's own time. The record outlives the preview: a late or replayed event must not create it
-//! again. The leader processes one *pending* record at a time: it creates, updates or removes the preview to match the
-//! record.
+//! The Git host's events can be repeated and can arrive out of order, so each pull request has a *record* of its latest
+//! state ([`PullRequest`]), by the host's own time. The record outlives the preview: a late or replayed event must not
+//! create it again. An accepted event makes the record *pending*. The leader processes one pending record at a time: it
+//! creates, updates or removes the preview to match the record.
 
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,8 @@ pub struct PullRequestEvent {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PullRequestChange {
-    /// It was opened, reopened or pushed to, or, without `head`, closed or merged.
+    /// With `head`, the pull request was opened, reopened or pushed to. Without it, it was closed or merged. `base` is
+    /// the branch into which it is to be merged.
     Updated { number: u64, base: Branch, head: Option<Head> },
     /// A CI workflow has succeeded for this commit, and may have published its images.
     WorkflowSucceeded { commit: String },
@@ -156,18 +157,23 @@ impl PullRequests {
                 pending: Some(now),
                 failed: false,
             }),
-            PullRequestChange::WorkflowSucceeded { commit } => {
-                let mut result = Err(IgnoreReason::NoChange);
-                for record in &mut self.0 {
-                    if record.commit() == Some(commit.as_str()) && record.workflow < event.at {
-                        record.workflow = event.at;
-                        record.pending = Some(now);
-                        result = Ok(());
-                    }
-                }
-                result
+            PullRequestChange::WorkflowSucceeded { commit } => self.accept_workflow_success(&commit, event.at, now),
+        }
+    }
+
+    /// Makes every pull request that is at this commit pending, so that its preview can get the workflow's images.
+    /// `at` is the Git host's time of the event, by which a replay is recognized.
+    fn accept_workflow_success(&mut self, commit: &str, at: Timestamp, now: Timestamp) -> Result<(), IgnoreReason> {
+        let mut has_changed = false;
+        for record in &mut self.0 {
+            if record.commit() == Some(commit) && record.workflow < at {
+                record.workflow = at;
+                record.pending = Some(now);
+                has_changed = true;
             }
         }
+
+        if has_changed { Ok(()) } else { Err(IgnoreReason::NoChange) }
     }
 
     /// Stores the state of a pull request as the last record, unless a later state is known.
@@ -242,6 +248,10 @@ fn expand_image(template: &str, number: u64, commit: &Commit) -> String {
 mod tests {
     use super::*;
 
+    // The values of the `failed` argument of `finish`.
+    const FAILED: bool = true;
+    const SUCCEEDED: bool = false;
+
     fn commit(digit: char) -> Commit {
         Commit::new(&digit.to_string().repeat(40), "Anna", "Fix it", Timestamp::default()).unwrap()
     }
@@ -283,15 +293,20 @@ mod tests {
     #[test]
     fn an_event_during_an_update_is_not_lost_and_a_failure_can_be_retried() {
         let mut pull_requests = PullRequests::default();
+
+        // Commit `b` arrives while the preview of `a` is created, so the record stays pending after that has finished.
         deliver(&mut pull_requests, 1, update(7, Some('a'))).unwrap();
         deliver(&mut pull_requests, 2, update(7, Some('b'))).unwrap();
-        pull_requests.finish(7, Timestamp(1), false);
+        pull_requests.finish(7, Timestamp(1), SUCCEEDED);
         assert_eq!(pending_since(&pull_requests), Some(2));
-        pull_requests.finish(7, Timestamp(2), true);
+
+        // The update to `b` fails, and is pending again only after a retry.
+        pull_requests.finish(7, Timestamp(2), FAILED);
         assert_eq!(pending_since(&pull_requests), None);
         pull_requests.retry(Timestamp(3));
         assert_eq!(pending_since(&pull_requests), Some(3));
 
+        // A workflow counts only for the current commit, and only once.
         assert_eq!(
             deliver(&mut pull_requests, 4, workflow_success('a')),
             Err(IgnoreReason::NoChange),
@@ -314,8 +329,10 @@ mod tests {
         }
 
         assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Err(IgnoreReason::TooManyPending));
-        pull_requests.finish(1, Timestamp(1), false);
-        pull_requests.finish(2, Timestamp(1), false);
+
+        // Once 1 and 2 are no longer pending, the closed 2 is evicted although the open 1 is older.
+        pull_requests.finish(1, Timestamp(1), SUCCEEDED);
+        pull_requests.finish(2, Timestamp(1), SUCCEEDED);
         assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Ok(()));
         assert!(pull_requests.get(1).is_some() && pull_requests.get(2).is_none(), "the closed one is dropped");
     }

@@ -8,6 +8,7 @@
 //! probe, because collectors accept it without consulting their storage.
 //!
 //! A batch consists of [`Group`]s, each of which has the records with the same labels. A part may span several groups.
+//! A delivery is *postponed* if the collector is unavailable: the caller waits, and resumes with the same [`Progress`].
 
 use std::ops::Range;
 
@@ -15,7 +16,8 @@ use super::verdict::Verdict;
 use super::{Delivery, Group, Label};
 
 /// If a collector rejects most records, isolating all of them would take about two requests per record. After this many
-/// splits inside the groups of one batch, a rejected part is dropped whole. Isolating one record takes at most 14.
+/// splits inside the groups of one batch, a rejected part is dropped whole. Isolating one record takes at most 14
+/// splits, because each split halves the part.
 const SPLITS_MAX: u32 = 128;
 const PROBE_TEXT: &str = "the collector rejected a request; checking whether it accepts other records";
 
@@ -79,7 +81,8 @@ impl Progress {
         }
     }
 
-    /// Records the response to the latest request. Returns `None` if another request must follow immediately.
+    /// Records the response to the latest request. Returns the final result or a postponement, or `None` if another
+    /// request must follow immediately.
     pub(super) fn handle_verdict(&mut self, groups: &[Group<'_>], verdict: Verdict) -> Option<Delivery> {
         let postponement = match &self.phase {
             Phase::NotStarted | Phase::Sending | Phase::Isolating => self.handle_part_verdict(groups, verdict),
@@ -108,12 +111,14 @@ impl Progress {
     fn handle_part_verdict(&mut self, groups: &[Group<'_>], verdict: Verdict) -> Option<Delivery> {
         match verdict {
             Verdict::Accepted { rejected, reason } => self.accept_part(rejected, reason),
+            // The records are known to be the cause, so no probe is needed.
             Verdict::Invalid { reason } => {
                 let was_split = self.split_part(groups);
                 if !was_split {
                     self.drop_part(reason);
                 }
             }
+            // An earlier probe was accepted, so the records are probably the cause.
             Verdict::Ambiguous { reason } if matches!(self.phase, Phase::Isolating) => {
                 let was_split = self.split_part(groups);
                 if !was_split {
@@ -270,8 +275,14 @@ mod tests {
         Group { labels: Vec::new(), records: records.collect() }
     }
 
-    /// Delivers to a collector that responds to bad records with `rejection`, and to the requests with the numbers in
-    /// `outage` with `outage_verdict`.
+    /// Delivers to a collector that responds to bad records with `rejection`, and is always available.
+    fn deliver_without_outage(groups: &[Group<'_>], rejection: &Verdict) -> Outcome {
+        let no_requests = 0..0;
+        deliver(groups, rejection, no_requests, &UNAVAILABLE)
+    }
+
+    /// Delivers to a collector that responds to bad records with `rejection`. Requests are numbered from 0, and those
+    /// in `outage` get `outage_verdict` whatever their content.
     fn deliver(groups: &[Group<'_>], rejection: &Verdict, outage: Range<usize>, outage_verdict: &Verdict) -> Outcome {
         let mut progress = Progress::default();
         let mut stored = Vec::new();
@@ -279,10 +290,11 @@ mod tests {
             let records: Vec<_> = progress.next_request(groups, 0).into_iter().flat_map(|part| part.records).collect();
             let verdict = if outage.contains(&index) {
                 outage_verdict.clone()
-            } else if records.iter().any(|record| record.1 == "bad") {
+            } else if records.iter().any(|(_, text)| *text == "bad") {
                 rejection.clone()
             } else {
-                stored.extend(records.iter().filter(|record| record.1 == "good").map(|record| record.0));
+                // The filter omits the record of a probe.
+                stored.extend(records.iter().filter(|(_, text)| *text == "good").map(|(number, _)| *number));
                 ACCEPTED
             };
 
@@ -296,11 +308,13 @@ mod tests {
 
     #[test]
     fn a_rejected_record_costs_only_itself_even_if_an_outage_interrupts_the_delivery() {
+        // One bad record is a whole group, one is inside a group, and one ends the batch.
         let bad_numbers = [0, 41, 99];
         let groups = [group(0..1, &bad_numbers), group(1..70, &bad_numbers), group(70..100, &bad_numbers)];
         let expected: Vec<u64> = (0..100).filter(|number| !bad_numbers.contains(number)).collect();
 
         for rejection in [INVALID, AMBIGUOUS] {
+            // An outage of 20 requests starts at each of the first 50 requests, so that it interrupts different phases.
             for start in 0..50 {
                 let outcome = deliver(&groups, &rejection, start..start + 20, &UNAVAILABLE);
                 assert_eq!(outcome.stored, expected, "{rejection:?} from request {start}");
@@ -313,6 +327,7 @@ mod tests {
     fn a_collector_that_rejects_every_request_for_a_while_loses_nothing() {
         for record_count in [1, 50] {
             for outage_length in 0..12 {
+                // No record is bad, so `INVALID` is never sent, and all failures come from the outage.
                 let outcome = deliver(&[group(0..record_count, &[])], &INVALID, 0..outage_length, &AMBIGUOUS);
                 assert_eq!(outcome.stored, Vec::from_iter(0..record_count), "{outage_length} failures");
                 assert_eq!(outcome.delivery, Delivery::Accepted { rejected: 0, reason: None });
@@ -323,7 +338,7 @@ mod tests {
     #[test]
     fn a_single_rejected_record_is_dropped() {
         for rejection in [INVALID, AMBIGUOUS] {
-            let outcome = deliver(&[group(0..1, &[0])], &rejection, 0..0, &UNAVAILABLE);
+            let outcome = deliver_without_outage(&[group(0..1, &[0])], &rejection);
             assert_eq!(outcome.delivery, Delivery::Refused { reason: String::new() });
         }
     }
@@ -331,7 +346,7 @@ mod tests {
     #[test]
     fn a_service_whose_records_are_all_rejected_costs_limited_requests_and_no_other_records() {
         let groups = [group(0..2_000, &Vec::from_iter(0..2_000)), group(2_000..2_010, &[])];
-        let outcome = deliver(&groups, &INVALID, 0..0, &UNAVAILABLE);
+        let outcome = deliver_without_outage(&groups, &INVALID);
 
         assert_eq!(outcome.stored, Vec::from_iter(2_000..2_010));
         assert!(matches!(outcome.delivery, Delivery::Accepted { rejected: 2_000, .. }));
