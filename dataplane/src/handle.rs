@@ -2,7 +2,9 @@
 //! shuts them down.
 //!
 //! Each worker has its own runtime and its own share of the listeners. It uses an io_uring instance, its *ring*, or
-//! falls back to epoll. A *module* is a WebAssembly replica that runs in this process.
+//! falls back to epoll. A *module* is a WebAssembly replica that runs in this process. The *mesh* relays connections
+//! to replicas on other nodes. Traffic that bypasses the workers, such as a call from one service to another, selects
+//! its replicas through [`Services`].
 //!
 //! In a *handover*, a new Orca process, the *successor*, receives duplicates of the listeners and starts its own proxy
 //! on them. This proxy then finishes its requests and shuts down, so no connection is refused in between.
@@ -56,20 +58,25 @@ pub struct DataPlane(Arc<Shared>);
 struct Shared {
     started: Timestamp,
     workers: Vec<Worker>,
+    /// The addresses of the plain HTTP listeners.
     addresses: Vec<SocketAddr>,
+    /// The addresses of the HTTPS listeners.
     secure_addresses: Vec<SocketAddr>,
     /// The listeners to hand over to the next process; empty once they are no longer used.
     listeners: Mutex<Listeners>,
     /// Selects replicas for the requests that modules send.
     services: Services,
-    /// Keeps the modules alive. `services` has only a weak reference to them, and still serves other nodes and
-    /// containers after the workers have dropped theirs.
+    /// Keeps the modules alive after the workers have exited. `services` then still passes requests from other nodes
+    /// and containers to them, but has only a weak reference.
     _modules: Arc<dyn Modules>,
+    /// The sum of the counters of all workers and of `services`, as of the last read.
     traffic: TrafficSnapshot,
+    /// The current write error of the access log, if the log is enabled.
     access_log: Option<WriteStatus>,
     rule_compiler: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
-    /// Locked during an update, so that all workers receive tables in the same order.
+    /// The certificates and rules that were compiled from the current tables. The lock is held throughout an update,
+    /// so that all workers receive tables in the same order.
     compiled: tokio::sync::Mutex<CompiledTables>,
     /// Whether the first tables have been applied and connections are being accepted.
     serving: tokio::sync::watch::Sender<bool>,
@@ -121,19 +128,22 @@ impl DataPlane {
         let admission = Arc::new(Admission::new(&config.limits));
         let window_budget = Arc::<WindowBudget>::default();
         let connection_limit = Arc::<ConnectionLimit>::default();
+
+        // This registry counts the traffic of `Services`. Each worker gets a sibling of it, which has its own counters
+        // but shares the load of each replica.
         let service_metrics = MetricsRegistry::default();
 
         let io_mode = IoMode::parse(std::env::var_os(IO_MODE_VARIABLE).as_deref()).map_err(StartError::Worker)?;
         let mut workers = Vec::with_capacity(worker_count);
         let mut epoll_reasons = Vec::new();
         for index in 0..worker_count {
+            // Each worker accepts on its share of the listeners of both schemes.
+            let http_share = worker_share(http, &addresses, index, worker_count).map_err(StartError::Inherited)?;
+            let https_share =
+                worker_share(https, &secure_addresses, index, worker_count).map_err(StartError::Inherited)?;
             let mut sockets = Vec::new();
-            for (listeners, addresses, scheme) in
-                [(http, &addresses, Scheme::Http), (https, &secure_addresses, Scheme::Https)]
-            {
-                let share = worker_share(listeners, addresses, index, worker_count).map_err(StartError::Inherited)?;
-                sockets.extend(share.into_iter().map(|listener| (listener, scheme)));
-            }
+            sockets.extend(http_share.into_iter().map(|listener| (listener, Scheme::Http)));
+            sockets.extend(https_share.into_iter().map(|listener| (listener, Scheme::Https)));
 
             let metrics = Arc::new(service_metrics.sibling());
             let worker_config = worker::WorkerConfig {
@@ -157,7 +167,9 @@ impl DataPlane {
             let (commands, epoll_reason) =
                 spawn_worker(index, io_mode, worker_config, worker_listeners).map_err(StartError::Worker)?;
             workers.push(Worker { commands, metrics });
-            epoll_reasons.extend(epoll_reason);
+            if let Some(reason) = epoll_reason {
+                epoll_reasons.push(reason);
+            }
         }
 
         // Some workers may have a ring and others not, because each ring counts against the limit on locked memory.
@@ -166,7 +178,8 @@ impl DataPlane {
             None => tracing::info!(workers = worker_count, "the proxy uses io_uring"),
         }
 
-        let commands = workers.iter().map(|worker| worker.commands.downgrade()).collect();
+        // `Services` gets weak senders, because a worker stops only when its last strong sender is dropped.
+        let weak_commands = workers.iter().map(|worker| worker.commands.downgrade()).collect();
         Ok(DataPlane(Arc::new(Shared {
             started: now(),
             workers,
@@ -177,7 +190,7 @@ impl DataPlane {
                 Arc::downgrade(&modules),
                 Arc::downgrade(&mesh),
                 routed,
-                commands,
+                weak_commands,
                 service_metrics,
                 config.limits.hold_time_max,
             ),
@@ -257,14 +270,16 @@ impl DataPlane {
         observations
     }
 
-    /// The requests since the last call: those that the proxy has forwarded to these services, and all calls to and
-    /// from modules. `now` is the time on the clock that the records should use. A service's buffers are freed by the
-    /// first call that finds them empty.
+    /// Takes the samples of recent requests, from which problems are diagnosed. They cover the requests that the proxy
+    /// has forwarded to `services` since the last call, and all calls to and from modules. A service's buffers are
+    /// freed by the first call that finds them empty.
     pub fn take_request_samples<'a>(
         &self,
         services: impl IntoIterator<Item = &'a ServiceName>,
         now: Timestamp,
     ) -> Vec<(SampleSource, SampledRequests)> {
+        // Requests are sampled on a monotonic clock. With the current time on both clocks, their timestamps can be
+        // converted to the caller's clock.
         let sample_now = sample_time(Instant::now());
         let mut samples = self.0.services.take_samples(sample_now, now);
         for service in services {
@@ -316,12 +331,12 @@ impl DataPlane {
         Ok(Listeners { http: duplicate_listeners(http)?, https: duplicate_listeners(https)? })
     }
 
-    /// The requests and connections in flight, including those that are forwarded or come from other nodes.
+    /// All requests and connections in flight: those in the workers, and those that bypass them through [`Services`].
     pub fn unfinished(&self) -> UnfinishedWork {
         self.unfinished_in_proxy() + self.0.services.activity().unfinished(Instant::now())
     }
 
-    /// The requests in flight that clients sent to this node's proxy.
+    /// The part of [`unfinished`](DataPlane::unfinished) that is in the workers.
     pub fn unfinished_in_proxy(&self) -> UnfinishedWork {
         let now = Instant::now();
         let workers = self.0.workers.iter().map(|worker| worker.metrics.activity.unfinished(now));
@@ -363,7 +378,7 @@ impl DataPlane {
         }
 
         for completion in completions {
-            // The sender is dropped when the command has been executed.
+            // A worker signals completion by dropping `done`, so an error is the expected result.
             let _ = completion.await;
         }
     }

@@ -2,14 +2,16 @@
 //! name and forwarded ports. It uses the same balancing as client requests and counts as in flight, so a drain waits
 //! for it.
 //!
-//! Callers run on any thread, so this table is shared, whereas each worker has its own. The lock is held for one
-//! selection.
+//! The node's routing [`Tables`] are converted to one private [`Table`]. Callers run on any thread, so they share it
+//! behind a lock, whereas each proxy worker has its own. The lock is held for one selection.
 //!
 //! This module uses these terms:
 //!
 //! - A *module* is a WebAssembly replica. One on this node is called directly, without a connection.
 //! - A replica on another node is reached through the *tunnel*, which the kernel routes over WireGuard or VXLAN, or
 //!   through the *mesh*, which relays connections through the Orca processes of both nodes.
+//! - A *backend* is a replica's entry in the table, with its location and revision. Its [`Replica`] holds the state
+//!   that outlives a table, such as its health.
 //! - A *drain* waits until a replica has no traffic in flight, before the replica is stopped.
 //! - A request or a connection is *held* while it waits for a replica to become available.
 //! - A service is *measured* while a canary with `auto_promote` runs. Calls between services then count toward the
@@ -26,7 +28,7 @@ use ipnet::Ipv4Net;
 use orca_model::collections::SortedMap;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::requests::{RequestSample, SampleSource, SampledRequests};
-use orca_model::route::Tables;
+use orca_model::route::{self, Tables};
 use orca_model::spec::Protocol;
 use orca_model::time::Timestamp;
 use parking_lot::{Mutex, RwLock};
@@ -80,7 +82,9 @@ pub struct SelectedReplica {
     /// The request's counters, while a canary is measured.
     measured: Option<Arc<CounterSet>>,
     services: Arc<Shared>,
+    /// Counts the traffic for the drain of the replica.
     _in_flight: InFlightGuard,
+    /// Counts it as [unfinished work](Services::activity) of this process.
     _active: ActivityGuard,
 }
 
@@ -144,10 +148,11 @@ enum Purpose {
 /// Why a replica was selected, which determines how long the selection is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Selection {
+    /// It is ready. The selection is valid while it stays ready.
     Ready,
-    /// Its service has no ready replica.
+    /// Its service has no ready replica. The selection ends when only other replicas are ready.
     Fallback,
-    /// The client addressed this replica.
+    /// The client addressed this replica. The selection is valid whether it is ready or not.
     Addressed,
 }
 
@@ -157,6 +162,7 @@ struct Table {
     replicas: HashMap<ReplicaId, Arc<Replica>>,
     /// The ready replicas on this node.
     local: HashMap<ReplicaId, LocalTarget>,
+    /// The replicas on this node that run but are not ready.
     local_unready: HashMap<ReplicaId, LocalTarget>,
     /// The service for which each alias stands.
     aliases: SortedMap<ServiceName, ServiceName>,
@@ -171,8 +177,8 @@ struct Service {
     unready: Vec<Backend>,
     /// How long a request may wait for a replica if none is available but one is expected soon.
     hold: Option<Duration>,
-    /// Whether its replica stops before the successor starts, and the service's `hold_secs` lets requests wait for
-    /// that.
+    /// Whether a replica is being replaced by stopping it before its successor starts. It is false if the service's
+    /// `hold_secs` is 0, because nothing may then wait for the successor.
     stops_before_successor: bool,
     /// Whether other projects may use the service too.
     internal: bool,
@@ -255,6 +261,8 @@ impl Services {
         }
 
         let Some(protocol) = measure::protocol(caller).await else { return false };
+
+        // Any worker can serve the connection. There are none in `Services::default`.
         let workers = &self.0.workers;
         let random_index = usize::from(rand::random::<u16>()) % workers.len().max(1);
         let Some(worker) = workers.get(random_index) else { return false };
@@ -290,18 +298,21 @@ impl Services {
         Some(name.clone())
     }
 
-    /// The service with this name or alias, with or without replicas, if this project may use it. A service that it may
-    /// not use is counted as a denied call. An alias is valid only within its project.
+    /// Resolves a service name or alias for a caller in `project`. The service need not have replicas. Returns `None`
+    /// if it does not exist, or if the caller may not use it, which is counted as a denied call.
     pub fn resolve(&self, name: &ServiceName, project: &Label) -> Option<ServiceName> {
         let table = self.0.table.read();
+        // An alias is valid only within its project.
         let is_own_project = name.project == *project;
         let service = if is_own_project { table.aliases.get(name).unwrap_or(name) } else { name };
 
-        let is_allowed = table.services.get(service)?.internal || service.project == *project;
+        let is_open_to_other_projects = table.services.get(service)?.internal;
+        let is_allowed = is_open_to_other_projects || service.project == *project;
         if !is_allowed {
             self.observe(Observation::Denied { caller: project.clone(), target: service.clone() });
+            return None;
         }
-        is_allowed.then(|| service.clone())
+        Some(service.clone())
     }
 
     /// Whether an address belongs to a container or a service of any project, all of which this process can reach.
@@ -327,7 +338,8 @@ impl Services {
         std::mem::take(&mut *self.0.observations.lock())
     }
 
-    /// Takes the sampled requests, and frees the samples that have none.
+    /// Takes the sampled requests, and frees the samples that have none. `sample_now` is the current time on the clock
+    /// of the samples, and `now` is the same moment on the clock that the results use.
     pub(crate) fn take_samples(&self, sample_now: Timestamp, now: Timestamp) -> Vec<(SampleSource, SampledRequests)> {
         let mut taken = Vec::new();
         self.0.samples.lock().retain(|_, (source, sample)| {
@@ -379,6 +391,7 @@ impl Services {
         selection: Selection,
     ) -> Option<SelectedReplica> {
         let selected_at = Instant::now();
+        // The health of a replica keeps time in milliseconds since `started_at`.
         let now = u64::try_from(selected_at.duration_since(self.0.started_at).as_millis()).unwrap_or(u64::MAX);
         let (locality, traffic_kind) = match purpose {
             Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, TrafficKind::Request),
@@ -392,8 +405,8 @@ impl Services {
 
         let Backend { replica, target, revision, data: counter_set, .. } = backends[chosen];
         let measured = counter_set.clone();
-        // This happens under the lock, so that every selection from these tables is visible as in flight once newer
-        // tables are applied.
+        // The caller still holds the lock of the table, so `apply` cannot remove the replica before this is counted.
+        // Otherwise a drain could find nothing in flight, and stop a replica that was just selected.
         let in_flight = replica.replica_traffic.begin_in_flight(traffic_kind);
         let replica = Arc::clone(replica);
         let services = Arc::clone(&self.0);
@@ -429,8 +442,8 @@ impl Services {
         self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Connection)
     }
 
-    /// Delays the drain of a replica until the result is dropped. It counts as a UDP flow, because the rollout's
-    /// summary would report a TCP connection as aborted.
+    /// Delays the drain of a replica until the result is dropped, although no traffic is in flight. The delay counts as
+    /// a UDP flow. If it counted as a TCP connection, the rollout's summary would report an aborted connection.
     pub fn delay_drain(&self, replica: ReplicaId) -> InFlightGuard {
         self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Flow)
     }
@@ -492,32 +505,30 @@ impl Services {
 }
 
 impl Table {
-    /// Replica state carries over from the previous table.
+    /// Builds the table for `tables`. Ready replicas keep their health from the `previous` table.
     fn new(tables: &Tables, previous: &Table, registry: &MetricsRegistry, hold_time_max: Duration) -> Table {
-        let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(previous.replicas.len());
-        let mut services = HashMap::with_capacity(tables.services.len());
-        let mut local = HashMap::with_capacity(previous.local.len());
-        let mut local_unready = HashMap::new();
+        let mut table = Table {
+            services: HashMap::with_capacity(tables.services.len()),
+            replicas: HashMap::with_capacity(previous.replicas.len()),
+            local: HashMap::with_capacity(previous.local.len()),
+            local_unready: HashMap::new(),
+            aliases: tables.aliases.clone(),
+            container_blocks: container_blocks(tables),
+        };
 
         for (name, upstream) in &tables.services {
-            let mut backends = Vec::with_capacity(upstream.backends.len());
+            // `upstream.replicas()` yields the ready replicas, `upstream.backends`, and then the unready ones.
+            let ready_count = upstream.backends.len();
+            let mut backends = Vec::with_capacity(ready_count);
             for (index, backend) in upstream.replicas().enumerate() {
-                // `replicas` yields the ready replicas first, and then the unready ones.
-                let is_ready = index < upstream.backends.len();
-                let target = Target::for_backend(backend);
+                let is_ready = index < ready_count;
+                table.add_if_local(backend, is_ready);
+
+                // A replica that is not ready gets a new state, so that its earlier failures do not count against it
+                // when it becomes ready again.
                 let id = backend.replica;
-
-                let local_target = match target {
-                    Target::Address(address) => Some(LocalTarget::Address(address)),
-                    Target::Module => Some(LocalTarget::Module),
-                    Target::Mesh(_) | Target::Tunnel(..) => None,
-                };
-                let targets = if is_ready { &mut local } else { &mut local_unready };
-                targets.extend(local_target.map(|target| (id, target)));
-
-                let replica = replicas.entry(id).or_insert_with(|| match previous.replicas.get(&id) {
+                let replica = table.replicas.entry(id).or_insert_with(|| match previous.replicas.get(&id) {
                     Some(known) if is_ready => Arc::clone(known),
-                    // Earlier failures must not count against a replica when it becomes ready again.
                     Some(_) | None => Arc::new(Replica {
                         id,
                         service: name.clone(),
@@ -525,28 +536,49 @@ impl Table {
                         replica_traffic: registry.replica_traffic(id),
                     }),
                 });
-                let counter_set =
-                    (is_ready && upstream.is_canary_measured).then(|| registry.revision(name, backend.revision));
+
+                let is_measured = is_ready && upstream.is_canary_measured;
+                let counter_set = is_measured.then(|| registry.revision(name, backend.revision));
                 backends.push(Backend::new(upstream, backend, Arc::clone(replica), counter_set));
             }
+            let unready = backends.split_off(ready_count);
 
-            let unready = backends.split_off(upstream.backends.len());
-            let hold = upstream.no_backend_reason.may_recover_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
-            // The tables have a hold time only while a replica is being replaced.
-            let stops_before_successor = upstream.hold.is_some_and(|hold| !hold.is_zero());
-            let internal = upstream.endpoint.internal;
-            let measured = upstream.is_canary_measured.then(|| registry.unserved(name));
-            services
-                .insert(name.clone(), Service { backends, unready, hold, stops_before_successor, internal, measured });
+            // `upstream.hold` is set only while a replica is being replaced. At other times, `hold_time_max` applies.
+            let hold_time = upstream.hold.unwrap_or(hold_time_max);
+            let service = Service {
+                backends,
+                unready,
+                hold: upstream.no_backend_reason.may_recover_soon().then_some(hold_time),
+                stops_before_successor: upstream.hold.is_some_and(|hold| !hold.is_zero()),
+                internal: upstream.endpoint.internal,
+                measured: upstream.is_canary_measured.then(|| registry.unserved(name)),
+            };
+            table.services.insert(name.clone(), service);
         }
 
-        let mut container_blocks = Vec::from_iter(tables.service_cidr);
-        if let Some(overlay) = &tables.overlay {
-            container_blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
-        }
-
-        Table { services, replicas, local, local_unready, aliases: tables.aliases.clone(), container_blocks }
+        table
     }
+
+    /// Adds a replica to `local` or `local_unready`, if it runs on this node.
+    fn add_if_local(&mut self, backend: &route::Backend, is_ready: bool) {
+        let target = match Target::for_backend(backend) {
+            Target::Address(address) => LocalTarget::Address(address),
+            Target::Module => LocalTarget::Module,
+            Target::Mesh(_) | Target::Tunnel(..) => return,
+        };
+
+        let targets = if is_ready { &mut self.local } else { &mut self.local_unready };
+        targets.insert(backend.replica, target);
+    }
+}
+
+/// The address block of the services and, if there is a tunnel, the blocks of the containers of each node.
+fn container_blocks(tables: &Tables) -> Vec<Ipv4Net> {
+    let mut blocks = Vec::from_iter(tables.service_cidr);
+    if let Some(overlay) = &tables.overlay {
+        blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
+    }
+    blocks
 }
 
 impl SelectedReplica {
@@ -575,6 +607,7 @@ impl SelectedReplica {
         self.target == Target::Module
     }
 
+    /// Opens a stream to the registered port of the replica.
     pub async fn connect(&self) -> io::Result<Box<dyn Duplex>> {
         self.connect_for(Channel::Stream, None).await
     }
@@ -606,9 +639,12 @@ impl SelectedReplica {
                 loop {
                     let connected = self.connect_to_node(node, channel, port, tunnel_grace).await;
                     let is_restarting = connected.as_ref().is_err_and(|error| error.kind() == RESTARTING);
-                    if !is_restarting || !self.is_only_node() || started_at.elapsed() >= RESTART_WAIT_MAX {
+                    let should_retry = is_restarting && self.is_only_node() && started_at.elapsed() < RESTART_WAIT_MAX;
+                    if !should_retry {
                         return connected;
                     }
+
+                    // The result is dropped first, so that the future need not store it during the sleep.
                     drop(connected);
                     tokio::time::sleep(RESTART_POLL).await;
                 }
@@ -645,12 +681,12 @@ impl SelectedReplica {
         connected.map(ReplicaStream::Other)
     }
 
-    /// Whether all replicas of the service are on the node of this one.
+    /// Whether all ready replicas of the service are on the node of this one.
     fn is_only_node(&self) -> bool {
         let table = self.services.table.read();
         table.services.values().any(|Service { backends, .. }| {
-            backends.iter().any(|backend| backend.replica.id == self.replica.id)
-                && backends.iter().all(|backend| backend.target.node() == self.target.node())
+            let is_own_service = backends.iter().any(|backend| backend.replica.id == self.replica.id);
+            is_own_service && backends.iter().all(|backend| backend.target.node() == self.target.node())
         })
     }
 
@@ -679,8 +715,8 @@ impl SelectedReplica {
         }
     }
 
-    /// Records the request for the diagnosis, and counts it if its service's canary is measured. Without a response it
-    /// counts as 502.
+    /// Adds a finished request to the sample of its replica, from which problems are diagnosed. If the service is
+    /// measured, also counts it for the revision. A request without a response counts as 502.
     pub fn count(&self, trace: &RequestTrace, status: Option<StatusCode>) {
         let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
         let at = Instant::now();
@@ -710,7 +746,8 @@ impl SelectedReplica {
         *self.replica.health.lock() = Health::default();
     }
 
-    /// Records that the replica did not accept a connection.
+    /// Records that the replica did not accept a connection. After several failures in a row it is *ejected*: other
+    /// replicas are selected instead for a while.
     pub fn record_connect_failure(&self, error: &io::Error) {
         if !is_replica_failure(error) {
             return;

@@ -29,6 +29,7 @@ const UNKNOWN_NAMES_MAX: usize = 16;
 pub enum Observation {
     Request(ServiceName),
     FailedRequest(ServiceName),
+    /// A request for a service that the proxy ended with an error, for example at a rate limit or after a timeout.
     Rejected(ServiceName, Rejection),
     /// A request that the proxy refused, with the reason. It is not attributed to a service.
     Refused(String),
@@ -65,13 +66,14 @@ pub struct Observations(SortedMap<Observation, u64>);
 #[derive(Debug)]
 pub struct Window {
     started: Timestamp,
+    /// For each observation, the time and the count of each sample that contained it, oldest first.
     samples: SortedMap<Observation, VecDeque<(Timestamp, u64)>>,
 }
 
 impl Observations {
     pub fn add(&mut self, observation: Observation, count: u64) {
         if count > 0 {
-            let total = entry(&mut self.0, observation);
+            let total = bounded_entry(&mut self.0, observation);
             *total = total.saturating_add(count);
         }
     }
@@ -86,7 +88,8 @@ impl Window {
         Window { started: now, samples: SortedMap::new() }
     }
 
-    /// Adds a sample and returns the counts. A replica's entry has only the values that are not zero.
+    /// Discards the expired samples, adds `observations` as a new one, and returns the counts of the whole window. A
+    /// replica is listed only if it was throttled or ran out of memory.
     pub fn advance(&mut self, observations: Observations, now: Timestamp) -> Symptoms {
         self.samples.retain(|_, samples| {
             samples.retain(|(at, _)| now.since(*at) < LONG_WINDOW);
@@ -94,7 +97,8 @@ impl Window {
         });
 
         for (observation, count) in observations.0 {
-            let samples = entry(&mut self.samples, observation);
+            let samples = bounded_entry(&mut self.samples, observation);
+            // All omitted observations share one entry, which may therefore already have a count for `now`.
             match samples.back_mut() {
                 Some((at, total)) if *at == now => *total = total.saturating_add(count),
                 _ => samples.push_back((now, count)),
@@ -126,8 +130,9 @@ fn sum_within(samples: &VecDeque<(Timestamp, u64)>, span: Duration, now: Timesta
     recent.fold(0u64, |total, (_, count)| total.saturating_add(*count))
 }
 
-/// The value for an observation, or that for [`Observation::Omitted`] if a limit is reached.
-fn entry<V: Default>(map: &mut SortedMap<Observation, V>, observation: Observation) -> &mut V {
+/// The value for an observation, which is inserted if it is missing. If a new observation would exceed a limit, returns
+/// the value for [`Observation::Omitted`] instead.
+fn bounded_entry<V: Default>(map: &mut SortedMap<Observation, V>, observation: Observation) -> &mut V {
     let fits = map.contains_key(&observation)
         || (map.len() < DISTINCT_OBSERVATIONS_MAX && is_within_name_limit(map, &observation));
     map.entry(if fits { observation } else { Observation::Omitted }).or_default()
@@ -185,7 +190,8 @@ mod tests {
         observations
     }
 
-    /// Records failed requests at this time, and returns the failures of the last minute and of the last five minutes.
+    /// Records `count` failed requests at second `secs`. Returns the failures of the last minute and of the last five
+    /// minutes, or `None` if the service has no symptoms.
     fn record_failures(window: &mut Window, count: u64, secs: u64) -> Option<(u64, u64)> {
         let web: ServiceName = "shop/web".parse().unwrap();
         let observations = sample([(Observation::FailedRequest(web.clone()), count)]);
@@ -202,7 +208,10 @@ mod tests {
         let mut window = Window::new(Timestamp(0));
         assert_eq!(record_failures(&mut window, 7, 5), Some((7, 7)));
         assert_eq!(record_failures(&mut window, 2, 10), Some((9, 9)));
+
+        // The 7 failures of second 5 leave the short window after 60 seconds.
         assert_eq!(record_failures(&mut window, 0, 65), Some((2, 9)));
+        // They leave the long window after 300 seconds, and the other 2 follow 5 seconds later.
         assert_eq!(record_failures(&mut window, 0, 305), Some((0, 2)));
         assert_eq!(record_failures(&mut window, 0, 310), None);
     }
@@ -216,7 +225,7 @@ mod tests {
         let later = sample([unknown_name(&blog, "b".to_owned()), unknown_name(&shop, "cahce".to_owned())]);
 
         let symptoms = window.advance(later, Timestamp(2));
-        assert_eq!(symptoms.callers[&blog].unknown_names.len(), 16);
+        assert_eq!(symptoms.callers[&blog].unknown_names.len(), UNKNOWN_NAMES_MAX);
         assert_eq!(symptoms.callers[&shop].unknown_names["cahce"].last_minute, 1);
         // Of the 101 names of `blog`, all but the first 16 are omitted.
         assert_eq!(symptoms.omitted.last_minute, 85);

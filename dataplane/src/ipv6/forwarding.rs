@@ -15,7 +15,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Contains one directory of settings for each device, and the two below.
+/// Contains one directory of settings for each device, and also [`ALL_DEVICES`] and [`NEW_DEVICES`].
 const SETTINGS_DIRECTORY: &str = "/proc/sys/net/ipv6/conf";
 /// The settings of the machine as a whole.
 const ALL_DEVICES: &str = "all";
@@ -41,8 +41,8 @@ pub(super) fn is_enabled_by_orca() -> bool {
 
 /// Whether the operator or another program, such as a VPN server, has enabled forwarding.
 ///
-/// Their write to `all/forwarding` makes `default` and `lo` routers, even if Orca had enabled forwarding before. Only
-/// Orca makes both of them hosts again.
+/// Every write of 1 to `all/forwarding` makes `default` and `lo` routers, even if forwarding was already on. Only
+/// [`enable`] makes both of them hosts again, so if either is a router, the last write was not Orca's.
 pub(super) fn is_enabled_by_others() -> bool {
     if is_forwarding_off() {
         return false;
@@ -69,7 +69,8 @@ pub(super) fn enable() -> io::Result<()> {
 
     write(ALL_DEVICES, FORWARDING, "1")?;
 
-    // Every device is now a router. Restore the roles first, so that no device ignores an advertisement in between.
+    // Every device is now a router. Restore the roles before `accept_ra`, because a router whose `accept_ra` is 1 would
+    // ignore advertisements.
     for device in &hosts {
         write(device, FORWARDING, "0")?;
     }

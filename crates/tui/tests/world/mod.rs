@@ -167,10 +167,13 @@ pub fn shop() -> Box<Status> {
 
 /// `shop/api` has one ready replica on each node, and serves requests. Its last rollout ended ten minutes ago.
 fn healthy_api() -> ServiceStatus {
-    let replicas = (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect();
-    let mut api = service("shop/api", "docker.io/myorg/api:1.4.3", 5, replicas);
+    let revision = 5;
+    // Each replica has the same number as its node.
+    let replicas = (1..=3).map(|number| replica(number, number, revision, Phase::Ready)).collect();
+    let mut api = service("shop/api", "docker.io/myorg/api:1.4.3", revision, replicas);
     api.recent_traffic = window(744, 2);
 
+    // A receipt summarizes a finished rollout. This one took 11.6 seconds, and no request failed.
     api.last_receipt = Some(Receipt {
         revision: Revision(5),
         from: Some(Revision(4)),
@@ -192,7 +195,8 @@ fn healthy_api() -> ServiceStatus {
 
 /// The only replica of `shop/worker` has exited four times, and is waiting for its next restart.
 fn crashing_worker() -> ServiceStatus {
-    let mut crashing = replica(9, 1, 2, Phase::BackOff);
+    let revision = 2;
+    let mut crashing = replica(9, 1, revision, Phase::BackOff);
     crashing.restarts = 4;
     crashing.failures = 4;
     crashing.usage = ReplicaUsage::default();
@@ -209,7 +213,7 @@ fn crashing_worker() -> ServiceStatus {
         ended_by_reboot: false,
     });
 
-    let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
+    let mut worker = service("shop/worker", "myorg/worker:2", revision, vec![crashing]);
     worker.state = ServiceState::CrashLooping;
     worker.diagnosis = Some(Diagnosis {
         code: Code::CrashLooping,
@@ -224,17 +228,18 @@ fn crashing_worker() -> ServiceStatus {
 
 /// `shop/web` is halfway through a rollout: an old replica is draining, a new one is ready, and another is starting.
 fn updating_web() -> ServiceStatus {
-    let draining = ReplicaStatus { leaving: true, ..replica(4, 2, 1, Phase::Ready) };
-    let ready = replica(5, 1, 2, Phase::Ready);
-    let starting = replica(6, 3, 2, Phase::Starting);
+    let (old_revision, new_revision) = (1, 2);
+    let draining = ReplicaStatus { leaving: true, ..replica(4, 2, old_revision, Phase::Ready) };
+    let ready = replica(5, 1, new_revision, Phase::Ready);
+    let starting = replica(6, 3, new_revision, Phase::Starting);
 
-    let mut web = service("shop/web", "./web.wasm", 2, vec![draining, ready, starting]);
+    let mut web = service("shop/web", "./web.wasm", new_revision, vec![draining, ready, starting]);
     web.state = ServiceState::Updating;
     web.desired_replicas = 2;
 
     web.rollout = Some(RolloutStatus {
-        to: Revision(2),
-        from: Some(Revision(1)),
+        to: Revision(new_revision),
+        from: Some(Revision(old_revision)),
         started: seconds_ago(4),
         is_rollback: false,
         reason: None,
@@ -256,20 +261,23 @@ pub fn large(service_count: u64, replica_count: u64) -> Box<Status> {
 
 /// A service of [`large`]. Its traffic depends on `index`, so that sorting by traffic reorders the services.
 fn numbered_service(index: u64, replica_count: u64) -> ServiceStatus {
+    let revision = 3;
     let mut replicas = Vec::new();
     for number in 0..replica_count {
         let id = index * replica_count + number;
         let node = number % LARGE_NODE_COUNT + 1;
-        replicas.push(replica(id, node, 3, Phase::Ready));
+        replicas.push(replica(id, node, revision, Phase::Ready));
     }
 
+    // The services are spread over 25 projects.
     let name = format!("project-{}/service-{index:03}", index % 25);
-    let mut service = service(&name, "ghcr.io/org/service:1.4.2", 3, replicas);
+    let mut service = service(&name, "ghcr.io/org/service:1.4.2", revision, replicas);
     service.recent_traffic = window(index * 7 % 1_000, index % 3);
     service
 }
 
-/// An event that occurred `100 - index` seconds ago. A deploy is by alice, and any other event by Orca itself.
+/// The event of the log entry `index`, which must be at most 100. It occurred `100 - index` seconds ago, so a higher
+/// index is newer. A deploy is by alice, and any other event by Orca itself.
 pub fn event(index: u64, kind: EventKind, service: Option<&str>, text: &str) -> Event {
     let alice = Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
     Event {

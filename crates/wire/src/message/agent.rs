@@ -5,9 +5,13 @@
 //! and sends desired state. After the first report to a leader and the first desired state of a session, only changes
 //! are sent. Interactive requests (logs, exec) use separate streams, which the server opens with [`AgentRpc`].
 //!
-//! The *agent* is the part of each node that runs its replicas. A *server*, also called a control node, is a member of
-//! the Raft cluster. A *module* is a WebAssembly workload. A *clone* is a second machine with the identity of a node,
-//! such as a copy of a virtual machine.
+//! The *agent* is the part of each node that runs its replicas. A *server* is a node that is a member of the Raft
+//! cluster. A *module* is a WebAssembly workload. A *clone* is a second machine with the identity of a node,
+//! such as a copy of a virtual machine. The *desired state* tells a node what to run, and the node's *report* tells the
+//! leader what it does run.
+//!
+//! The nodes of a cluster may run different Orca releases. Some fields therefore need a minimum
+//! [cluster version](orca_model::version), and `serde(rename)` gives the name on the wire where that in Rust differs.
 //!
 //! "Attach" has two uses here. [`Attach`] opens the session of an agent. [`AgentRpc::Attach`], [`AttachInput`] and
 //! [`AttachOutput`] connect a client to the standard streams of a container, as `docker attach` does.
@@ -43,6 +47,7 @@ pub const CLONE_MARKER: &str = "cloned";
 /// The first message of an agent. Its certificate identifies the node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Attach {
+    /// The Orca release that the node runs.
     pub version: String,
     /// The current `host:port` of the node, if it is a server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,7 +116,7 @@ pub enum AgentRequest {
     /// This process is about to stop, and the node expects to be back soon. The response is a [`RestartAck`]. It is
     /// sent only to a server with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
     Restarting {
-        /// Whether the process keeps serving until its successor has taken over.
+        /// Whether the process keeps serving until a new Orca process on the same node has taken over.
         is_handover: bool,
     },
 }
@@ -142,7 +147,7 @@ pub enum Blob {
     Missing,
 }
 
-/// A request from a control node to an agent on behalf of a user. Each has its own stream.
+/// A request from a server to an agent on behalf of a user. Each has its own stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentRpc {
@@ -160,8 +165,8 @@ pub enum AgentRpc {
     Connect { replica: ReplicaId, port: u16 },
     /// This node's part in `orca cp`.
     CopyFiles { replica: ReplicaId, operation: super::copy::CopyOperation },
-    /// The output of a container that has not started yet, or its output from the offset `resume_at`. The response is a
-    /// stream of [`AttachOutput`]s.
+    /// Attaches to a container that has not started yet, to receive all of its output. After a lost connection,
+    /// `resume_at` is the offset from which the output continues. The response is a stream of [`AttachOutput`]s.
     Attach { replica: ReplicaId, resume_at: Option<u64> },
     /// Enables or disables eBPF load balancing on the node. The response is a [`DataPlaneSwitched`].
     #[serde(rename = "turn_data_plane")]
@@ -178,6 +183,7 @@ pub enum AgentRpc {
     Update(super::update::UpdateRpc),
 }
 
+/// Selects lines from the log of one replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LogsRpc {
     pub replica: ReplicaId,
@@ -214,7 +220,7 @@ pub enum Images {
     },
 }
 
-/// The timeout for a node to enable or disable kernel forwarding. A busy node is slow to load the eBPF programs.
+/// The timeout for a node to respond to [`AgentRpc::SetDataPlane`]. A busy node is slow to load the eBPF programs.
 pub const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The response to [`AgentRpc::SetDataPlane`]. It describes how the node now serves its exposed ports, if it has any.
@@ -231,6 +237,7 @@ pub enum DataPlaneSwitched {
     },
 }
 
+/// A command to run in the container of a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ExecRpc {
     pub replica: ReplicaId,
@@ -275,17 +282,19 @@ pub struct LogLine {
 }
 
 impl LogLine {
-    /// Whether this is Orca's notice that lines are missing from a container's log.
+    /// Whether this is Orca's notice that lines are missing from a container's log. Such a notice has no flag of its
+    /// own, so it is recognized by its text.
     pub fn is_gap_notice(&self) -> bool {
         self.stream == LogStream::Stderr && self.text.starts_with("orca: ") && self.text.contains(" lost ")
     }
 
-    /// Returns `None` for a record that belongs to no replica.
+    /// Converts a result of a log search. Returns `None` for a record that belongs to no replica.
     pub fn from_record(record: LogRecord) -> Option<LogLine> {
         let LogRecord { at, replica, node, stream, text, .. } = record;
         Some(LogLine { at, replica: replica?, node, stream, text })
     }
 
+    /// Converts the line to a result of a log search: a match, unless it is a notice of missing lines.
     pub fn into_record(self, service: ServiceName) -> LogRecord {
         let role = if self.is_gap_notice() { RecordRole::Notice } else { RecordRole::Match };
         let LogLine { at, replica, node, stream, text } = self;
@@ -338,7 +347,7 @@ pub enum AttachInput {
     End,
 }
 
-/// The part of its input that an attached container's node has received.
+/// How much of the input of an attached container its node has received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InputProgress {
     pub bytes: u64,

@@ -15,9 +15,16 @@
 //!
 //! The properties are expressions that can use the fields of the request by reference.
 //!
+//! A permission is written `VERB.on(TARGET)`, as in `Verb::Deploy.on(project)`. A [`Verb`] is a class of actions that
+//! need the same role, and an [`Action`] is a verb with more specific words for the refusal. [`Target::CallerScope`] is
+//! the project to which the caller is limited, or the cluster if there is none. A [`Requirement`] is a cluster version
+//! with the name of the feature that needs it. `Requirement::all` and `max` select the highest of several.
+//!
 //! The entries use these terms:
 //!
 //! - The *client plane* is the protocol between a client, such as the CLI, and a server.
+//! - A *module* is a WebAssembly workload.
+//! - *Host access* lets a service use resources of its node, such as a directory.
 //! - A *revision* is a numbered version of a service's specification.
 //! - The *record* of a project is what the cluster remembers about the files from which it was deployed.
 //! - An *attempt* is one run of a job or of a one-off command.
@@ -1078,6 +1085,7 @@ impl Request {
 impl parameters::Deploy {
     /// The cluster version that the services and settings need.
     pub fn requirement(&self) -> Requirement {
+        // The patterns list every field, so that a new field does not compile until its version has been considered.
         let parameters::Deploy {
             project,
             only: _,
@@ -1116,8 +1124,8 @@ impl parameters::Exec {
     }
 }
 
-/// A dry run needs only the permission to plan, unless the repository has a credential. Even a dry run sends that
-/// credential to a host of the caller's choice, so it then needs the permission to deploy.
+/// A build needs the permission to deploy. A dry run needs only the permission to plan, unless the Git repository has a
+/// credential, because even a dry run sends that credential to a host of the caller's choice.
 fn build_permission(build: &BuildRequest) -> Permission<'_> {
     let has_credential = build.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
     let verb = if build.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
@@ -1132,6 +1140,7 @@ fn watch_permissions(services: &[ServiceName]) -> Vec<Permission<'_>> {
     services.iter().map(|service| Verb::See.on(service)).collect()
 }
 
+/// A search needs a permission for the project of each target. Without targets, it covers the caller's whole scope.
 fn log_permissions(source: &LogSource) -> Vec<Permission<'_>> {
     let targets = match source {
         LogSource::Output(targets) | LogSource::Requests(targets) => targets,
@@ -1167,12 +1176,14 @@ mod tests {
     fn is_sent_to_v1(input: Option<InputMode>) -> bool {
         let service = "shop/db".parse().unwrap();
         let command = vec!["psql".to_owned()];
-        Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
+        let request = Request::RunOnce { service, command, attach: true, input };
+        request.requirement().version == ClusterVersion::V1
     }
 
     #[test]
     fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
-        assert!(is_sent_to_v1(None) && is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
+        assert!(is_sent_to_v1(None));
+        assert!(is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
         assert!(!is_sent_to_v1(Some(InputMode::Pipe)));
     }
 
@@ -1204,6 +1215,8 @@ mod tests {
         for request in [Request::Nodes, Request::SaveSnapshot, events(false)] {
             assert!(request.allows_stale(), "{request:?}");
         }
+
+        // These follow changes, are already a stale read, compute a plan, or change the state.
         let watch = Request::Watch { services: Vec::new(), changes: false };
         let nested = Request::Stale(Box::new(Request::Nodes));
         for request in [events(true), watch, nested, Request::PlanRebalance, Request::RotateSecrets { project: None }] {

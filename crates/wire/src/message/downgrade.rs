@@ -1,6 +1,10 @@
 //! Responses for older clients. A client ignores unknown fields, but cannot decode a message that has an unknown enum
 //! variant. The server therefore replaces each newer variant with the closest one that the client knows. Texts are not
 //! changed, so the client still shows the cause and the next step.
+//!
+//! "Version" means the [cluster version](orca_model::version) that the client supports. For example, version 2 has no
+//! diagnosis code `Slow`, so such a client receives `Errors` with the same explanation. A value without any suitable
+//! substitute is left out.
 
 use orca_model::command::Refusal;
 use orca_model::diagnosis::{Code, Diagnosis};
@@ -19,7 +23,7 @@ pub trait Downgrade: Sized {
     /// Replaces the variants that version 1 lacks.
     fn downgrade_to_v1(&mut self);
 
-    /// Replaces the variants that version 2 lacks.
+    /// Replaces the variants that version 2 lacks. The default suits a type that version 3 has not extended.
     fn downgrade_to_v2(&mut self) {}
 
     /// The message for a client that supports this version. The downgrade goes one version at a time, so a substitute
@@ -54,8 +58,9 @@ impl Downgrade for Response {
                 }
             }
             Response::Refused(refused) => {
-                // Version 2 cannot decode a refused claim, which is the refusal of a domain or node port that a service
-                // may not use. A client that receives no conflicts shows the message instead, which describes them all.
+                // `conflicts` lists the reasons for a refusal. Version 2 cannot decode `ClaimRefused`, which says that
+                // a service may not use a domain or node port. The whole list is dropped, because a client that
+                // receives an empty list shows `message` instead, which describes all the reasons.
                 let has_refused_claim =
                     refused.conflicts.iter().any(|conflict| matches!(conflict, Refusal::ClaimRefused(_)));
                 if has_refused_claim {
@@ -102,6 +107,7 @@ impl Downgrade for BackupStep {
             BackupStep::ImageFailed { image, reason } => {
                 BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") }
             }
+            // A drill is a test restore. It has a `reason` only if it failed.
             BackupStep::ImageDrilled { image, drill } => match &drill.reason {
                 Some(reason) => BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") },
                 None => BackupStep::Note(format!("image {image} can be restored")),
@@ -113,6 +119,8 @@ impl Downgrade for BackupStep {
     fn downgrade_to_v1(&mut self) {}
 }
 
+// The kind of an event only classifies it, and its text says what happened. A general kind such as `SettingsChanged`
+// can therefore replace a specific one.
 impl Downgrade for Event {
     fn downgrade_to_v2(&mut self) {
         self.kind = match self.kind {
@@ -262,9 +270,10 @@ mod tests {
             conflict: ClaimConflict::PublicSuffix,
             missing_grants: vec!["*.com".to_owned()],
         };
-        let text = Refused { reason: Reason::Invalid, message: claim.to_string(), hint: None, conflicts: Vec::new() };
+        let without_conflicts =
+            Refused { reason: Reason::Invalid, message: claim.to_string(), hint: None, conflicts: Vec::new() };
         let conflicts = vec![Refusal::ClaimRefused(Box::new(claim))];
-        let response = Response::Refused(Refused { conflicts, ..text.clone() });
+        let response = Response::Refused(Refused { conflicts, ..without_conflicts.clone() });
 
         let current = response.clone().for_client(ClusterVersion::V3);
         let older = response.for_client(ClusterVersion::V2);
@@ -272,7 +281,7 @@ mod tests {
         assert!(matches!(current, Response::Refused(refused) if refused.conflicts.len() == 1));
         let Response::Refused(older) = older else { panic!("the response is no longer a refusal") };
         assert!(older.conflicts.is_empty());
-        assert_eq!(older.message, text.message);
+        assert_eq!(older.message, without_conflicts.message);
     }
 
     #[test]
@@ -297,6 +306,7 @@ mod tests {
 
     #[test]
     fn newer_variants_are_replaced_only_for_a_version_1_client_and_texts_are_kept() {
+        // A service whose wait reasons, replica error and diagnosis all have variants that version 1 lacks.
         let at = Timestamp(1);
         let cause = Cause::VolumeMissing { location: Location::Docker("data".to_owned()) };
         let current_error = Some(ReplicaError { at, cause, retry_at: None });
@@ -310,12 +320,15 @@ mod tests {
         db.diagnosis =
             Some(Diagnosis { code: Code::VolumeMissing, cause, evidence: Vec::new(), fix: None, replica: None });
 
+        // Of these kinds, version 1 knows only `Deployed`.
         let events = [EventKind::VolumeMissing, EventKind::BackupWarning, EventKind::Rebalanced, EventKind::Deployed]
             .map(|kind| event(kind, at))
             .to_vec();
         let response =
             Response::Why { diagnosis: db.diagnosis.clone(), service: Box::new(db.clone()), checks: Vec::new() };
         let progress = Progress { generation: Generation(1), at, services: vec![db], events, removed: None };
+
+        // Version 2 knows all of these variants.
         assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
 
         let old = progress.for_client(ClusterVersion::V1);
@@ -325,6 +338,7 @@ mod tests {
             [EventKind::Refused, EventKind::BackupCreated, EventKind::SettingsChanged, EventKind::Deployed]
         );
 
+        // Neither message names a newer variant, and both still have the texts of the diagnosis and the replica error.
         for json in [serde_json::to_string(&old), serde_json::to_string(&response.for_client(ClusterVersion::V1))] {
             let json = json.unwrap();
             assert!(

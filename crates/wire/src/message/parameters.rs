@@ -3,7 +3,10 @@
 //!
 //! A *converted project* is one that the CLI has translated from another format, such as Compose files. A *preview* is
 //! a temporary copy of a project, which is then called the *original*. A *rehearsal* is a test of disaster recovery on
-//! machines that a firewall isolates. An *attempt* is one run of a job or of a one-off command.
+//! machines that a firewall isolates. An *attempt* is one run of a job or of a one-off command. A *generation*
+//! counts the changes to the cluster state.
+//!
+//! An *older* server or CLI runs an earlier Orca release, and ignores the fields that it does not know.
 
 use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::AskResult;
@@ -21,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::agent::{ExecEnvironment, Size};
 
+/// The services of one project to plan or deploy, and the options for that.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deploy {
     /// Not validated here: a server validates it when it decodes the whole request.
@@ -37,11 +41,11 @@ pub struct Deploy {
     /// The new cluster settings, which already apply to these services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Settings>,
-    /// Entries to add to `[policy] allow_host`, which requires permission to change the settings. An older server
-    /// ignores them, and refuses the services that need them.
+    /// Entries to add to the setting `[policy] allow_host`, which lets services access their host. Adding them requires
+    /// permission to change the settings. An older server ignores them, and refuses the services that need them.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub allow_host: SortedSet<Allowance>,
-    /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
+    /// Allows services to start with empty volumes in place of their data. An older server always allows that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
     /// The services that are in the project's files, but that the client has left out of `project`. None of them has a
@@ -94,6 +98,7 @@ pub struct DeployContext {
     pub planned_warnings: Vec<String>,
 }
 
+/// A preview to create or recreate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PreviewRequest {
     #[serde(flatten)]
@@ -101,7 +106,7 @@ pub struct PreviewRequest {
     /// Secrets that only the preview has. Their names do not include a project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SetSecret>,
-    /// Secrets that are inherited even if they connect the preview to the original's data.
+    /// Secrets of the original that the preview inherits even if they connect the preview to the original's data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inherit: Vec<String>,
     /// A new preview starts with copies of the original's volumes. The response follows when they are complete.
@@ -112,7 +117,7 @@ pub struct PreviewRequest {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SetSecret {
     pub name: SecretName,
-    /// Plaintext, on its way from the CLI to the vault.
+    /// Plaintext, which the server encrypts before it stores it. `Debug` omits it.
     pub value: String,
 }
 
@@ -143,6 +148,7 @@ pub struct LogsQuery {
     pub grep: Option<String>,
 }
 
+/// A command to run in a replica of a service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Exec {
     pub service: ServiceName,
@@ -162,10 +168,11 @@ pub struct Exec {
 pub struct Resume {
     /// The node that ran the attempt. The cluster state no longer records it once the attempt has finished.
     pub node: NodeId,
-    /// The bytes received so far, of both streams together.
+    /// The bytes received so far, of standard output and standard error together.
     pub offset: u64,
 }
 
+/// A TCP connection to open to a replica of a service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Connect {
     pub service: ServiceName,
@@ -190,7 +197,9 @@ pub struct Join {
     pub is_isolated: bool,
     /// The certificate request; see [`KeyRequest`](crate::identity::KeyRequest).
     pub key: OpaqueBytes,
+    /// The public key with which secrets are encrypted for this machine.
     pub sealing_key: SealingPublicKey,
+    /// The Orca release that the machine runs.
     pub version: String,
     /// The machine's wall-clock time.
     pub clock: Timestamp,

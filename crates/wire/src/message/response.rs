@@ -8,6 +8,10 @@
 //! - A *receipt* is the record of a finished rollout, and an *attempt* is one run of a job or of a one-off command.
 //! - A *preview* is a temporary copy of a project, for example for a pull request.
 //! - A *stale* response comes from one server's own copy of the state, which may be out of date.
+//! - The *settings scope* contains the secrets to which the cluster settings refer, as opposed to those of a project.
+//! - The *unseal key* decrypts the secrets in a snapshot of the cluster state.
+//! - The *claims* of a language model are the individual statements of its explanation.
+//! - An *infra* webhook deploys the projects in a Git repository. Other webhooks redeploy a service or create previews.
 //!
 //! A `serde(rename)` or `schemars(rename)` gives the name that clients know, where the name in Rust differs.
 
@@ -449,9 +453,10 @@ pub struct WebhookInfo {
 }
 
 impl WebhookInfo {
-    /// Whether a push is being deployed and has no result yet. A push that waits for an unreadable repository does not
-    /// count.
+    /// Whether a push is being deployed and has no result yet. Unlike `busy`, this excludes a push that waits for the
+    /// repository to become readable.
     pub fn is_deploying(&self) -> bool {
+        // If the last push failed before it had a commit to deploy, the repository could not be read.
         let deploys_projects = matches!(self.target, WebhookTarget::Infra { .. });
         let failed_without_commit =
             self.last.as_ref().is_some_and(|last| last.status == PushOutcome::Failed && last.commit.is_none());
@@ -465,6 +470,7 @@ impl WebhookInfo {
         let action = match &self.target {
             WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
             WebhookTarget::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
+            // Only a webhook with the admin role has a value for `confirmed`.
             WebhookTarget::Redeploy(service) => match self.confirmed {
                 None => format!("redeploys {service}"),
                 Some(true) => format!("redeploys {service} as a cluster admin"),
@@ -501,6 +507,7 @@ pub(super) mod tests {
 
     use super::*;
 
+    /// A service with one desired replica, and this number of ready ones.
     pub(in crate::message) fn service(name: &str, ready: u32) -> ServiceStatus {
         ServiceStatus {
             name: name.parse().unwrap(),
@@ -548,10 +555,14 @@ pub(super) mod tests {
 
     #[test]
     fn a_delta_is_merged_into_the_previous_progress() {
+        // The first message has nothing to be merged into, so it is the complete status.
         let merged = progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], Some(&[])).after(None);
         assert_eq!(merged, progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], None));
+
+        // `a/y` becomes ready, `a/new` is added and `a/z` is removed. `a/x` is unchanged.
         let merged = progress(&[("a/y", 1), ("a/new", 0)], Some(&["a/z"])).after(Some(merged));
         assert_eq!(merged, progress(&[("a/x", 0), ("a/y", 1), ("a/new", 0)], None));
+
         // An older server sends the full progress each time.
         assert_eq!(progress(&[("a/y", 2)], None).after(Some(merged)), progress(&[("a/y", 2)], None));
     }

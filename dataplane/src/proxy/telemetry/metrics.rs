@@ -1,7 +1,7 @@
-//! Traffic metrics. Each worker has its own counters for each service and revision, which avoids cache line contention;
-//! a reader sums them. A worker locks a set of counters once for each finished request, so the lock is contended only
-//! during a read, and each read is consistent. The first count after a read also lists the service as changed, and a
-//! reader sums only the listed services.
+//! Traffic metrics. Each worker has its own counters for each service and revision, which avoids cache line contention.
+//! A [`TrafficSnapshot`] sums them for the node's report. A worker locks a set of counters once for each finished
+//! request, so the lock is contended only while a snapshot reads it, and each read is consistent. The first count after
+//! a read also lists the service as changed, and the next snapshot sums only the listed services.
 //!
 //! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight,
 //! each worker alone would see only idle replicas.
@@ -12,7 +12,9 @@
 //! [`MetricsRegistry::prune`] *retires* the idle sets of old revisions: it adds them to one total for their service.
 //!
 //! A request is *held* while it waits for a replica. A *defect* is a fault in a replica's response, such as an early
-//! close. A *sample* contains the records of some recent requests, from which problems are diagnosed.
+//! close. A *rejection* is an error that the proxy attributes to a service, such as a rate limit or a timeout, whereas
+//! *refusals* are counted only by reason. A *sample* contains the records of some recent requests, from which problems
+//! are diagnosed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -33,8 +35,8 @@ use parking_lot::Mutex;
 use crate::drain::Activity;
 use crate::symptoms::{Observation, Observations};
 
-/// How many revisions without replicas in the tables keep separate counters, newest first. A canary revision may be
-/// absent briefly.
+/// How many of a service's newest idle revisions are not retired. A canary revision may be absent from the tables
+/// briefly, and must still have its own counters when it returns.
 const IDLE_REVISIONS_MAX: usize = 4;
 /// How many removed services still have their counters reported. Beyond this, the earliest removed are discarded.
 const REMOVED_SERVICES_MAX: usize = 200;
@@ -126,7 +128,8 @@ impl CounterSet {
         self.count_and_sample(request, None);
     }
 
-    /// Counts a request and, under the same lock, adds its record to the sample of its replica.
+    /// Counts a request and, under the same lock, adds its record to the sample of its replica. The replica in
+    /// `sampled` is `None` if the request reached none.
     pub fn count_and_sample(&self, request: FinishedRequest, sampled: Option<(Option<ReplicaId>, &RequestRecord)>) {
         let mut values = self.0.lock();
         if let Some((replica, record)) = sampled {
@@ -185,6 +188,7 @@ impl CounterSet {
             terminated: values.terminated,
             latency: Histogram::from_counts(values.latency.to_vec()),
             latency_total_us: values.latency_total_us,
+            // Unserved requests are counted in a set of their own.
             unserved: 0,
             defects: values.defects.clone(),
         }
@@ -194,6 +198,7 @@ impl CounterSet {
 /// The traffic in flight from one worker to one replica.
 #[derive(Debug, Default)]
 pub struct ReplicaTraffic {
+    // There is one counter for each `TrafficKind`.
     requests: AtomicU32,
     upgraded: AtomicU32,
     connections: AtomicU32,
@@ -209,10 +214,11 @@ pub struct ReplicaTraffic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrafficKind {
     Request,
+    /// An HTTP connection that has switched protocols, such as a WebSocket.
     Upgraded,
     /// A TCP connection to an exposed port or a service name.
     Connection,
-    /// The same for UDP.
+    /// A UDP flow to an exposed port or a service name.
     Flow,
 }
 
@@ -295,6 +301,7 @@ impl Drop for InFlightGuard {
 /// up to as much in each report.
 #[derive(Debug, Default)]
 pub struct MetricsRegistry {
+    /// The unfinished work for which this process waits before it exits.
     pub activity: Arc<Activity>,
     state: Mutex<RegistryState>,
     changed: ChangedServices,
@@ -345,7 +352,7 @@ struct RegistryState {
 #[derive(Debug)]
 struct ServiceCounters {
     revisions: SortedMap<Revision, Arc<CounterSet>>,
-    /// All other revisions together.
+    /// The sum of the retired revisions, which are no longer in `revisions`.
     retired: Counters,
     /// Requests that reached no replica.
     unserved: Arc<CounterSet>,
@@ -367,6 +374,7 @@ impl ServiceCounters {
     /// Merges the counters of idle revisions into `retired`. The newest ones stay separate unless the service was
     /// removed from the tables. Returns whether it was removed.
     fn retire(&mut self) -> bool {
+        // A table refers to the unserved set of each service that it counts, so an entirely idle service was removed.
         let is_removed = is_idle(&self.unserved) && self.revisions.values().all(is_idle);
         let kept = if is_removed { 0 } else { IDLE_REVISIONS_MAX };
 
@@ -374,7 +382,8 @@ impl ServiceCounters {
         let retiring: Vec<Revision> = idle_newest_first.map(|(revision, _)| *revision).skip(kept).collect();
         for revision in retiring {
             if let Some(counter_set) = self.revisions.remove(&revision) {
-                // The next snapshot must read the service again, because its counts move to `retired`.
+                // The next snapshot must read the service again, because its counts move to `retired`. This lists the
+                // service as changed, and it stays listed although `read` clears the flag of the set.
                 counter_set.0.lock().mark_changed();
                 self.retired.add(&counter_set.read());
             }
@@ -462,6 +471,7 @@ impl MetricsRegistry {
         self.loads.lock().retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
 
+        // Retire old revisions, and collect the removed services with the time of their removal.
         let mut removed = Vec::new();
         for (name, service_counters) in services.iter_mut() {
             let is_removed = service_counters.retire();
@@ -511,7 +521,9 @@ impl MetricsRegistry {
         for (revision, counter_set) in served.chain([(None, &counters.unserved)]) {
             counter_set.0.lock().samples.retain(|replica, sample| {
                 let Some(requests) = sample.take(sample_now, now) else { return false };
-                taken.push((SampleSource { service: service.clone(), replica: replica.zip(revision) }, requests));
+                // In the unserved set, both the replica and the revision are `None`.
+                let source = SampleSource { service: service.clone(), replica: replica.zip(revision) };
+                taken.push((source, requests));
                 true
             });
         }
@@ -526,8 +538,8 @@ impl MetricsRegistry {
         let state = self.state.lock();
 
         for (replica, replica_traffic) in &state.replicas {
-            // The order matters: a request moves from the first counter to the second, so reading the second last may
-            // count it twice but never misses it.
+            // An upgrade moves a request from `requests` to `upgraded`. Reading them in this order may count it twice,
+            // but never misses it.
             let requests = replica_traffic.requests.load(Ordering::Acquire);
             let upgraded = replica_traffic.upgraded.load(Ordering::Acquire);
             if replica_traffic.has_defects.load(Ordering::Acquire) {
@@ -536,7 +548,8 @@ impl MetricsRegistry {
 
             let connections = replica_traffic.connections.load(Ordering::Acquire);
             let flows = replica_traffic.flows.load(Ordering::Acquire);
-            // `requests` includes connections and flows, so that a leader of an earlier release drains those too.
+            // A leader that runs an earlier Orca release ignores `connections` and `flows`. They are added to
+            // `requests`, so that it also waits for them before it stops a replica.
             let in_flight = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
             if in_flight != InFlight::default() {
                 traffic.in_flight.entry(*replica).or_default().add(in_flight);
@@ -561,6 +574,7 @@ impl TrafficSnapshot {
         }
 
         for name in changed {
+            // A service that no registry has any more was discarded by `prune`.
             let counted = registries
                 .iter()
                 .filter_map(|registry| registry.state.lock().services.get(&name).map(ServiceCounters::read));
@@ -625,9 +639,11 @@ mod tests {
         let counter_sets = workers.map(|worker| worker.revision(&busy, Revision(1)));
         let idle_set = workers[0].unserved(&idle);
 
+        // Without new counts, two readings share the whole map.
         let first = reported(&snapshot, &workers);
         assert!(first.is_shared_with(&reported(&snapshot, &workers)));
 
+        // A request in either worker adds to the total of `busy`, while the entry of `idle` stays shared.
         for (total, worker) in (1..).zip([0, 1, 1, 0]) {
             counter_sets[worker].count(OK);
             let current = reported(&snapshot, &workers);
@@ -635,6 +651,7 @@ mod tests {
             assert!(Arc::ptr_eq(&current[&idle], &first[&idle]));
         }
 
+        // A defect is also a change, even without a request.
         idle_set.record_defect(ResponseDefect::Late);
         assert_eq!(reported(&snapshot, &workers)[&idle].total().defects.len(), 1);
     }
@@ -648,6 +665,7 @@ mod tests {
         let unserved = registry.unserved(&name);
         let first = registry.revision(&name, Revision(1));
 
+        // Each revision serves one request, so the total equals the number of the revision.
         for revision in 1..=100 {
             registry.revision(&name, Revision(revision)).count(OK);
             registry.prune();
@@ -660,7 +678,7 @@ mod tests {
         let separate: Vec<_> = reported(&snapshot, &[&registry])[&name]
             .revisions
             .iter()
-            .map(|(r, counted)| (r.0, counted.requests))
+            .map(|(revision, counted)| (revision.0, counted.requests))
             .collect();
         // The revision in use and the four newest idle ones still have their own counters.
         assert_eq!(separate, [(1, 2), (97, 1), (98, 1), (99, 1), (100, 1)]);
@@ -681,12 +699,14 @@ mod tests {
     fn only_the_most_recently_removed_services_are_reported() {
         let registry = MetricsRegistry::default();
         let snapshot = TrafficSnapshot::default();
+        // This reference stands for a routing table that still has service 0.
         let kept = registry.unserved(&numbered_service(0));
 
         // Nothing keeps these counters, so each service is removed at once. The numbers descend, so that the order of
         // removal differs from that of the names.
         for number in (1..=REMOVED_SERVICES_MAX + 50).rev() {
             registry.revision(&numbered_service(number), Revision(1)).count(OK);
+            // This puts the service into the snapshot, which must drop it again when it is discarded.
             reported(&snapshot, &[&registry]);
             registry.prune();
         }
@@ -705,6 +725,8 @@ mod tests {
         registry.unserved(&web).reject(Rejection::RateLimited);
         registry.unserved(&web).reject(Rejection::RateLimited);
         registry.revision(&web, Revision(1)).reject(Rejection::ResponseTimeout);
+
+        // The second call must add nothing.
         let mut observations = Observations::default();
         registry.take_rejections(&mut observations);
         registry.take_rejections(&mut observations);

@@ -1,4 +1,7 @@
-//! Tests the server name that HTTPS replicas receive, and the reports of failed handshakes.
+//! Tests the TLS server name (SNI) that HTTPS replicas receive, and the reports of failed handshakes.
+//!
+//! The proxy reaches a replica on one of three paths: locally, through the *tunnel* that the kernel routes to another
+//! node, or through the *mesh*, in which Orca relays the connection.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -75,14 +78,16 @@ async fn spawn_tls_server(names: &[&str], client_certificate: ClientCertificate)
     .await
 }
 
+/// A service with these local HTTPS replicas, each given by its ID and address.
 fn https_upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
     let mut upstream = upstream(backends);
     upstream.backends.iter_mut().for_each(|backend| backend.protocol = Protocol::Https);
     upstream
 }
 
-/// A proxy whose mesh leads to the server at `peer`.
+/// A proxy whose fake mesh leads to the server at `peer`. The mesh is unused if all replicas are local.
 async fn proxy_with(upstream: Upstream, peer: SocketAddr) -> DataPlane {
+    // Connections must neither time out nor expire during a test, because their numbers show whether they are reused.
     let limits = Limits { connect_time_max: DEADLINE, replica_idle_time_max: DEADLINE * 2, ..test_limits() };
     let http = vec![([127, 0, 0, 1], 0).into()];
     let config = Config { http, workers: 1, limits, mesh: Some(Arc::new(Peer(peer))), ..Config::default() };
@@ -121,11 +126,12 @@ async fn each_host_has_its_own_server_name_and_connections_on_every_path() {
 
 #[tokio::test]
 async fn a_replica_that_rejects_the_name_is_skipped() {
-    let other = spawn_tls_server(&["b.test"], ClientCertificate::NotRequested).await;
-    let matching = spawn_tls_server(&["a.test"], ClientCertificate::NotRequested).await;
-    let dataplane = proxy_with(https_upstream(&[(1, other), (2, matching)]), other).await;
+    let only_b = spawn_tls_server(&["b.test"], ClientCertificate::NotRequested).await;
+    let only_a = spawn_tls_server(&["a.test"], ClientCertificate::NotRequested).await;
+    let dataplane = proxy_with(https_upstream(&[(1, only_b), (2, only_a)]), only_b).await;
     let mut client = Client::connect(&dataplane).await;
 
+    // Each replica accepts only one of the names. The first choice is random, so the requests are repeated.
     for host in ["a.test", "b.test"].repeat(8) {
         let reply = get(&mut client, host).await;
         assert!(reply.text().starts_with(host), "{}", reply.text());
@@ -144,6 +150,7 @@ async fn a_failed_handshake_is_reported_with_its_cause() {
         })
     };
 
+    // Each case has a replica that fails the handshake for `a.test`, the counted rejection, and text of the error page.
     for (address, rejection, cause) in [
         (
             spawn_tls_server(&["b.test"], ClientCertificate::NotRequested).await,

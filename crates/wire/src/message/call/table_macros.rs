@@ -13,7 +13,10 @@
 /// Defines an enum with a variant for each entry, a typed request for each entry, and the methods that look up an
 /// entry's properties. The attributes of an entry and of its fields apply only to the variant.
 ///
-/// `nested` adds a variant that contains the enum of another invocation. The methods delegate to that enum.
+/// Each entry must have either `response` or `items`, which selects the trait that its typed request implements.
+///
+/// `nested` adds a variant that contains the enum of another invocation, as in `Request::Volume(VolumeRequest)`. The
+/// methods delegate to that enum.
 macro_rules! requests {
     (
         $(#[$enum_attribute:meta])*
@@ -117,6 +120,8 @@ macro_rules! typed_request {
         request_struct!($name $(($payload_type))? $({ $($field: $field_type),* })?);
 
         impl From<$name> for Request {
+            // The parameter is a pattern that moves the fields out of the struct. `Request::from` wraps the variant of
+            // a nested enum, and leaves a variant of `Request` unchanged.
             fn from($name $(($payload))? $({ $($field),* })?: $name) -> Request {
                 Request::from($enum_name::$variant $(($payload))? $({ $($field),* })?)
             }
