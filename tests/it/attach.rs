@@ -1,5 +1,8 @@
 //! The output of `orca run` and `orca job run` arrives unchanged, or the command reports the loss. So does the input of
 //! `orca run`.
+//!
+//! The words after `--` are commands of the test application (tests/app). `bytes COUNT [MILLISECONDS]` writes COUNT
+//! bytes of a repeating pattern, sleeps, and then writes `done` to standard error.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -8,9 +11,15 @@ use crate::support::{
     Node, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary, requires_docker, shell_quote, signal, wait_until,
 };
 
+// The exit codes of `orca`.
+const EXIT_TIMED_OUT: i32 = 9;
+const EXIT_INTERRUPTED: i32 = 130;
+
 /// Overrides the length of the stream, for `cargo xtask long stream`.
 const LENGTH_VARIABLE: &str = "ORCA_TEST_STREAM_BYTES";
 const MEMORY_GROWTH_BYTES_MAX: u64 = 32_000_000;
+/// In the output of `bytes`, the byte at offset N is N modulo this number.
+const PATTERN_PERIOD: u8 = 251;
 
 /// A node with the service `web`, and a job `slow` that writes one byte and then sleeps.
 fn start_node_with_services() -> Node {
@@ -30,12 +39,16 @@ fn start_bytes(node: &Node, length: u64) -> Child {
 
 /// Reads the output and compares every byte. `observe` gets the number of bytes read so far.
 fn check_bytes(mut client: Child, length: u64, mut observe: impl FnMut(u64)) {
-    let expected: Vec<u8> = (0..251).cycle().take(251 * 257).collect();
+    let period = usize::from(PATTERN_PERIOD);
+    let mut chunk = vec![0; period * 256];
+    // A chunk may start anywhere in the pattern, so the expected bytes are one period longer.
+    let pattern: Vec<u8> = (0..PATTERN_PERIOD).cycle().take(chunk.len() + period).collect();
+
     let mut stdout = client.stdout.take().unwrap();
-    let mut chunk = vec![0; 251 * 256];
     let mut offset = 0;
     while let count @ 1.. = stdout.read(&mut chunk).unwrap() {
-        assert!(chunk[..count] == expected[(offset % 251) as usize..][..count], "wrong bytes after offset {offset}");
+        let start = (offset % u64::from(PATTERN_PERIOD)) as usize;
+        assert!(chunk[..count] == pattern[start..start + count], "wrong bytes after offset {offset}");
         offset += count as u64;
         observe(offset);
     }
@@ -52,8 +65,9 @@ fn resident_memory(pid: u32) -> Option<u64> {
     Some(kibibytes.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10)
 }
 
-fn has_finished(node: &Node, service: &str, attempt: usize) -> bool {
-    node.json(&["job", "history", &node.qualified_name(service)])["attempts"][attempt - 1]["result"].is_object()
+/// Whether the first command or job that was run for this service has a result.
+fn has_finished(node: &Node, service: &str) -> bool {
+    node.json(&["job", "history", &node.qualified_name(service)])["attempts"][0]["result"].is_object()
 }
 
 /// Starts `orca`, and returns when the container's first byte has arrived.
@@ -71,21 +85,26 @@ fn a_binary_stream_is_exact_and_uses_bounded_memory() {
     let node = start_node_with_services();
     let server_before = resident_memory(node.pid()).unwrap();
     let client = start_bytes(&node, length);
-    let pid = client.id();
-    let mut sampled = 0;
+    let client_pid = client.id();
+
+    // Sample both processes after each MiB. The client's baseline is its first sample, when it has fully started.
+    let mut sampled_offset = 0;
     let mut server_peak = 0;
     let mut client_peak = 0;
     let mut client_before = None;
     check_bytes(client, length, |offset| {
-        if client_before.is_none() || offset - sampled >= 1 << 20 {
-            sampled = offset;
+        if client_before.is_none() || offset - sampled_offset >= 1 << 20 {
+            sampled_offset = offset;
             server_peak = resident_memory(node.pid()).unwrap().max(server_peak);
-            client_peak = resident_memory(pid).unwrap_or(0).max(client_peak);
+            client_peak = resident_memory(client_pid).unwrap_or(0).max(client_peak);
             client_before.get_or_insert(client_peak);
         }
     });
-    let growth = [server_peak.saturating_sub(server_before), client_peak - client_before.unwrap()];
-    eprintln!("{length} bytes: the server grew by {} bytes, the client by {}", growth[0], growth[1]);
+
+    let server_growth = server_peak.saturating_sub(server_before);
+    let client_growth = client_peak - client_before.unwrap();
+    eprintln!("{length} bytes: the server grew by {server_growth} bytes, the client by {client_growth}");
+    let growth = [server_growth, client_growth];
     assert!(growth.iter().all(|growth| *growth <= MEMORY_GROWTH_BYTES_MAX), "{growth:?}");
 }
 
@@ -97,7 +116,7 @@ fn a_reader_that_starts_after_the_command_has_exited_gets_every_byte() {
     // More than the client's pipe holds, and less than the buffers between the container and the client.
     let length = 2 << 20;
     let client = start_bytes(&node, length);
-    wait_until("the command to exit", WAIT_TIMEOUT, || has_finished(&node, "web", 1));
+    wait_until("the command to exit", WAIT_TIMEOUT, || has_finished(&node, "web"));
     check_bytes(client, length, |_| {});
 }
 
@@ -124,17 +143,17 @@ fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
     let command = start_until_first_byte(&node, &["run", &web, "--", "bytes", "1", "600000"]);
     signal(command.id(), "TERM");
     let output = command.wait();
-    assert!(output.code == 130 && output.stderr.contains("the command is being stopped"), "{output}");
-    wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web", 1));
+    assert!(output.code == EXIT_INTERRUPTED && output.stderr.contains("the command is being stopped"), "{output}");
+    wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web"));
 
     let job = start_until_first_byte(&node, &["job", "run", &slow]);
     signal(job.id(), "TERM");
     let output = job.wait();
-    assert!(output.code == 9 && output.stderr.contains("the job continues"), "{output}");
-    assert!(!has_finished(&node, "slow", 1));
+    assert!(output.code == EXIT_TIMED_OUT && output.stderr.contains("the job continues"), "{output}");
+    assert!(!has_finished(&node, "slow"));
 
     let output = node.orca(&["run", "--timeout", "1s", &web, "--", "sleep", "600000"]);
-    assert!(output.code == 9 && output.stderr.contains("the command continues"), "{output}");
+    assert!(output.code == EXIT_TIMED_OUT && output.stderr.contains("the command continues"), "{output}");
 }
 
 #[test]
@@ -156,7 +175,7 @@ fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
     requires_docker!();
     let node = start_node_with_services();
     // More than the client sends without a confirmation.
-    let input: Vec<u8> = (0..251).cycle().take(3 << 20).collect();
+    let input: Vec<u8> = (0..PATTERN_PERIOD).cycle().take(3 << 20).collect();
     let echoed = run_with_input(&node, &["cat"], input.clone());
     assert!(echoed.status.success() && echoed.stdout == input, "{}", String::from_utf8_lossy(&echoed.stderr));
     let unread = run_with_input(&node, &["echo", "done"], input);
@@ -203,11 +222,15 @@ fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
     let mut command = node.command();
     command.args(["run", "-i", "--timeout", "1s", &node.qualified_name("web"), "--", "cat"]);
     let mut client = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The input stays open, so the timeout expires before its end.
     let _open = client.stdin.take();
     let output = client.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(9) && stderr.contains("the command is being stopped"), "{stderr}");
-    wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web", 1));
+    assert!(
+        output.status.code() == Some(EXIT_TIMED_OUT) && stderr.contains("the command is being stopped"),
+        "{stderr}"
+    );
+    wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web"));
 }
 
 #[test]
@@ -215,6 +238,8 @@ fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
 fn a_command_gets_a_terminal_and_its_keys() {
     requires_docker!();
     let node = start_node_with_services();
+
+    // `script` provides the terminal. Its shell waits for one line, and then runs two commands in containers.
     let command = node.command();
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
@@ -228,6 +253,7 @@ fn a_command_gets_a_terminal_and_its_keys() {
     // The second line is typed before the client starts. Both terminals echo it, and `cat` prints it.
     keyboard.write_all(b"first\ntyped-ahead\n").unwrap();
     wait_until("the line that was typed ahead", WAIT_TIMEOUT, || count_occurrences(&transcript, "typed-ahead") == 3);
+    // Ctrl-D ends `cat`. The next command prints the size of its terminal, and keeps running.
     keyboard.write_all(b"\x04").unwrap();
     wait_until("the size", WAIT_TIMEOUT, || count_occurrences(&transcript, "91x33") > 0);
 

@@ -1,4 +1,7 @@
 //! The command line and the HTTP API against a real server, as users and scripts use them.
+//!
+//! Most services are the *probe*, a Wasm module that needs no Docker. Its `/version` returns its variable `VERSION`,
+//! `/log?text` writes `text` to standard output and `TEXT` to standard error, and `/trap` fails.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::Path;
@@ -13,6 +16,18 @@ use crate::support::{
     orca_binary, probe_module_toml, request, requires_docker, shell_quote, signal, wait_for, wait_until,
 };
 
+// The exit codes of `orca`.
+const EXIT_GENERAL: i32 = 1;
+const EXIT_INVALID_INPUT: i32 = 2;
+const EXIT_CHANGES: i32 = 3;
+const EXIT_UNAUTHORISED: i32 = 4;
+const EXIT_NOT_FOUND: i32 = 5;
+const EXIT_CONFLICT: i32 = 6;
+const EXIT_DEGRADED: i32 = 8;
+const EXIT_TIMED_OUT: i32 = 9;
+const EXIT_UNREACHABLE: i32 = 10;
+const EXIT_INTERRUPTED: i32 = 130;
+
 /// An unreachable server must be reported quickly.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// From `orca up` to the first response, including the compilation of the component.
@@ -23,8 +38,10 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
     let mut node = Node::start();
     node.deploy(&probe_module_toml("web", "")).assert_success();
     let before = node.json(&["status"])["generation"].clone();
+    // Three mistakes: a misspelled key, an upper-case name, and both an image and a module. `deploy` adds the line
+    // with the project, so the first is on line 5.
     let bad = "[[service]]\nname = \"web\"\nimage = \"a:1\"\nreplcas = 3\n\n[[service]]\nname = \"Web\"\nimage = \"b\"\nmodule = \"c\"\n";
-    let refused = node.deploy(bad).assert_exit_code(2);
+    let refused = node.deploy(bad).assert_exit_code(EXIT_INVALID_INPUT);
     eprintln!("{refused}");
     let refused = refused.assert_stderr_contains(&[
         "nothing was sent",
@@ -34,7 +51,7 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
         "service.toml:5",
         "`W`",
     ]);
-    let json = node.deploy_with(bad, &["--json"]).assert_exit_code(2);
+    let json = node.deploy_with(bad, &["--json"]).assert_exit_code(EXIT_INVALID_INPUT);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!((&error["schema"], &error["type"]), (&1.into(), &"error".into()));
     assert!(error["error"]["problems"].as_array().is_some_and(|problems| problems.len() >= 3), "{error}");
@@ -42,7 +59,7 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
 
     // The problems are also reported without a server.
     node.terminate();
-    let offline = node.deploy(bad).assert_exit_code(2);
+    let offline = node.deploy(bad).assert_exit_code(EXIT_INVALID_INPUT);
     assert_eq!(offline.stderr.lines().count(), refused.stderr.lines().count());
 }
 
@@ -53,25 +70,30 @@ fn settings_are_planned_and_deployed_with_the_services_beside_them() {
     std::fs::create_dir(&project_directory).unwrap();
     std::fs::write(project_directory.join("cluster.toml"), "[policy]\nallow_host = [\"/srv\"]\n").unwrap();
     let path = project_directory.to_str().unwrap();
-    let row = "~ cluster.toml";
+    let settings_row = "~ cluster.toml";
 
+    // A deploy whose service is refused changes no setting either, so the plan still shows the change.
     write_service(&node, &project_directory, "[service.env]\nA = \"${secrets.NOWHERE}\"\n");
-    node.orca(&["deploy", "-f", path]).assert_exit_code(2).assert_stderr_contains(&["needs secret NOWHERE"]);
+    node.orca(&["deploy", "-f", path])
+        .assert_exit_code(EXIT_INVALID_INPUT)
+        .assert_stderr_contains(&["needs secret NOWHERE"]);
     write_service(&node, &project_directory, "");
     for arguments in [&["plan", "-f", path][..], &["deploy", "--dry-run", "-f", path]] {
         let planned = node.orca(arguments).assert_success();
-        assert!(planned.stdout.contains(row) && planned.stdout.contains("allow_host /srv added"), "{planned}");
+        assert!(planned.stdout.contains(settings_row) && planned.stdout.contains("allow_host /srv added"), "{planned}");
     }
 
+    // `--if-index` deploys only if nothing has changed since the plan that reported this index.
     let index = node.json(&["plan", "-f", path])["index"].to_string();
-    node.orca(&["deploy", "-f", path, "--if-index", &index]).assert_success().assert_stderr_contains(&[row]);
+    node.orca(&["deploy", "-f", path, "--if-index", &index]).assert_success().assert_stderr_contains(&[settings_row]);
     let again = node.orca(&["deploy", "-f", path]).assert_success();
     assert!(again.stdout.contains("Nothing to change"), "{again}");
 
+    // A settings file can also be deployed without any service.
     let settings_file = node.directory().join("cluster.toml");
     std::fs::write(&settings_file, "[policy]\nallow_host = []\n").unwrap();
     let settings_file = settings_file.to_str().unwrap();
-    node.orca(&["plan", "--exit-code", "-f", settings_file]).assert_exit_code(3);
+    node.orca(&["plan", "--exit-code", "-f", settings_file]).assert_exit_code(EXIT_CHANGES);
     let set = node.orca(&["deploy", "-f", settings_file]).assert_success();
     assert!(set.stdout.contains("Cluster settings changed (index "), "{set}");
 
@@ -92,9 +114,9 @@ fn every_kind_of_failure_has_its_exit_code() {
     let changed = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n"));
     let changed = changed.to_str().unwrap();
 
-    node.orca(&["no-such-command"]).assert_exit_code(2);
-    node.orca(&["scale", &web, "many"]).assert_exit_code(2);
-    node.orca(&["plan", "--exit-code", "-f", changed]).assert_exit_code(3);
+    node.orca(&["no-such-command"]).assert_exit_code(EXIT_INVALID_INPUT);
+    node.orca(&["scale", &web, "many"]).assert_exit_code(EXIT_INVALID_INPUT);
+    node.orca(&["plan", "--exit-code", "-f", changed]).assert_exit_code(EXIT_CHANGES);
     node.orca(&["plan", "-f", changed]).assert_success();
     assert_eq!(node.get_body("web", "/version"), "1", "a plan changes nothing");
 
@@ -107,41 +129,45 @@ fn every_kind_of_failure_has_its_exit_code() {
         &["history", "nothere"],
         &["deploy", "nothere", "-f", changed],
     ] {
-        node.orca(arguments).assert_exit_code(5).assert_stderr_contains(&["nothere"]);
+        node.orca(arguments).assert_exit_code(EXIT_NOT_FOUND).assert_stderr_contains(&["nothere"]);
     }
 
-    node.orca(&["deploy", "-f", changed, "--if-index", "1"]).assert_exit_code(6).assert_stderr_contains(&["1"]);
-    node.orca(&["promote", &web]).assert_exit_code(6);
+    // Conflicts: index 1 is older than the last change, and there is no canary to promote.
+    node.orca(&["deploy", "-f", changed, "--if-index", "1"])
+        .assert_exit_code(EXIT_CONFLICT)
+        .assert_stderr_contains(&["1"]);
+    node.orca(&["promote", &web]).assert_exit_code(EXIT_CONFLICT);
     let index = node.json(&["plan", "-f", changed])["index"].to_string();
     node.orca(&["deploy", "-f", changed, "--if-index", &index]).assert_success();
     node.orca(&["plan", "--exit-code", "-f", changed]).assert_success();
 
     // Try an invalid token, a read-only one, one for another project and a revoked one.
-    orca_with_token(&node, "orca1.nonsense", &["status"]).assert_exit_code(4);
+    orca_with_token(&node, "orca1.nonsense", &["status"]).assert_exit_code(EXIT_UNAUTHORISED);
     let (_, viewer) = create_token(&node, &["eyes", "--role", "viewer"]);
     orca_with_token(&node, &viewer, &["status"]).assert_success();
+    // This file is already deployed, and a deploy that changes nothing needs no write access.
     orca_with_token(&node, &viewer, &["deploy", "-f", changed]).assert_success();
     let other = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"3\"\n"));
-    orca_with_token(&node, &viewer, &["deploy", "-f", other.to_str().unwrap()]).assert_exit_code(4);
-    orca_with_token(&node, &viewer, &["scale", &web, "2"]).assert_exit_code(4);
-    orca_with_token(&node, &viewer, &["token", "create", "x", "--role", "admin"]).assert_exit_code(4);
+    orca_with_token(&node, &viewer, &["deploy", "-f", other.to_str().unwrap()]).assert_exit_code(EXIT_UNAUTHORISED);
+    orca_with_token(&node, &viewer, &["scale", &web, "2"]).assert_exit_code(EXIT_UNAUTHORISED);
+    orca_with_token(&node, &viewer, &["token", "create", "x", "--role", "admin"]).assert_exit_code(EXIT_UNAUTHORISED);
     let (_, other_project_token) = create_token(&node, &["elsewhere", "--role", "deployer", "--project", "elsewhere"]);
-    orca_with_token(&node, &other_project_token, &["scale", &web, "2"]).assert_exit_code(4);
+    orca_with_token(&node, &other_project_token, &["scale", &web, "2"]).assert_exit_code(EXIT_UNAUTHORISED);
     let (id, revoked) = create_token(&node, &["gone", "--role", "admin"]);
     orca_with_token(&node, &revoked, &["status"]).assert_success();
     node.orca(&["token", "revoke", &id]).assert_success();
-    orca_with_token(&node, &revoked, &["status"]).assert_exit_code(4);
+    orca_with_token(&node, &revoked, &["status"]).assert_exit_code(EXIT_UNAUTHORISED);
     assert_eq!(node.get_body("web", "/version"), "2");
     assert_eq!(node.status("web")["wanted"], 1);
 
     node.terminate();
-    let down = node.orca(&["status"]).assert_exit_code(10);
+    let down = node.orca(&["status"]).assert_exit_code(EXIT_UNREACHABLE);
     eprintln!("{down}");
     assert!(down.elapsed < CONNECT_TIME_MAX, "{down}");
 
     down.assert_stderr_contains(&[&node.control_address().to_string(), "orca server"]);
-    node.orca(&["deploy", "-f", changed]).assert_exit_code(10);
-    node.orca(&["--context", "nowhere", "status"]).assert_exit_code(5);
+    node.orca(&["deploy", "-f", changed]).assert_exit_code(EXIT_UNREACHABLE);
+    node.orca(&["--context", "nowhere", "status"]).assert_exit_code(EXIT_NOT_FOUND);
     node.orca(&["version"]).assert_success();
 }
 
@@ -164,20 +190,23 @@ fn a_client_that_stops_waiting_reports_that_the_deploy_continues() {
     let node = Node::start();
     let slow = "[service.env]\nSTART_DELAY_MS = \"3000\"\n";
     node.deploy_with(&container_toml("web", "1", slow), &["--timeout", "500ms"])
-        .assert_exit_code(9)
+        .assert_exit_code(EXIT_TIMED_OUT)
         .assert_stderr_contains(&["continues in the background"]);
     let deploy = node.start_deploy(&container_toml("web", "1", slow), &[]);
     wait_until("the deploy to attach to the rollout", WAIT_TIMEOUT, || deploy.stderr().contains("web"));
 
     signal(deploy.id(), "INT");
-    deploy.wait().assert_exit_code(9).assert_stderr_contains(&["continues in the background", "orca rollback"]);
+    deploy
+        .wait()
+        .assert_exit_code(EXIT_TIMED_OUT)
+        .assert_stderr_contains(&["continues in the background", "orca rollback"]);
     wait_until("the rollout to finish in the background", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 1);
 
     let follow = node.start_orca(&["logs", "-f", &node.qualified_name("web")]);
     wait_until("a line", WAIT_TIMEOUT, || follow.stdout().contains("listening"));
     signal(follow.id(), "INT");
-    follow.wait().assert_exit_code(130);
+    follow.wait().assert_exit_code(EXIT_INTERRUPTED);
 }
 
 /// Commands without data of their own to print: they refuse to print it as JSON.
@@ -204,6 +233,8 @@ fn every_command_supports_json_output() {
     std::fs::write(&env, "A=1\nB=2\n").unwrap();
     let mut covered = SortedSet::new();
 
+    // Each call of `run_json` adds its command to `covered`, which is compared with `orca --help` at the end.
+    // First come the commands that roll out a change.
     let planned = last_line(&run_json(&node, &mut covered, &["plan", "-f", first], ""));
     assert_eq!((&planned["type"], &planned["changes"]), (&"plan".into(), &true.into()));
     for (arguments, outcome) in [
@@ -236,10 +267,11 @@ fn every_command_supports_json_output() {
         assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
     }
 
-    let refused = node.orca(&["--json", "standby", "switchover", &web]).assert_exit_code(6);
+    let refused = node.orca(&["--json", "standby", "switchover", &web]).assert_exit_code(EXIT_CONFLICT);
     refused.assert_stderr_contains(&["\"type\":\"error\"", "has no standby"]);
     covered.insert("standby".to_owned());
 
+    // For these commands, only the type of the last line is checked. The request gives `logs` a line to print.
     node.get_body("web", "/log?hello");
     for (arguments, kind) in [
         (&["status"][..], "status"),
@@ -291,6 +323,7 @@ fn every_command_supports_json_output() {
         "change"
     );
 
+    // `up` uses the running server. The first run changes the service, and the second finds nothing to do.
     let data = node.data_dir();
     let control = node.control_address().to_string();
     let up = ["up", second, "--data-dir", data.to_str().unwrap(), "--listen", &control];
@@ -308,18 +341,17 @@ fn every_command_supports_json_output() {
     assert_eq!(last_line(&run_json(&node, &mut covered, &["drain", "n1"], ""))["type"], "node");
     assert_eq!(last_line(&run_json(&node, &mut covered, &["undrain", "n1"], ""))["type"], "change");
 
+    // Every command in the help must have run above, or be in one of the lists of exceptions.
     let help = node.orca(&["--help"]).assert_success().stdout;
-    let commands = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
-    let commands = commands.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
-    let missing: Vec<&str> = commands
-        .filter(|name| !covered.contains(*name) && !WITHOUT_JSON.contains(name) && !TESTED_ELSEWHERE.contains(name))
-        .filter(|name| !WITH_ENGINE.contains(name))
-        .collect();
+    let groups = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
+    let commands = groups.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
+    let exceptions = [&WITHOUT_JSON[..], &TESTED_ELSEWHERE[..], &WITH_ENGINE[..]].concat();
+    let missing: Vec<&str> = commands.filter(|name| !covered.contains(*name) && !exceptions.contains(name)).collect();
     assert!(missing.is_empty(), "this test does not know {missing:?}");
 
     for arguments in [&["completions", "bash"][..], &["exec", &web, "--", "x"], &["server"]] {
         node.orca(&[&["--json"], arguments].concat())
-            .assert_exit_code(2)
+            .assert_exit_code(EXIT_INVALID_INPUT)
             .assert_stderr_contains(&["this command has no JSON output"]);
         let help = node.orca(&[arguments[0], "--help"]).assert_success().stdout;
         assert!(help.contains("--timeout") && !help.contains("--json"), "{help}");
@@ -335,7 +367,10 @@ fn check_revisions(node: &Node) {
     assert_eq!(revisions[1]["compared_with"], 1);
     assert_eq!(revisions[1]["changes"], serde_json::json!(["env VERSION changed"]));
 
-    for (arguments, plan_code) in [(&["export", &project][..], 0), (&["export", &web, "--revision", "v2"], 3)] {
+    // An export of the current revision plans no change, and an export of v2 does.
+    for (arguments, plan_code) in
+        [(&["export", &project][..], 0), (&["export", &web, "--revision", "v2"], EXIT_CHANGES)]
+    {
         let file = node.write(&node.orca(arguments).assert_success().stdout);
         node.orca(&["plan", "--exit-code", "-f", file.to_str().unwrap()]).assert_exit_code(plan_code);
     }
@@ -345,8 +380,11 @@ fn check_revisions(node: &Node) {
         .assert_stdout_contains(&["to v2; its replicas are replaced", "env VERSION changed"]);
     assert_eq!(node.json(&["rollback", &project, "--dry-run"])["services"][0]["service"], *web);
 
-    let refused = node.orca(&["rollback", &web, "--to", "v99"]).assert_exit_code(5);
-    assert_eq!(node.orca(&["rollback", &web, "--to", "v99", "--dry-run"]).assert_exit_code(5).stderr, refused.stderr);
+    let refused = node.orca(&["rollback", &web, "--to", "v99"]).assert_exit_code(EXIT_NOT_FOUND);
+    assert_eq!(
+        node.orca(&["rollback", &web, "--to", "v99", "--dry-run"]).assert_exit_code(EXIT_NOT_FOUND).stderr,
+        refused.stderr
+    );
     assert_eq!(node.history("web")["revisions"], revisions);
 }
 
@@ -381,12 +419,13 @@ fn logs_are_read_filtered_and_followed() {
     });
 
     // Wait for the next full second, so that a date can separate the earlier lines from the later ones.
-    let early = node.json_lines(&["logs", &web]).iter().filter_map(|line| line["at"].as_u64()).max().unwrap();
+    let last_early_millis =
+        node.json_lines(&["logs", &web]).iter().filter_map(|line| line["at"].as_u64()).max().unwrap();
     let (since, _) = wait_for("a second to pass", WAIT_TIMEOUT, || {
         let date = Command::new("date").args(["-u", "+%s %Y-%m-%dT%H:%M:%SZ"]).output().unwrap().stdout;
         let text = String::from_utf8(date).unwrap();
         let (seconds, date) = text.trim().split_once(' ').unwrap();
-        (seconds.parse::<u64>().unwrap() * 1000 > early).then(|| date.to_owned())
+        (seconds.parse::<u64>().unwrap() * 1000 > last_early_millis).then(|| date.to_owned())
     });
     node.get_body("web", "/log?late-one");
     wait_until("the later line", WAIT_TIMEOUT, || read_logs(&node, &web, &[]).contains("late-one"));
@@ -405,7 +444,9 @@ fn logs_are_read_filtered_and_followed() {
     assert!(earlier.lines().count() == 2 && earlier.contains("EARLY-ONE") && !earlier.contains("late"), "{earlier}");
     assert!(read_logs(&node, &web, &["--grep", "EARLY", "-C", "1"]).contains(" - early-one"));
     node.orca(&["logs", &web, "--grep", "early|late"]).assert_success().assert_stderr_contains(&["--regex"]);
-    node.orca(&["logs", &web, "-E", "(early"]).assert_exit_code(2).assert_stderr_contains(&["unclosed group"]);
+    node.orca(&["logs", &web, "-E", "(early"])
+        .assert_exit_code(EXIT_INVALID_INPUT)
+        .assert_stderr_contains(&["unclosed group"]);
 
     let both = read_logs(&node, &web, &[&node.qualified_name("box")]);
     assert!(both.contains("web/r") && both.contains("box/r"), "{both}");
@@ -423,6 +464,7 @@ fn logs_are_read_filtered_and_followed() {
     assert!(read_logs(&node, &web, &["--replica", &replica]).contains("early-one"));
     assert!(node.orca(&["logs", &format!("{web}/{replica}")]).assert_success().stdout.contains("early-one"));
 
+    // A followed log is filtered too. Each of its lines starts with the name of the replica.
     let mut follow = node.start_orca(&["logs", "-f", "--grep", "live", &web]);
     wait_until("a followed line", WAIT_TIMEOUT, || {
         node.get_body("web", "/log?live-line");
@@ -430,18 +472,18 @@ fn logs_are_read_filtered_and_followed() {
     });
     assert!(follow.is_running());
 
-    let replicas: SortedSet<String> = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
+    let (replicas, _) = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
         node.get_body("web", "/log?live-line");
         let text = follow.stdout();
         let replicas = text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned);
         let replicas: SortedSet<String> = replicas.collect();
         (replicas.len() == 2).then_some(replicas)
-    })
-    .0;
+    });
     eprintln!("both of {replicas:?} interleaved");
     follow.kill();
     assert!(!follow.wait().stdout.contains("late-one"));
 
+    // The log of a container can be read, and followed after a restart.
     let container = node.orca(&["logs", "-t", &node.qualified_name("box")]).assert_success().stdout;
     assert!(container.contains("version 1 listening on http://"), "{container}");
     node.orca(&["restart", &node.qualified_name("box")]).assert_success();
@@ -488,6 +530,7 @@ fn exec_forwards_input_output_exit_code_and_terminal() {
 
     let with_stderr = exec_test_app(&node, &web, &["complain", "oh"], "").assert_success();
     assert_eq!((with_stderr.stdout.as_str(), with_stderr.stderr.as_str()), ("", "oh\n"));
+    // From here on, the exit codes are those of the command in the container.
     for code in [1, 7, 42, 255] {
         exec_test_app(&node, &web, &["exit", &code.to_string()], "").assert_exit_code(code);
     }
@@ -612,7 +655,7 @@ fn the_http_api_offers_the_operations_of_the_command_line() {
     }
     assert_eq!(request_without_token("GET", "/api/v1/status", &[("authorization", "Bearer orca1.a.b.c")]).status, 401);
 
-    // Upload the module first, then put the project as the file that a user would write.
+    // The API refuses a file that names a module by its local path. The command line uploads the module first.
     let module_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let file = format!("project = \"{}\"\n{}", node.project(), module_toml("web", &module_path, ""));
     let project = format!("/api/v1/projects/{}", node.project());
@@ -657,6 +700,8 @@ fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_
         "--label",
         "zone=eu-1",
     ]);
+
+    // The system chooses the port, so the address is read from the log.
     let (http, _) = wait_for("the address of the API", WAIT_TIMEOUT, || {
         assert!(server.is_running(), "the process exited: {}", server.stderr());
         let log = server.stderr();
@@ -672,6 +717,7 @@ fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_
     });
     wait_until("the token file", WAIT_TIMEOUT, || node.token_file().exists());
 
+    // A service that requires the node's label runs. For one that requires another label, `orca why` names the fix.
     let placement = "[service.placement]\nlabels = { zone = \"eu-1\" }\n";
     node.deploy(&probe_module_toml("here", placement)).assert_success();
     let nodes = node.orca(&["nodes"]).assert_success();
@@ -689,7 +735,7 @@ fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_
         hints.iter().all(|hint| why.stdout.contains(hint))
     });
 
-    let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).assert_exit_code(2);
+    let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).assert_exit_code(EXIT_INVALID_INPUT);
     refused.assert_stderr_contains(&["`zone` is not a label", "KEY=VALUE"]);
     signal(server.id(), "TERM");
     server.wait().assert_success();
@@ -726,7 +772,8 @@ fn up_starts_a_server_and_deploys_the_example() {
     // This works at any listen address of the first server.
     let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).assert_success();
     elsewhere.assert_stderr_contains(&["a server is already running at", &control]);
-    // A refused deploy changes nothing, so no secret was created for it.
+
+    // This project has the same route as the example. Its deploy is refused, so no secret is generated for it.
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let conflicting = format!(
         "project = \"taker\"\n[[service]]\nname = \"web\"\nmodule = \"{}\"\nroutes = [\"/*\"]\n\
@@ -736,7 +783,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     let conflicting = node.write(&conflicting);
     let refused = node
         .orca(&[&["up", conflicting.to_str().unwrap(), "--generate-secrets"], &server_options[..]].concat())
-        .assert_exit_code(2);
+        .assert_exit_code(EXIT_INVALID_INPUT);
     refused.assert_stderr_contains(&[
         "`/*` is already routed to `hello/web`",
         "service.toml:5",
@@ -797,14 +844,16 @@ fn commands_act_on_a_whole_project() {
     let restarted = node.json_lines(&["restart", &project]).pop().unwrap();
     assert_eq!((&restarted["outcome"], restarted["services"].as_array().unwrap().len()), (&"done".into(), 2));
 
-    node.orca(&["scale", &project, "2"]).assert_exit_code(2).assert_stderr_contains(&["is a whole project", &web]);
-    node.orca(&["rm", &project]).assert_exit_code(2).assert_stderr_contains(&["pass -y", &web, &api]);
+    node.orca(&["scale", &project, "2"])
+        .assert_exit_code(EXIT_INVALID_INPUT)
+        .assert_stderr_contains(&["is a whole project", &web]);
+    node.orca(&["rm", &project]).assert_exit_code(EXIT_INVALID_INPUT).assert_stderr_contains(&["pass -y", &web, &api]);
     let planned = node.json(&["rm", &project, "--dry-run"]);
     assert_eq!(planned["services"], serde_json::json!([api, web]), "{planned}");
 
     node.orca(&["rm", &project, "-y"]).assert_success();
     for arguments in [&["status"][..], &["logs"], &["why"], &["rm", "-y"]] {
-        node.orca(&[arguments, &[project.as_str()]].concat()).assert_exit_code(5);
+        node.orca(&[arguments, &[project.as_str()]].concat()).assert_exit_code(EXIT_NOT_FOUND);
     }
 }
 
@@ -812,6 +861,7 @@ fn service_state(node: &Node, service: &str) -> Value {
     node.status(service)["state"].clone()
 }
 
+/// Whether a replica of the service, such as `web/r1`, has logged `from-SERVICE`.
 fn has_log_line(logs: &str, service: &str) -> bool {
     logs.lines().any(|line| line.starts_with(&format!("{service}/r")) && line.ends_with(&format!("from-{service}")))
 }
@@ -830,22 +880,28 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     let file = file.to_str().unwrap();
 
     // The error shows the position in the file and the fix.
-    node.orca(&["plan", "-f", file]).assert_exit_code(4).assert_stderr_contains(&[
+    node.orca(&["plan", "-f", file]).assert_exit_code(EXIT_UNAUTHORISED).assert_stderr_contains(&[
         "cluster does not allow",
         "^^^^",
         share,
         "allow_host",
     ]);
+
+    // Once the settings allow the directory, the service can be deployed.
     let settings_path = node.directory().join("cluster.toml");
     let settings = settings_path.to_str().unwrap();
     write_allowed_hosts(&settings_path, &format!("\"{share}\""));
     node.orca(&["deploy", "-f", settings]).assert_success();
     node.orca(&["deploy", "-f", file]).assert_success();
+
+    // New settings allow only another directory. They need confirmation, and the running service is not stopped.
     write_allowed_hosts(&settings_path, &format!("\"{}\"", node.directory().join("other").display()));
     let planned = node.orca(&["plan", "-f", settings]).assert_success();
     assert!(planned.stderr.contains(&format!("{web} ({share})")), "{planned}");
 
-    node.orca(&["deploy", "-f", settings]).assert_exit_code(2).assert_stderr_contains(&[&web, share, "pass -y"]);
+    node.orca(&["deploy", "-f", settings])
+        .assert_exit_code(EXIT_INVALID_INPUT)
+        .assert_stderr_contains(&[&web, share, "pass -y"]);
     node.orca(&["deploy", "-f", file]).assert_success();
     node.orca(&["deploy", "-y", "-f", settings]).assert_success();
     assert_eq!(node.status("web")["state"], "running");
@@ -853,7 +909,7 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     // A setting that no cluster can allow is reported before anything is sent.
     let forbidden = node.write(&container_toml("web", "1", &volume.replace(share, "/etc/shadow")));
     node.orca(&["plan", "-f", forbidden.to_str().unwrap()])
-        .assert_exit_code(2)
+        .assert_exit_code(EXIT_INVALID_INPUT)
         .assert_stderr_contains(&["`/etc/shadow` cannot be mounted", "/srv/NAME"]);
 }
 
@@ -869,19 +925,20 @@ fn input_meant_for_other_tools_is_refused_with_the_orca_equivalent() {
     let manifest = manifest.to_str().unwrap();
     for arguments in [&["deploy", "-f", manifest][..], &["plan", "-f", manifest], &["up", manifest]] {
         node.orca(arguments)
-            .assert_exit_code(2)
+            .assert_exit_code(EXIT_INVALID_INPUT)
             .assert_stderr_contains(&["is a Kubernetes manifest (YAML); Orca reads TOML", "orca init web"]);
     }
 
-    node.orca(&["teardown"]).assert_exit_code(2).assert_stderr_contains(&["orca rm PROJECT/"]);
-    let json = node.orca(&["teardown", "--json"]).assert_exit_code(2);
+    node.orca(&["teardown"]).assert_exit_code(EXIT_INVALID_INPUT).assert_stderr_contains(&["orca rm PROJECT/"]);
+    let json = node.orca(&["teardown", "--json"]).assert_exit_code(EXIT_INVALID_INPUT);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!(error["error"]["code"], "input", "{error}");
 
+    // A secret that is passed as an argument is refused, and the error does not repeat it.
     for arguments in
         [&["set", "KEY", "hunter2"][..], &["set", "KEY=hunter2"], &["set", "hunter2!"], &["import", "KEY=hunter2"]]
     {
-        let refused = node.orca(&[&["secrets"], arguments].concat()).assert_exit_code(2);
+        let refused = node.orca(&[&["secrets"], arguments].concat()).assert_exit_code(EXIT_INVALID_INPUT);
         assert!(!refused.stderr.contains("hunter2") && refused.stderr.contains("orca secrets set "), "{refused}");
     }
 }
@@ -892,6 +949,7 @@ fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
     let data = node.data_dir();
     let proxy = node.proxy_address().to_string();
     let control = node.control_address().to_string();
+    // The service never becomes ready, so the deploy is still in progress when the signal arrives.
     let failing_probe = "readiness = { path = \"/trap\", interval_secs = 1 }\n";
     let file = node.write(&probe_module_toml("web", failing_probe));
     let data = data.to_str().unwrap();
@@ -900,7 +958,7 @@ fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
     wait_until("the deploy", UP_TIME_MAX, || up.stdout().contains("\"progress\""));
 
     signal(up.id(), "INT");
-    let output = up.wait().assert_exit_code(130);
+    let output = up.wait().assert_exit_code(EXIT_INTERRUPTED);
     let last = output.json_lines().pop().unwrap();
     assert_eq!((&last["type"], &last["outcome"]), (&"result".into(), &"interrupted".into()), "{output}");
     assert!(!output.stderr.contains("continues in the background"), "{output}");
@@ -916,8 +974,9 @@ fn up_reports_immediately_that_containers_need_docker() {
     let file = node.write(&format!("{}{}", container_toml("web", "1", ""), probe_module_toml("wasm", "")));
     let file = file.to_str().unwrap();
     let data = data.to_str().unwrap();
-    let refused =
-        node.orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control]).assert_exit_code(1);
+    let refused = node
+        .orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control])
+        .assert_exit_code(EXIT_GENERAL);
     eprintln!("{refused}");
     assert!(refused.elapsed < UP_TIME_MAX, "{refused}");
 
@@ -934,7 +993,7 @@ fn up_reports_immediately_that_containers_need_docker() {
 fn the_doctor_checks_the_engine_that_a_server_would_use() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
     let node = Node::prepare(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });
-    let found = node.orca(&["doctor"]).assert_exit_code(1);
+    let found = node.orca(&["doctor"]).assert_exit_code(EXIT_GENERAL);
     assert!(found.stdout.contains("/nonexistent/docker.sock"), "{found}");
 }
 
@@ -948,7 +1007,7 @@ fn a_machine_that_runs_only_modules_is_healthy_without_docker() {
     assert!(!healthy.stdout.contains("docker  no Docker engine answers, but containers"), "{healthy}");
     healthy.assert_success();
     node.deploy_with(&container_toml("box", "1", ""), &["--detach"]).assert_success();
-    let unhealthy = node.orca(&["doctor"]).assert_exit_code(1);
+    let unhealthy = node.orca(&["doctor"]).assert_exit_code(EXIT_GENERAL);
     assert!(unhealthy.stdout.contains("docker  no Docker engine answers, but containers need one"), "{unhealthy}");
 }
 
@@ -956,6 +1015,7 @@ fn a_machine_that_runs_only_modules_is_healthy_without_docker() {
 fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     let node = Node::start();
     let short_timeout = "[service.deploy]\nready_timeout_secs = 2\n";
+    // `db` never becomes ready, and `api` fails only because it depends on `db`.
     let services = format!(
         "{}{}",
         probe_module_toml("api", &format!("depends_on = [\"db\"]\n{short_timeout}")),
@@ -963,18 +1023,18 @@ fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     );
     let api = node.qualified_name("api");
     let db = node.qualified_name("db");
-    let failed = node.deploy(&services).assert_exit_code(8);
+    let failed = node.deploy(&services).assert_exit_code(EXIT_DEGRADED);
     eprintln!("{failed}");
     let failed =
         failed.assert_stderr_contains(&[&format!("{db}: failed: "), &format!("{api}: failed: "), "exit code 8"]);
     assert!(error_position(&failed, &db) < error_position(&failed, &api), "{failed}");
 
     // Nothing has changed, and nothing serves.
-    let again = node.deploy(&services).assert_exit_code(8);
+    let again = node.deploy(&services).assert_exit_code(EXIT_DEGRADED);
     eprintln!("{again}");
     again.assert_stderr_contains(&[&format!("error: {db} "), &format!("error: {api} ")]);
-    let result = node.deploy_with(&services, &["--json"]).assert_exit_code(8).json_lines().pop().unwrap();
-    assert_eq!(result["exit_code"], 8, "{result}");
+    let result = node.deploy_with(&services, &["--json"]).assert_exit_code(EXIT_DEGRADED).json_lines().pop().unwrap();
+    assert_eq!(result["exit_code"], EXIT_DEGRADED, "{result}");
     assert!(result["services"].as_array().unwrap().iter().all(|service| service["error"].is_object()), "{result}");
 
     // A stopped service is in its desired state, and the output notes that it is not running.
@@ -994,7 +1054,7 @@ fn logs_of_an_unknown_replica_are_not_found() {
     for arguments in [&["logs"][..], &["logs", "-f"]] {
         let unknown = format!("{}/r999", node.qualified_name("web"));
         node.orca(&[arguments, &[unknown.as_str()]].concat())
-            .assert_exit_code(5)
+            .assert_exit_code(EXIT_NOT_FOUND)
             .assert_stderr_contains(&["r999", "orca history"]);
     }
 }
@@ -1014,10 +1074,12 @@ fn an_invalid_context_is_not_saved() {
     let [good, revoked] = [&good, &revoked].map(|created| created["token"].as_str().unwrap());
 
     add(&node, "prod", good, &[]).assert_success();
-    add(&node, "prod", good, &[]).assert_exit_code(6).assert_stderr_contains(&["--replace"]);
-    add(&node, "prod", revoked, &["--replace"]).assert_exit_code(4).assert_stderr_contains(&["`prod` was not added"]);
+    add(&node, "prod", good, &[]).assert_exit_code(EXIT_CONFLICT).assert_stderr_contains(&["--replace"]);
+    add(&node, "prod", revoked, &["--replace"])
+        .assert_exit_code(EXIT_UNAUTHORISED)
+        .assert_stderr_contains(&["`prod` was not added"]);
     add(&node, "strange", other.token(), &[])
-        .assert_exit_code(10)
+        .assert_exit_code(EXIT_UNREACHABLE)
         .assert_stderr_contains(&["cannot be trusted", "`strange` was not added"]);
     node.orca(&["status"]).assert_success();
     assert_eq!(list_contexts(&node), "n1 false, prod true");
@@ -1034,6 +1096,7 @@ fn create_viewer_token(node: &Node, name: &str) -> Value {
     node.json(&["token", "create", name, "--role", "viewer"])
 }
 
+/// The name of each context and whether it is the current one, as in `n1 false, prod true`.
 fn list_contexts(node: &Node) -> String {
     let contexts = node.json(&["context", "list"])["contexts"].as_array().unwrap().clone();
     let describe = |context: &Value| format!("{} {}", context["name"].as_str().unwrap(), context["current"]);

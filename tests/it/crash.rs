@@ -1,5 +1,9 @@
 //! Failures of the server and its environment: workloads keep running, acknowledged writes survive, and impossible
 //! operations are refused with a reason.
+//!
+//! A new server process *adopts* the containers that it finds running, without restarting them. In a *handover*, the
+//! old process (the predecessor) passes its sockets to a new one (the successor), and exits when its requests have
+//! finished. A *receipt* is Orca's count of the requests before, during and after a rollout.
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -17,6 +21,11 @@ use crate::support::{
     probe_module_toml, request, requires_docker, scratch_directory, shell_quote, signal, started_at, wait_for,
     wait_until,
 };
+
+// The exit codes of `orca`.
+const EXIT_GENERAL: i32 = 1;
+const EXIT_DEGRADED: i32 = 8;
+const EXIT_UNREACHABLE: i32 = 10;
 
 /// The product promises one second and the container's own start; a loaded machine gets more.
 const REPLICA_RESTART_TIME_MAX: Duration = Duration::from_secs(5);
@@ -40,22 +49,23 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
     let mut node = Node::start();
     node.deploy(&container_toml("web", "1", "")).assert_success();
     let killed = container_ids(&node, "web");
-    let before = started_at(&killed);
+    let first_start = started_at(&killed);
 
     let load = Load::start(node.target("web"), Rates { web_sockets: 0, ..Rates::default() });
     load.wait_for_responses(100);
-    let start_time = Instant::now();
+    let killed_at = Instant::now();
     docker(&["kill", &killed[0]]);
     wait_until("another start", WAIT_TIMEOUT, || {
         let running = container_ids(&node, "web");
-        !running.is_empty() && (running != killed || started_at(&running) != before)
+        !running.is_empty() && (running != killed || started_at(&running) != first_start)
     });
 
     wait_for_ready(&node, "web", 1);
     load.wait_for_responses(200);
     let tally = load.stop();
 
-    // The proxy holds requests for a moment when a service has no replica, so that none may fail at all.
+    // While a service has no replica, the proxy holds its requests for a moment. The outage can therefore appear as
+    // slow responses or as failures, and both must end in time.
     let slowest = tally
         .records
         .iter()
@@ -63,13 +73,14 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
         .map(|record| record.ended - record.started)
         .max()
         .unwrap();
-    let failing = tally.failures().map(|record| record.ended - start_time).max().unwrap_or_default();
+    let last_failure = tally.failures().map(|record| record.ended - killed_at).max().unwrap_or_default();
     eprintln!(
-        "{} failed, the last {failing:.1?} after the kill; the longest wait was {slowest:.1?}",
+        "{} failed, the last {last_failure:.1?} after the kill; the longest wait was {slowest:.1?}",
         tally.failure_count()
     );
-    assert!(failing < REPLICA_RESTART_TIME_MAX && slowest < REPLICA_RESTART_TIME_MAX, "{tally}");
+    assert!(last_failure < REPLICA_RESTART_TIME_MAX && slowest < REPLICA_RESTART_TIME_MAX, "{tally}");
 
+    // 137 is the exit code after SIGKILL.
     let status = node.status("web");
     assert_eq!(status["replicas"][0]["last_exit"]["code"], 137, "{status}");
     let events = node.orca(&["events", &node.qualified_name("web")]).assert_success().stdout;
@@ -80,6 +91,7 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
 
 /// The replica of `web`, which has restarted once, keeps its restart count and its age when the server is killed.
 fn check_history_survives_restart(node: &mut Node) {
+    // Wait until the agent has written the restart to its file, and no field there is still unset.
     wait_until("the stored history", WAIT_TIMEOUT, || {
         let text = fs::read_to_string(node.data_dir().join("agent/replica-history.json")).unwrap_or_default();
         text.contains("\"restarts\":1") && !text.contains("null")
@@ -92,7 +104,7 @@ fn check_history_survives_restart(node: &mut Node) {
 
     let replica = node.status("web")["replicas"][0].take();
     assert_eq!(replica["restarts"], 1);
-    // Each process converts the time with its own clock readings.
+    // `since` is in milliseconds. Each process derives it from its own clock readings, so it can differ slightly.
     assert!(replica["since"].as_u64().unwrap().abs_diff(before) < 1_000, "{before} {replica}");
 }
 
@@ -131,7 +143,8 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     assert!(tally.failures().any(|record| record.is_refused()), "the server was down: {tally}");
     assert_eq!(first_response.status, 200, "the first request that finds the listener is served: {first_response:?}");
 
-    // Earlier connections died with the server, and a client notices that only on the next use.
+    // Only requests on new connections must succeed. Earlier connections died with the server, which a client notices
+    // only on their next use.
     let after = tally.records.iter().filter(|record| record.started > listening_at && record.connected > stopped_at);
     let bad: Vec<_> = after.filter(|record| !record.is_success()).collect();
     assert!(bad.is_empty(), "failed although the listener was back: {bad:?}");
@@ -242,6 +255,8 @@ fn a_rollout_that_spans_a_handover_counts_every_request() {
     let mut node = Node::start();
     node.deploy(&container_toml("web", "1", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::default());
+
+    // Requests of three seconds keep the old replica draining during the handover.
     let slow = Load::start(
         node.target("web").with_path("/slow?3000"),
         Rates { keep_alive_rps: 4, new_connection_rps: 0, ..Rates::http_only() },
@@ -291,9 +306,10 @@ fn a_successor_that_cannot_start_does_not_take_over() {
     node.deploy(&probe_module_toml("web", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::http_only());
     load.wait_for_responses(100);
+    // The successor fails because its unseal key is wrong.
     let mut successor = node.server_command();
     successor.arg("--take-over").env("ORCA_UNSEAL_KEY", "00".repeat(32));
-    RunningCommand::start(successor, b"").wait().assert_exit_code(1);
+    RunningCommand::start(successor, b"").wait().assert_exit_code(EXIT_GENERAL);
     load.wait_for_responses(200);
     let tally = load.stop();
     assert_eq!(tally.failure_count(), 0, "{tally}");
@@ -311,6 +327,7 @@ fn a_stopping_server_lets_requests_finish() {
     wait_until("requests under way", WAIT_TIMEOUT, || slow.success_count() > 5);
     node.terminate();
     let tally = slow.stop();
+    // New connections are refused once the server stops, but no accepted request may fail.
     let cut: Vec<_> = tally.failures().filter(|record| !record.is_refused()).collect();
     assert!(cut.is_empty(), "{cut:?}");
 }
@@ -357,6 +374,7 @@ struct WriteAttempt {
 }
 
 impl Write {
+    /// Cycles through the kinds of write. Names are unique, and successive replica counts differ, from 1 to 7.
     fn choose(round: usize, number: usize) -> Write {
         let name = format!("r{round}n{number}");
         match number % 3 {
@@ -385,6 +403,8 @@ fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
     let status = node.json(&["status"]);
     let services = status["services"].as_array().unwrap();
     let secrets = node.json(&["secrets", "list", "--project", node.project()]);
+
+    // `counter` starts with one replica. Its count must be the last acknowledged one, or any that was requested later.
     let mut replicas_possible = vec![1];
     for WriteAttempt { write, acknowledged } in attempts {
         match write {
@@ -428,15 +448,17 @@ fn acknowledged_writes_survive_many_kills() {
     check_writes_survive_kills(12);
 }
 
+/// In each round, one thread sends writes continuously while the other kills the server. After the restart, every
+/// write that was acknowledged in any round must be present.
 fn check_writes_survive_kills(kill_count: usize) {
     let mut node = Node::start();
     node.deploy(&probe_module_toml("counter", "")).assert_success();
     let attempts = Mutex::new(Vec::<WriteAttempt>::new());
-    let acknowledged = || attempts.lock().unwrap().iter().filter(|attempt| attempt.acknowledged).count();
+    let acknowledged_count = || attempts.lock().unwrap().iter().filter(|attempt| attempt.acknowledged).count();
     let start_time = Instant::now();
     for round in 0..kill_count {
         let killed = AtomicBool::new(false);
-        let before = acknowledged();
+        let before = acknowledged_count();
         thread::scope(|scope| {
             scope.spawn(|| {
                 for number in 0.. {
@@ -453,10 +475,12 @@ fn check_writes_survive_kills(kill_count: usize) {
                 }
             });
             // Vary the timing: after a different number of acknowledged writes, in the middle of the next.
-            wait_until("acknowledged writes", WAIT_TIMEOUT, || acknowledged() > before + round % 5);
+            wait_until("acknowledged writes", WAIT_TIMEOUT, || acknowledged_count() > before + round % 5);
             signal(node.pid(), "KILL");
             killed.store(true, Ordering::SeqCst);
         });
+
+        // The threads share `node`, so they could only send the signal. This waits for the process to exit.
         node.kill9();
         node.boot();
         assert_kept(&node, &attempts.lock().unwrap());
@@ -551,7 +575,12 @@ fn a_full_disk_is_reported_and_no_data_is_lost() {
         Some(output)
     });
     eprintln!("{} more went in; then {refused}", acknowledged.len());
-    refused.assert_exit_code(1).assert_stderr_contains(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
+    refused.assert_exit_code(EXIT_GENERAL).assert_stderr_contains(&[
+        NO_SPACE,
+        "free some",
+        "not acknowledged",
+        "orca status",
+    ]);
     wait_until("the log to name the cause", WAIT_TIMEOUT, || node.log().contains(NO_SPACE));
     load.wait_for_responses(200);
     disk.free();
@@ -583,12 +612,12 @@ fn assert_cause_reported(node: &Node, parts: &[&str]) {
         response.is_ok_and(|response| response.status == 503 && parts.iter().all(|part| response.body.contains(part)))
     });
 
-    let status = wait_for("the command line to name the cause", WAIT_TIMEOUT, || {
+    let (status, _) = wait_for("the command line to name the cause", WAIT_TIMEOUT, || {
         let status = node.orca(&["status"]);
         parts.iter().all(|part| status.stderr.contains(part)).then_some(status)
     });
-    eprintln!("{}", status.0);
-    status.0.assert_exit_code(10);
+    eprintln!("{status}");
+    status.assert_exit_code(EXIT_UNREACHABLE);
     assert!(node.orca(&["doctor"]).stdout.contains(parts[0]), "the doctor also reports the cause");
 }
 
@@ -656,6 +685,7 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
     assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
+/// Sets new secrets until one is refused for lack of space. The store may still have room for a few.
 fn assert_write_refused(node: &Node) {
     let mut numbers = 0..;
     let (output, _) = wait_for("a write to be refused with the reason", WAIT_TIMEOUT, || {
@@ -663,7 +693,7 @@ fn assert_write_refused(node: &Node) {
         let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], "v");
         output.stderr.contains(NO_SPACE).then_some(output)
     });
-    assert!(matches!(output.code, 1 | 10), "{output}");
+    assert!(matches!(output.code, EXIT_GENERAL | EXIT_UNREACHABLE), "{output}");
 }
 
 #[test]
@@ -672,7 +702,8 @@ fn a_change_does_not_start_until_the_checkpoint_can_be_written() {
     let node = Node::start();
     node.deploy(&web_service(1)).assert_success();
 
-    // A file can be neither appended to a directory nor renamed over it. The agent may rewrite the file in between.
+    // The checkpoint is the file in which the agent stores its desired state. A directory in its place makes every
+    // write fail. The replacement is retried, because the agent may create the file again between the two steps.
     let blocking_directory = node.data_dir().join("agent/ledger");
     wait_until("a directory to replace the checkpoint", WAIT_TIMEOUT, || {
         fs::remove_file(&blocking_directory).and_then(|()| fs::create_dir(&blocking_directory)).is_ok()
@@ -710,6 +741,7 @@ fn services_are_served_although_the_store_is_corrupt_or_missing() {
     };
     let move_store_back = |_: &Node| fs::rename(&moved_store, &store).unwrap();
     check_without_control_plane(&mut node, move_store, &["raft is missing", "mount its disk"], move_store_back);
+    // A server that bootstraps a new cluster builds its store in this directory.
     assert!(!node.data_dir().join("raft.founding").exists(), "no other cluster was bootstrapped");
 
     let file = store.join("raft.redb");
@@ -751,7 +783,7 @@ fn a_missing_data_directory_is_not_mistaken_for_a_new_one() {
 
     // The mount point of a missing disk.
     fs::create_dir(&data).unwrap();
-    let refused = node.run_server_until_exit().assert_exit_code(1);
+    let refused = node.run_server_until_exit().assert_exit_code(EXIT_GENERAL);
     eprintln!("{refused}");
     let key = node.unseal_key();
     refused.assert_stderr_contains(&[
@@ -790,12 +822,13 @@ fn the_first_token_is_printed_to_a_terminal() {
     let words: Vec<_> = words.map(shell_quote).collect();
     // Under `nohup`, the server would inherit an ignored SIGHUP.
     let line = format!("exec env --default-signal=HUP {}", words.join(" "));
-    let mut script = node.command();
+
+    // `script` provides the terminal. It gets the same environment as the node's own commands.
+    let orca = node.command();
+    let mut script = Command::new("script");
+    script.env_clear().envs(orca.get_envs().filter_map(|(name, value)| Some((name, value?))));
     script.args(["--quiet", "--command", &line, "/dev/null"]);
-    let mut terminal = Command::new("script");
-    terminal.env_clear().envs(script.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    terminal.args(script.get_args());
-    let mut terminal = RunningCommand::start(terminal, b"");
+    let mut terminal = RunningCommand::start(script, b"");
     wait_until("the token", WAIT_TIMEOUT, || terminal.stdout().contains("orca1."));
     assert!(!node.token_file().exists(), "the token is not also written to a file");
 
@@ -812,16 +845,19 @@ fn a_second_signal_stops_the_server_immediately() {
     // These requests take longer than a stopping server waits for them.
     let slow =
         Load::start(node.target("web").with_path("/sleep?20000"), Rates { keep_alive_rps: 10, ..Rates::http_only() });
-    let ready = Load::start(node.target("web"), Rates::http_only());
-    ready.wait_for_responses(50);
+
+    // The slow requests produce no responses to wait for, so a second load gives them time to arrive.
+    let fast = Load::start(node.target("web"), Rates::http_only());
+    fast.wait_for_responses(50);
     signal(node.pid(), "TERM");
     wait_until("the stop to begin", WAIT_TIMEOUT, || node.log().contains("stopping: waiting for requests"));
     assert!(node.is_running(), "it waits for the requests under way");
 
+    // This sends the second SIGTERM.
     let elapsed = node.terminate();
     eprintln!("ended {elapsed:?} after it was told again");
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
-    drop((slow.stop(), ready.stop()));
+    drop((slow.stop(), fast.stop()));
 }
 
 #[test]
@@ -854,7 +890,7 @@ fn a_wrong_unseal_key_is_refused() {
 
 #[test]
 fn a_port_in_use_is_reported_and_no_cluster_is_bootstrapped() {
-    let node = Node::prepare(NodeSetup::default());
+    let mut node = Node::prepare(NodeSetup::default());
     let taken = TcpListener::bind(node.proxy_address()).unwrap();
     let refused = node.run_server_until_exit();
     eprintln!("{refused}");
@@ -870,7 +906,6 @@ fn a_port_in_use_is_reported_and_no_cluster_is_bootstrapped() {
     drop(taken);
 
     // Neither failure left anything that prevents the next start from bootstrapping.
-    let mut node = node;
     node.boot();
     node.deploy(&probe_module_toml("web", "")).assert_success();
 }
@@ -896,7 +931,7 @@ fn without_an_engine_modules_run_and_containers_report_the_missing_engine() {
     node.deploy(&probe_module_toml("wasm", "")).assert_success();
     let refused = node.deploy(&container_toml("web", "1", "[service.deploy]\nready_timeout_secs = 6\n"));
     eprintln!("{refused}");
-    let output = refused.assert_exit_code(8).assert_stderr_contains(&[
+    let output = refused.assert_exit_code(EXIT_DEGRADED).assert_stderr_contains(&[
         "Docker",
         "/nonexistent/docker.sock",
         "apt-get install docker.io",

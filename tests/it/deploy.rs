@@ -1,5 +1,9 @@
 //! Deploys under load: the responses during each deploy, its outcome, and whether the impact that Orca reports matches
 //! the load generator's results.
+//!
+//! A [`Load`] sends requests in the background, and its [`Tally`] has the outcome of each. The body of a response is
+//! the version that served it. Orca's own account of a rollout is its *receipt*, which counts the requests in three
+//! *windows*: before, during and after the rollout.
 
 use std::fs;
 use std::time::Duration;
@@ -12,25 +16,33 @@ use crate::support::{
     probe_module_toml, requires_docker, started_at, wait_for, wait_until,
 };
 
+// The exit codes of `orca`.
+const EXIT_INVALID_INPUT: i32 = 2;
+const EXIT_NOT_FOUND: i32 = 5;
+const EXIT_CONFLICT: i32 = 6;
+const EXIT_ROLLED_BACK: i32 = 7;
+
 /// The share of its request rate that a load must reach for its test to count. A slow machine skips requests.
 const RATE_SHARE_MIN: f64 = 0.2;
-/// A receipt records the traffic before, during and for ten seconds after a rollout. This adds time to write it.
+/// The last window of a receipt lasts ten seconds. This adds time to write it.
 const FINAL_RECEIPT_TIMEOUT: Duration = Duration::from_secs(25);
-/// The time for an atomically swapped table to take effect, even on a busy machine. It covers the requests in flight at
-/// the swap.
+/// How long both versions may serve in a blue-green switch. The proxy swaps its routing table atomically, so this only
+/// allows for the requests in flight on a busy machine.
 const SWITCH_TIME_MAX: Duration = Duration::from_secs(2);
 
-fn version(version: &str) -> String {
+/// The TOML that sets the version with which a probe module responds.
+fn version_env(version: &str) -> String {
     format!("[service.env]\nVERSION = \"{version}\"\n")
 }
 
 /// Ids of the replicas that should serve.
-fn replicas(node: &Node, service: &str) -> SortedSet<u64> {
+fn replica_ids(node: &Node, service: &str) -> SortedSet<u64> {
     let status = node.status(service);
     let all = status["replicas"].as_array().unwrap_or_else(|| panic!("no replicas in {status}"));
     all.iter().filter(|replica| replica["leaving"] == false).map(|replica| replica["id"].as_u64().unwrap()).collect()
 }
 
+/// Asserts that the rollout is over and that this version serves. The check itself sends one request to the service.
 #[track_caller]
 fn assert_settled(node: &Node, service: &str, replicas: u64, version: &str) {
     let status = node.status(service);
@@ -49,6 +61,7 @@ pub fn assert_request_counts_match(node: &Node, service: &str, tally: &Tally) {
     wait_until(&format!("{sent} requests in /metrics"), WAIT_TIMEOUT, || requests_total(node, service) >= sent);
     assert_eq!(requests_total(node, service), sent, "counted by the proxy, sent by the clients: {tally}");
 
+    // Each status class, from 1xx to 5xx, has its own counter.
     let page = node.api("GET", "/metrics", "").body;
     for class in 1..=5 {
         let label = format!("service=\"{service}\",status=\"{class}xx\"");
@@ -63,13 +76,15 @@ pub fn assert_request_counts_match(node: &Node, service: &str, tally: &Tally) {
     });
     let windows = ["before", "during", "after"].map(|window| &receipt[window]);
     assert_eq!(window_values(windows, "requests").iter().sum::<u64>(), sent, "before, during and after: {receipt}");
-    assert_eq!(
-        (windows[0]["to"].clone(), windows[1]["to"].clone()),
-        (windows[1]["from"].clone(), windows[2]["from"].clone())
-    );
+
+    // The windows have no gaps between them.
+    let [before, during, after] = windows;
+    assert_eq!((&before["to"], &during["to"]), (&during["from"], &after["from"]));
+
     assert_eq!(window_values(windows, "cut").iter().sum::<u64>(), tally.broken_web_socket_count() as u64, "{receipt}");
     assert_eq!(window_values(windows, "errors").iter().sum::<u64>(), tally.status_class_count(5) as u64, "{receipt}");
-    assert!(window_values(windows, "requests")[1] > 0, "no request was sent during the rollout: {receipt}");
+    let [_, requests_during, _] = window_values(windows, "requests");
+    assert!(requests_during > 0, "no request was sent during the rollout: {receipt}");
     assert_eq!(node.metric("orca_connections_cut_total", service), tally.broken_web_socket_count() as u64);
 }
 
@@ -82,12 +97,13 @@ fn requests_total(node: &Node, service: &str) -> u64 {
     node.metric("orca_requests_total", service)
 }
 
-/// Updates one service from version 1 to 2 under load, with no impact on clients.
+/// Updates one service from version 1 to 2 under load, with no impact on clients. `first` and `second` are
+/// its two files, and `replica_count` is the count in the second.
 #[track_caller]
-fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
+fn update_under_load(first: &str, second: &str, replica_count: u64, rates: Rates) {
     let node = Node::start();
     node.deploy(first).assert_success();
-    let before = replicas(&node, "web");
+    let before = replica_ids(&node, "web");
     let load = Load::start(node.target("web"), rates);
     load.wait_for_responses(400);
     let deployed = node.deploy(second);
@@ -99,8 +115,8 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     assert!(tally.rate() >= RATE_SHARE_MIN * f64::from(rates.keep_alive_rps + rates.new_connection_rps), "{tally}");
     assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
     assert!(tally.records_of_kind(RequestKind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
-    assert_settled(&node, "web", count, "2");
-    assert!(before.is_disjoint(&replicas(&node, "web")), "every replica is new");
+    assert_settled(&node, "web", replica_count, "2");
+    assert!(before.is_disjoint(&replica_ids(&node, "web")), "every replica is new");
     assert_request_counts_match(&node, "web", &with_version_request(tally));
 
     let receipt = node.last_receipt("web");
@@ -108,10 +124,10 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     assert_eq!((&receipt["outcome"], &receipt["replaced"]), (&"done".into(), &replaced.into()), "{receipt}");
 }
 
-/// The load plus the one request that [`assert_settled`] sent.
+/// The load plus the one request that [`assert_settled`] sent, for which a copy of any answered request stands in.
 fn with_version_request(mut tally: Tally) -> Tally {
-    let last = tally.records.iter().find(|record| record.body.is_some()).unwrap().clone();
-    tally.records.push(last);
+    let answered = tally.records.iter().find(|record| record.body.is_some()).unwrap().clone();
+    tally.records.push(answered);
     tally
 }
 
@@ -133,8 +149,8 @@ fn an_update_of_three_containers_costs_no_request() {
 #[test]
 fn an_update_of_a_module_costs_no_request() {
     update_under_load(
-        &probe_module_toml("web", &version("1")),
-        &probe_module_toml("web", &version("2")),
+        &probe_module_toml("web", &version_env("1")),
+        &probe_module_toml("web", &version_env("2")),
         1,
         Rates::http_only(),
     );
@@ -156,7 +172,7 @@ fn an_update_of_a_module_that_another_calls_by_name_costs_no_request() {
 }
 
 fn web_and_stock(number: &str) -> String {
-    format!("{}{}", probe_module_toml("web", ""), probe_module_toml("stock", &version(number)))
+    format!("{}{}", probe_module_toml("web", ""), probe_module_toml("stock", &version_env(number)))
 }
 
 #[test]
@@ -203,11 +219,11 @@ fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     let load = Load::start(node.target("web"), open);
     load.wait_for_responses(200);
 
-    // All old replicas drain concurrently.
+    // In a blue-green deploy, all old replicas drain concurrently, so each WebSocket reconnects exactly once.
     node.deploy(&service_with_strategy("2", "blue-green")).assert_success();
     assert_eq!(reconnect_count(&load), WEB_SOCKET_COUNT as usize, "{}", load.snapshot());
 
-    // No old replica drains before the promotion.
+    // A canary drains no old replica before its promotion, so the count stays the same.
     node.deploy(&service_with_strategy("3", "canary")).assert_success();
     load.wait_for_responses(200);
     let before = reconnect_count(&load);
@@ -219,6 +235,7 @@ fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     let promoted = reconnect_count(&load);
     assert!(promoted >= before + WEB_SOCKET_COUNT as usize, "{}", load.snapshot());
 
+    // Scaling down moves the WebSockets of the removed replica.
     node.orca(&["scale", &name, "1"]).assert_success();
     wait_until("one container", WAIT_TIMEOUT, || container_ids(&node, "web").len() == 1);
     load.wait_for_responses(100);
@@ -230,6 +247,7 @@ fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     );
     assert_eq!(tally.failure_count(), 0, "{tally}");
 
+    // Stopping the service closes all WebSockets. A new load has only those, and first exchanges some messages.
     let load = Load::start(node.target("web"), Rates { keep_alive_rps: 0, new_connection_rps: 0, ..open });
     wait_until("messages on all of them", WAIT_TIMEOUT, || load.snapshot().echoes >= 20 * u64::from(WEB_SOCKET_COUNT));
     let stopping = node.start_orca(&["stop", &name]);
@@ -237,12 +255,12 @@ fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
         load.snapshot().reconnected_web_socket_count() == WEB_SOCKET_COUNT as usize
     });
 
-    let last = load.stop();
+    let stop_tally = load.stop();
     stopping.wait().assert_success();
     // Clients that reconnected meanwhile got a response that the service is stopped.
-    assert!(last.records.iter().all(|record| is_notified(&record.outcome)), "{last}");
+    assert!(stop_tally.records.iter().all(|record| is_notified(&record.outcome)), "{stop_tally}");
 
-    let all = (tally.reconnected_web_socket_count() + last.reconnected_web_socket_count()) as u64;
+    let all = (tally.reconnected_web_socket_count() + stop_tally.reconnected_web_socket_count()) as u64;
     wait_until("the metric of moved WebSockets", WAIT_TIMEOUT, || {
         node.metric("orca_websockets_moved_total", "web") >= all
     });
@@ -269,6 +287,9 @@ fn service_with_strategy(version: &str, strategy: &str) -> String {
 fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_socket() {
     requires_docker!();
     let node = Node::start();
+
+    // The volume forces the old replica to stop before the new one starts, which takes 1.5 s. The proxy holds requests
+    // during that gap. Waiting for the idle WebSocket would take the 600 s of the drain timeout.
     let extra = "env = { START_DELAY_MS = \"1500\" }\nvolume = { name = \"data\", path = \"/data\" }\n\
                 [service.deploy]\ndrain_timeout_secs = 600\nhold_secs = 60\n";
     let service = |version: &str| container_toml("web", version, extra);
@@ -299,6 +320,7 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     assert_eq!(receipt["during"]["unserved"], Value::Null, "{receipt}");
     assert!(receipt["gap_ms"].as_u64().is_some_and(|gap| gap >= 1_500), "{receipt}");
 
+    // The next plan estimates the wait, now that a gap was measured. A restart costs no request either.
     let plan = node.orca(&["plan", "-f", node.write(&service("3")).to_str().unwrap()]).assert_success();
     assert!(plan.stdout.contains("requests wait for about"), "{plan}");
     let load = Load::start(node.target("web"), rates);
@@ -310,7 +332,8 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     assert_eq!((tally.failure_count(), tally.reconnected_web_socket_count()), (0, 1), "{tally}");
 }
 
-/// Version 2 fails to start. Version 1 is unaffected, and the deploy reports the cause.
+/// Version 2 fails to start. Version 1 is unaffected, and the deploy reports the cause. `extra` is the TOML
+/// that breaks version 2, and `expected` are parts of the error message.
 #[track_caller]
 fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected: &[&str]) {
     let node = Node::start();
@@ -327,7 +350,7 @@ fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected:
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     let deployed = deployed
-        .assert_exit_code(7)
+        .assert_exit_code(EXIT_ROLLED_BACK)
         .assert_stderr_contains(&["no traffic was moved", "exit code 7"])
         .assert_stderr_contains(expected);
     assert!(deployed.elapsed < WAIT_TIMEOUT, "{deployed}");
@@ -378,10 +401,14 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
     let new = container_ids(&node, "web").into_iter().find(|id| !old.contains(id)).unwrap();
     docker(&["kill", &new]);
 
-    deploy.wait().assert_exit_code(7).assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
+    deploy
+        .wait()
+        .assert_exit_code(EXIT_ROLLED_BACK)
+        .assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
     assert_settled(&node, "web", 1, "1");
     wait_until("only the old container to remain", WAIT_TIMEOUT, || container_ids(&node, "web") == old);
 
+    // The status warns of the rollback until a deploy confirms version 1.
     let is_reported = || node.json(&["status", "web"]).to_string().contains("because v2 was abandoned");
     assert!(is_reported());
     node.deploy(&container_toml("web", "1", "")).assert_success();
@@ -397,16 +424,16 @@ fn one_of_two_concurrent_deploys_of_a_service_wins() {
     node.deploy(&container_toml("web", "1", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::default());
     let slow = "[service.env]\nSTART_DELAY_MS = \"2000\"\n";
-    let deploys = ["2", "3"].map(|version| (version, node.start_deploy(&container_toml("web", version, slow), &[])));
-    let outputs = deploys.map(|(version, deploy)| (version, deploy.wait()));
+    let deploys = ["2", "3"].map(|version| node.start_deploy(&container_toml("web", version, slow), &[]));
+    let [to_v2, to_v3] = deploys.map(|deploy| deploy.wait());
     let tally = load.stop();
-    eprintln!("{tally}\n{}\n{}", outputs[0].1, outputs[1].1);
+    eprintln!("{tally}\n{to_v2}\n{to_v3}");
     assert_eq!(tally.failure_count(), 0, "{tally}");
 
-    let (winners, losers): (Vec<_>, Vec<_>) = outputs.iter().partition(|(_, output)| output.code == 0);
-    assert_eq!((winners.len(), losers.len()), (1, 1), "one of them wins");
-    losers[0].1.clone().assert_exit_code(6).assert_stderr_contains(&["web", "--replace"]);
-    assert_settled(&node, "web", 1, winners[0].0);
+    assert_ne!(to_v2.code == 0, to_v3.code == 0, "one of them wins");
+    let (winning_version, loser) = if to_v2.code == 0 { ("2", to_v3) } else { ("3", to_v2) };
+    loser.assert_exit_code(EXIT_CONFLICT).assert_stderr_contains(&["web", "--replace"]);
+    assert_settled(&node, "web", 1, winning_version);
     assert_eq!(container_ids(&node, "web").len(), 1);
 }
 
@@ -437,9 +464,9 @@ fn a_deploy_supersedes_another_only_with_replace() {
     let first = node.start_deploy(&never_ready, &[]);
     wait_until("the first rollout", WAIT_TIMEOUT, || !node.status("web")["rollout"].is_null());
 
-    node.deploy(&container_toml("web", "3", "")).assert_exit_code(6).assert_stderr_contains(&["--replace"]);
+    node.deploy(&container_toml("web", "3", "")).assert_exit_code(EXIT_CONFLICT).assert_stderr_contains(&["--replace"]);
     let second = node.deploy_with(&container_toml("web", "3", ""), &["--replace"]).assert_success();
-    let first = first.wait().assert_exit_code(6);
+    let first = first.wait().assert_exit_code(EXIT_CONFLICT);
     load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}\n{first}\n{second}");
@@ -455,7 +482,7 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
     let canary = "replicas = 2\n[service.deploy]\nstrategy = \"canary\"\ncanary_weight = 20\n";
     let node = Node::start();
     node.deploy(&container_toml("web", "1", canary)).assert_success();
-    let settled = replicas(&node, "web");
+    let settled = replica_ids(&node, "web");
     node.deploy(&container_toml("web", "2", canary)).assert_success();
     assert_eq!(node.status("web")["state"], "canary");
 
@@ -467,7 +494,7 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
     let all = tally.counts_by_body().values().sum::<usize>();
     let share = 100 * bodies.get("2").copied().unwrap_or_default() / all;
     assert!((15..=25).contains(&share), "{share} % of {all} instead of 20 %");
-    assert!(settled.is_subset(&replicas(&node, "web")), "all that served before still serve");
+    assert!(settled.is_subset(&replica_ids(&node, "web")), "all that served before still serve");
 
     node.orca(&["promote", &node.qualified_name("web")]).assert_success();
     assert_settled(&node, "web", 2, "2");
@@ -483,7 +510,7 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
         ["1", "2", "3"],
         "every version served requests"
     );
-    node.orca(&["promote", &node.qualified_name("web")]).assert_exit_code(6);
+    node.orca(&["promote", &node.qualified_name("web")]).assert_exit_code(EXIT_CONFLICT);
 }
 
 #[test]
@@ -545,6 +572,7 @@ fn two_replicas_never_hold_one_volume() {
     fs::write(&written, "kept\n").unwrap();
     docker(&["cp", written.to_str().unwrap(), &format!("{}:/data/file", old[0])]);
 
+    // Docker's events between `since` and `until` show the order in which the containers stopped and started.
     let since = docker(&["info", "--format", "{{.SystemTime}}"]);
     node.deploy(&container_toml("web", "2", volume)).assert_success();
     assert_settled(&node, "web", 1, "2");
@@ -586,7 +614,7 @@ fn project_volumes(node: &Node) -> String {
 #[test]
 fn redeploying_the_same_files_changes_nothing() {
     let node = Node::start();
-    let services = format!("{}{}", probe_module_toml("web", &version("1")), probe_module_toml("other", ""));
+    let services = format!("{}{}", probe_module_toml("web", &version_env("1")), probe_module_toml("other", ""));
     node.deploy(&services).assert_success();
     let before = node.json(&["status"]);
     let again = node.deploy(&services).assert_success();
@@ -609,7 +637,7 @@ fn replica_identities(status: &Value) -> Vec<[Value; 4]> {
 fn a_service_rolls_back_to_any_revision() {
     let node = Node::start();
     for number in ["1", "2", "3"] {
-        node.deploy(&probe_module_toml("web", &version(number))).assert_success();
+        node.deploy(&probe_module_toml("web", &version_env(number))).assert_success();
     }
 
     node.orca(&["rollback", &node.qualified_name("web"), "--to", "1"]).assert_success();
@@ -618,7 +646,7 @@ fn a_service_rolls_back_to_any_revision() {
     assert_settled(&node, "web", 1, "3");
 
     node.orca(&["rollback", &node.qualified_name("web"), "--to", "77"])
-        .assert_exit_code(5)
+        .assert_exit_code(EXIT_NOT_FOUND)
         .assert_stderr_contains(&["77"]);
     let revisions = node.history("web")["revisions"].clone();
     let notes: Vec<&str> =
@@ -659,7 +687,7 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
     node.orca(&["start", &web]).assert_success();
     assert_settled(&node, "web", 1, "1");
 
-    node.orca(&["rm", &web]).assert_exit_code(2).assert_stderr_contains(&["-y"]);
+    node.orca(&["rm", &web]).assert_exit_code(EXIT_INVALID_INPUT).assert_stderr_contains(&["-y"]);
     node.orca(&["rm", "-y", &web]).assert_success();
     assert!(node.status("web").is_null());
     assert_eq!(node.get("web", "/version").unwrap().status, 404);
@@ -667,7 +695,7 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
         docker(&["network", "ls", "--quiet", "--filter", &format!("name=orca-{}", node.project())]).is_empty()
     });
     assert_eq!(docker(&["ps", "--all", "--quiet", "--filter", &format!("name=orca-{}", node.project())]), "");
-    node.orca(&["scale", &web, "2"]).assert_exit_code(5);
+    node.orca(&["scale", &web, "2"]).assert_exit_code(EXIT_NOT_FOUND);
 }
 
 #[test]

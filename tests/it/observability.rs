@@ -1,4 +1,8 @@
 //! The export of logs, events and notifications, and the Prometheus metrics.
+//!
+//! A [`Collector`] is a mock HTTP server that stores what it receives, as an OTLP or Loki endpoint or as a webhook. The
+//! services log on request. For `/log?hello`, the probe module writes `hello` to standard output and `HELLO` to
+//! standard error. For `/say?N,BYTES`, the test container writes N numbered lines of that size.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
@@ -13,6 +17,11 @@ use serde_json::Value;
 use crate::support::{
     Collector, LogRecord, Node, WAIT_TIMEOUT, container_toml, probe_module_toml, requires_docker, signal, wait_until,
 };
+
+/// The rejection status with which a collector accepts requests again.
+const ACCEPT_ALL: u16 = 0;
+/// The start of the log line that reports a gap of unknown size.
+const GAP_NOTICE: &str = "an unknown number of lines were lost between ";
 
 #[track_caller]
 fn put_settings(node: &Node, settings: &str) {
@@ -75,15 +84,10 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
         ])
     );
 
-    // A restart neither loses a line nor repeats one whose acknowledgement was saved.
+    // A restart neither loses a line nor repeats one whose acknowledgement was saved, so wait until the node has saved
+    // its position for both collectors.
     wait_until("the acknowledged position in the node's progress file", WAIT_TIMEOUT, || {
-        let last = workload_lines(&otlp).iter().map(|record| record.at / 1_000_000).max().unwrap();
-        let lines = workload_lines(&otlp).iter().filter(|record| record.at / 1_000_000 == last).count();
-        let progress = std::fs::read_to_string(node.data_dir().join("agent/forwarded.json")).unwrap_or_default();
-        let progress: Value = serde_json::from_str(&progress).unwrap_or_default();
-        let marks =
-            progress["collectors"].as_object().into_iter().flatten().flat_map(|(_, marks)| marks.as_object().unwrap());
-        marks.filter(|(_, mark)| mark["at"] == last && mark["lines"] == lines).count() == 2
+        saved_position_count(&node, &otlp) == 2
     });
 
     node.terminate();
@@ -103,6 +107,7 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
 #[test]
 #[ignore = "full tier"]
 fn a_rejected_line_costs_only_itself_and_a_rejected_token_costs_no_line() {
+    // Both collectors always reject the line `POISON`. At first, Loki also rejects every request as unauthorized.
     let otlp = Collector::start();
     otlp.reject_text("POISON", 500);
     let loki = Collector::start();
@@ -124,18 +129,36 @@ fn a_rejected_line_costs_only_itself_and_a_rejected_token_costs_no_line() {
             .iter()
             .any(|status| status["fault"].as_str().is_some_and(|fault| fault.contains("401 Unauthorized")))
     });
-    loki.set_rejection_status(0);
+    loki.set_rejection_status(ACCEPT_ALL);
 
     for collector in [&otlp, &loki] {
         wait_until("the last line and the report of the loss", WAIT_TIMEOUT, || {
             ["last", "LAST", "1 line was lost"].iter().all(|text| has_record(collector, text))
         });
+
+        // The service's lines are single words, unlike Orca's own messages.
         let records = collector.records().into_iter().filter(|record| !record.text.contains(' '));
         let mut words: Vec<String> = records.map(|record| record.text).collect();
         words.sort();
         assert_eq!(words, ["FIRST", "LAST", "first", "last", "poison"]);
-        assert!(collector.requests()[0].1.contains("user-agent: orca/"));
+
+        let (_, head, _) = &collector.requests()[0];
+        assert!(head.contains("user-agent: orca/"));
     }
+}
+
+/// The number of positions in the node's progress file that are at the last line that `collector` has received. The
+/// file has positions for each collector. A position is a time in milliseconds and the number of lines with that time.
+fn saved_position_count(node: &Node, collector: &Collector) -> usize {
+    let millis: Vec<u64> = workload_lines(collector).iter().map(|record| record.at / 1_000_000).collect();
+    let last_millis = *millis.iter().max().unwrap();
+    let line_count = millis.iter().filter(|at| **at == last_millis).count();
+
+    let text = std::fs::read_to_string(node.data_dir().join("agent/forwarded.json")).unwrap_or_default();
+    let progress: Value = serde_json::from_str(&text).unwrap_or_default();
+    let Some(by_collector) = progress["collectors"].as_object() else { return 0 };
+    let positions = by_collector.values().flat_map(|positions| positions.as_object().unwrap().values());
+    positions.filter(|position| position["at"] == last_millis && position["lines"] == line_count).count()
 }
 
 fn has_record(collector: &Collector, text: &str) -> bool {
@@ -188,6 +211,7 @@ fn a_collector_that_was_down_is_notified_of_the_exact_number_of_lost_lines() {
     let doctor = node.orca(&["doctor"]);
     assert!(doctor.stdout.contains(&format!("they cannot be sent to http://{address}")), "{doctor}");
 
+    // The collector returns. Each line since the first hundred, including one more, must arrive or be reported lost.
     let collector = Collector::at(address);
     node.get_body("web", "/say?1");
     let last = 100 + LINES + 1;
@@ -224,31 +248,31 @@ fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
     wait_until("the first line", WAIT_TIMEOUT, || numbers(&collector.records()) == [1]);
 
     let id = docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.qualified_name("web"))]);
-    let notice = "an unknown number of lines were lost between ";
-    let mut notices = 0;
 
+    // Docker deletes unread lines in two situations: while Orca is suspended, and while it is down.
     signal(node.pid(), "STOP");
     write_lines(&id, 1_001);
     signal(node.pid(), "CONT");
-    check_gaps(&collector, notice, &mut notices, 1_001, 1);
+    let first_notice_count = check_gaps(&collector, 1_001, 1);
+    assert!(first_notice_count > 0, "no notice for gap 1");
 
     node.terminate();
     write_lines(&id, 2_001);
     node.boot();
-    check_gaps(&collector, notice, &mut notices, 2_001, 2);
+    // A restart may repeat the last second, including a notice, so the exact count is unknown.
+    let second_notice_count = check_gaps(&collector, 2_001, 2);
+    assert!(second_notice_count > first_notice_count, "no notice for gap 2");
 
     let logs = node.orca(&["logs", &node.qualified_name("web"), "--grep", "line 2001 "]);
-    assert!(logs.to_string().contains(notice) && logs.stdout.contains("line 2001 "), "{logs}");
+    assert!(logs.to_string().contains(GAP_NOTICE) && logs.stdout.contains("line 2001 "), "{logs}");
 }
 
-/// Waits for line `last`, and asserts that there is a new notice and this number of gaps.
-fn check_gaps(collector: &Collector, notice: &str, notices: &mut usize, last: u64, gaps: usize) {
+/// Waits for line `last`, and asserts that the line numbers have this many gaps. Returns the number of gap notices.
+fn check_gaps(collector: &Collector, last: u64, gaps: usize) -> usize {
     wait_until("the last line", WAIT_TIMEOUT, || numbers(&collector.records()).contains(&last));
     let records = collector.records();
-    // A restart may repeat the last second, including a notice.
-    let count = records.iter().filter(|record| record.text.starts_with(notice)).count();
-    assert!(count > std::mem::replace(notices, count), "no notice for gap {gaps}");
     assert_eq!(numbers(&records).windows(2).filter(|pair| pair[1] > pair[0] + 1).count(), gaps);
+    records.iter().filter(|record| record.text.starts_with(GAP_NOTICE)).count()
 }
 
 fn docker(arguments: &[&str]) -> String {
@@ -283,7 +307,8 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
     assert_eq!(tested.code, 0, "{tested}");
 
     let test = "this is a test notification";
-    assert!(webhook_receiver.requests()[0].2["text"].as_str().unwrap().contains(test));
+    let (_, _, test_body) = &webhook_receiver.requests()[0];
+    assert!(test_body["text"].as_str().unwrap().contains(test));
     assert!(mails.recv_timeout(WAIT_TIMEOUT).unwrap().contains(test));
 
     node.deploy(&probe_module_toml("web", "")).assert_success();
@@ -301,15 +326,16 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
         node.orca(&["events"]).stdout.contains("it responded with 404")
     });
 
+    // One mail arrives for that deploy, and one for the test that fails at the webhook.
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_ne!(node.orca(&["notify", "test"]).code, 0);
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
 
-    // After the repair, the command that the diagnosis suggests clears the failure.
+    // The health check of notifications stays `unknown` until the receiver is repaired and `orca notify test` succeeds.
     wait_until("an unknown state of the receiver", WAIT_TIMEOUT, || {
         notification_check_outcome(&node).is_some_and(|result| result == "unknown")
     });
-    webhook_receiver.set_rejection_status(0);
+    webhook_receiver.set_rejection_status(ACCEPT_ALL);
     node.orca(&["notify", "test"]).assert_success();
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     wait_until("a passed check", WAIT_TIMEOUT, || {
@@ -335,7 +361,8 @@ fn notification_check_outcome(node: &Node) -> Option<Value> {
     checks.find(|check| check["name"] == "notifications").map(|check| check["outcome"].clone())
 }
 
-/// Accepts every mail on loopback that is not for `gone@`, and returns its text.
+/// Starts an SMTP server that accepts every recipient except `gone@`. Returns its address, and a channel with the text
+/// of each mail.
 fn mail_server() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,5 +1,8 @@
 //! The seeded simulator in the ordinary test run. The default tier runs a few seeds of each workload, and the
 //! full tier adds the others. `cargo xtask test --seeds N` runs more.
+//!
+//! Each `run_seed` simulates one cluster, and panics if an invariant is violated. Only that of `failover` returns the
+//! violation instead.
 
 use std::ops::Range;
 
@@ -32,7 +35,8 @@ fn rollout_seeds() -> impl Iterator<Item = u64> {
 
 #[test]
 fn disturbed_rollouts_converge_on_the_requested_configuration() {
-    // Rare cases: two rollbacks of a stopped canary, and a node that is lost before it reports its volumes.
+    // The default tier runs an eighth of the seeds, and two that reach rare cases: two rollbacks of a stopped canary,
+    // and a node that is lost before it reports its volumes.
     for seed in rollout_seeds().filter(|seed| seed % 8 == 0).chain([0x67fb, 0xd0b5]) {
         rollouts::run_seed(seed);
     }
@@ -145,6 +149,7 @@ fn combined_faults_lose_no_acknowledged_commit_with_more_seeds() {
     assert!(counts.failovers > 0 && counts.switchovers > 0 && counts.state_restores > 0, "{counts}");
 }
 
+/// Runs the failover workload with no safety rule disabled, and returns the sum of its counts.
 #[track_caller]
 fn run_failover_seeds(seeds: Range<u64>) -> Counts {
     let mut counts = Counts::default();
@@ -157,10 +162,13 @@ fn run_failover_seeds(seeds: Range<u64>) -> Counts {
     counts
 }
 
+/// Asserts that the failover protocol of PostgreSQL needs this safety rule: some seed loses a commit or has two
+/// primaries when the rule is disabled, and passes when it is enabled.
+///
 /// The search starts at a seed that is known to fail, and continues in case a change has made that seed pass.
-fn assert_rule_is_needed(rule: Rule, known_seed: u64) {
+fn assert_rule_is_needed(disabled_rule: Rule, known_seed: u64) {
     let seed = (known_seed..known_seed + 10_000).find(|seed| {
-        let violation = failover::run_seed(*seed, Some(rule)).violation;
+        let violation = failover::run_seed(*seed, Some(disabled_rule)).violation;
         matches!(violation, Some(Violation::LostCommit | Violation::TwoPrimaries))
     });
     let seed = seed.expect("the simulator detects the removal of the rule");

@@ -1,5 +1,9 @@
 //! Pushes to a real Git repository, served over HTTP by Git itself, update the services. No other webhook delivery
 //! does.
+//!
+//! A *delivery* is one signed HTTP request in which a Git host announces an event. An *infra* hook deploys the service
+//! files in its repository. Other hooks belong to an application's repository, and redeploy one service or create
+//! previews. Orca responds to a delivery with 202 if it starts work, and with 200 if it ignores the delivery.
 
 #![expect(clippy::print_stdout, reason = "how long a push took is worth knowing")]
 
@@ -22,6 +26,9 @@ use crate::support::{
 
 const INFRA_SECRET: &str = "the infra repository signs with this";
 const APP_SECRET: &str = "and the application's with this";
+/// The Git host's IDs of the repository that receives pull requests, and of a fork of it.
+const BASE_REPO_ID: u64 = 1;
+const FORK_REPO_ID: u64 = 9;
 
 /// A bare repository behind a web server, and a working copy of it.
 pub struct Origin {
@@ -92,7 +99,7 @@ impl Origin {
     }
 }
 
-/// Serves one request with `git http-backend` (CGI).
+/// Serves one request with `git http-backend` (CGI). The same server also stands in for the Git host's API.
 fn serve_git_request(mut stream: TcpStream, root: &Path) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -109,6 +116,8 @@ fn serve_git_request(mut stream: TcpStream, root: &Path) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let mut body = vec![0; header_value(&head, "content-length").parse().unwrap_or(0)];
     stream.read_exact(&mut body).unwrap();
+
+    // Orca reports the status of a commit here.
     if path.starts_with("/api/") {
         let status = statuses::handle_request(root, path, &head, &body);
         let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
@@ -116,11 +125,12 @@ fn serve_git_request(mut stream: TcpStream, root: &Path) {
         return;
     }
     if !path.contains(".git/") {
-        // Redirect as GitLab does.
+        // As at GitLab, a repository's URL without `.git` is redirected.
         let moved = format!("HTTP/1.1 301 Moved\r\nLocation: {path}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         stream.write_all(moved.as_bytes()).unwrap();
         return;
     }
+
     let mut git = Command::new("git");
     git.arg("http-backend").stdin(Stdio::piped()).stdout(Stdio::piped());
     git.env("GIT_PROJECT_ROOT", root).env("GIT_HTTP_EXPORT_ALL", "1").env("REMOTE_ADDR", "127.0.0.1");
@@ -133,7 +143,9 @@ fn serve_git_request(mut stream: TcpStream, root: &Path) {
     // Git may stop reading before the end of the body.
     let _ = git.stdin.take().unwrap().write_all(&body);
     let output = git.wait_with_output().unwrap().stdout;
-    let status = if output.starts_with(b"Status: ") { &output[8..11] } else { b"200" };
+
+    // A CGI program reports any status other than 200 in a header, such as `Status: 404 Not Found`.
+    let status = output.strip_prefix(b"Status: ").map_or(b"200".as_slice(), |rest| &rest[..3]);
     let response = [b"HTTP/1.1 ".as_slice(), status, b" OK\r\nConnection: close\r\n", &output].concat();
 
     // The client may have disconnected.
@@ -159,9 +171,15 @@ pub fn payload(repo: &str, before: &str, after: &str) -> Vec<u8> {
         .into_bytes()
 }
 
+/// The path of a webhook's URL.
+fn url_path(url: &str) -> &str {
+    &url[url.find("/api/").unwrap()..]
+}
+
+/// Sends a push event as GitHub does, with `delivery` as its ID. Returns the status and the body of the response.
 #[track_caller]
 fn send_delivery(node: &Node, url: &str, delivery: &str, signature: &str, body: &[u8]) -> (u16, String) {
-    let path = &url[url.find("/api/").unwrap()..];
+    let path = url_path(url);
     let fields = [
         ("x-github-event", "push"),
         ("x-github-delivery", delivery),
@@ -186,9 +204,9 @@ fn run_push(node: &Node, url: &str, push: &(String, String)) -> Value {
     node.json(&["webhooks", "list"])["webhooks"][0]["last"].clone()
 }
 
-/// Sends the head of a delivery that is one byte over the size limit. It is refused before any of the body is sent.
+/// Sends the head of a delivery that is one byte over the limit of 25 MiB. It is refused without its body.
 fn send_oversized_delivery(node: &Node, url: &str, delivery: &str, signature: &str) -> (u16, String) {
-    let path = &url[url.find("/api/").unwrap()..];
+    let path = url_path(url);
     let mut stream = TcpStream::connect(node.control_address()).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!(
@@ -199,16 +217,18 @@ fn send_oversized_delivery(node: &Node, url: &str, delivery: &str, signature: &s
     stream.write_all(head.as_bytes()).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
-    (response[9..12].parse().unwrap(), response)
+    let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, response)
 }
 
-/// Adds a hook as a user would, with the content type of `curl -d`.
+/// Adds a hook as a user would, with the content type of `curl -d`. Returns the URL for its deliveries.
 fn add_webhook(node: &Node, hook: &Value) -> String {
     let bearer = format!("Bearer {}", node.token());
     let fields = [("authorization", bearer.as_str()), ("content-type", "application/x-www-form-urlencoded")];
     let added =
         request(node.control_address(), "POST", "/api/v1/webhooks", &fields, hook.to_string().as_bytes()).unwrap();
     assert_eq!(added.status, 200, "{}", added.body);
+    // These words are in `INFRA_SECRET`.
     assert!(!added.body.contains("signs with"), "the response omits the secret: {}", added.body);
     added.json()["url"].as_str().unwrap().to_owned()
 }
@@ -245,11 +265,14 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
 
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
+
+    // Three pushes create revisions 1 to 3. Their payloads are kept to replay them later.
     let mut pushed = Vec::new();
     for version in 1..=3 {
         let (before, after) = origin.push("services/shop/service.toml", module_toml(&node, version).as_bytes());
         let body = payload("myorg/infra", &before, &after);
-        // While its repository cannot be read, a push is kept.
+
+        // The second push arrives while its host is not allowed. It must stay pending until the host is allowed again.
         let is_unreadable = version == 2;
         if is_unreadable {
             allow_hosts(&node, &[]);
@@ -270,28 +293,32 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
     }
 
     let history = node.orca(&["history", &node.qualified_name("web")]).assert_success();
-    let (_, last) = origin.push("README", b"It changes nothing that runs.");
     assert!(history.stdout.contains("Anna Berg, commit"), "{history}");
+
+    // This push is not announced until the end of the test.
+    let (readme_parent, readme_commit) = origin.push("README", b"It changes nothing that runs.");
 
     // A hook for one service replaces its replicas, like `orca redeploy`.
     let app = add_webhook(
         &node,
         &json!({"repo": "myorg/web", "service_name": node.qualified_name("web"), "secret": APP_SECRET}),
     );
-    let body = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
-    let response = send_delivery(&node, &app, "a1", &signature(APP_SECRET, &body), &body);
+    let app_push = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
+    let app_signature = signature(APP_SECRET, &app_push);
+    let response = send_delivery(&node, &app, "a1", &app_signature, &app_push);
     assert_eq!(response.0, 202, "{}", response.1);
     wait_until("a revision by the push", WAIT_TIMEOUT, || revision_count(&node) == 4);
     wait_until("the end of all pushes", WAIT_TIMEOUT, || are_webhooks_idle(&node));
 
+    // Cycle through eight kinds of bad delivery. Forgeries use the `new` push, and replays an `old` one.
     let before = node.json(&["webhooks", "list"]);
-    let new = payload("myorg/infra", &origin.git(&["-C", "work", "rev-parse", "HEAD~1"]), &last);
+    let new = payload("myorg/infra", &readme_parent, &readme_commit);
     let valid_signature = signature(INFRA_SECRET, &new);
     let mut counts = orca_model::collections::SortedMap::new();
     for number in 0..1_000usize {
         let delivery = format!("x{number}");
         let old = &pushed[number / 8 % pushed.len()];
-        let (kind, expected_status, response) = match number % 8 {
+        let (kind, expected_status, (status, response)) = match number % 8 {
             0 => ("another secret", 401, send_delivery(&node, &infra, &delivery, &signature(APP_SECRET, &new), &new)),
             1 => ("no signature", 401, send_delivery(&node, &infra, &delivery, "", &new)),
             2 => {
@@ -302,14 +329,10 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
             3 => ("another hook's signature", 401, send_delivery(&node, &app, &delivery, &valid_signature, &new)),
             4 => ("a replay", 200, send_delivery(&node, &infra, "d1", &signature(INFRA_SECRET, old), old)),
             5 => ("a replay as new", 200, send_delivery(&node, &infra, &delivery, &signature(INFRA_SECRET, old), old)),
-            6 => (
-                "a replay at a service",
-                200,
-                send_delivery(&node, &app, &delivery, &signature(APP_SECRET, &body), &body),
-            ),
+            6 => ("a replay at a service", 200, send_delivery(&node, &app, &delivery, &app_signature, &app_push)),
             _ => ("too large", 413, send_oversized_delivery(&node, &infra, &delivery, &valid_signature)),
         };
-        assert_eq!(response.0, expected_status, "{kind}: {}", response.1);
+        assert_eq!(status, expected_status, "{kind}: {response}");
         *counts.entry(kind).or_insert(0) += 1;
     }
 
@@ -352,6 +375,7 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
     node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).assert_success();
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
+    // A misspelled key fails the push.
     origin.push("services/shop/service.toml", module_toml(&node, 2).replace("domain", "domian").as_bytes());
     wait_until("the reason", WAIT_TIMEOUT, || {
         event_log(&node).contains("did not pass") || event_log(&node).contains("service.toml:")
@@ -359,6 +383,7 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
     assert!(serves(&node, "web", "1"));
     assert!(event_log(&node).contains("push-failed"), "{}", event_log(&node));
 
+    // So does a symbolic link that leaves the repository.
     let linked = origin.directory.join("work/services/linked");
     std::fs::create_dir(&linked).unwrap();
     std::os::unix::fs::symlink("../../../service.toml", linked.join("service.toml")).unwrap();
@@ -387,8 +412,10 @@ fn a_push_is_suspended_after_two_crashes_and_orderly_restarts_do_not_count() {
 
     let first = payload("myorg/infra", &"1".repeat(40), &"2".repeat(40));
     assert_eq!(send_delivery(&node, &url, "d1", &signature(INFRA_SECRET, &first), &first).0, 202);
+    // Each server process that resumes the push fetches again. The connections are kept open, so that no fetch fails.
     let mut fetches = vec![wait_for_fetch(&host)];
 
+    // The first crash, an orderly restart and a handover all resume the push.
     node.kill9();
     node.boot();
     fetches.push(wait_for_fetch(&host));
@@ -398,12 +425,14 @@ fn a_push_is_suspended_after_two_crashes_and_orderly_restarts_do_not_count() {
     node.hand_over();
     fetches.push(wait_for_fetch(&host));
 
+    // The second crash suspends it.
     node.kill9();
     node.boot();
     wait_until("the result", WAIT_TIMEOUT, || webhook_list_contains(&node, "set aside"));
     assert!(are_webhooks_idle(&node));
     assert!(event_log(&node).contains("push-failed"), "{}", event_log(&node));
 
+    // A later push is processed as usual.
     let second = payload("myorg/infra", &"2".repeat(40), &"3".repeat(40));
     assert_eq!(send_delivery(&node, &url, "d2", &signature(INFRA_SECRET, &second), &second).0, 202);
     wait_for_fetch(&host);
@@ -455,13 +484,14 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
 
     node.deploy(&toml).assert_success();
     let url = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
-    let path = &url[url.find("/api/").unwrap()..];
+    let path = url_path(&url);
 
     let commit = "2".repeat(40);
     let body = payload("myorg/web", &"1".repeat(40), &commit);
     assert_eq!(send_delivery(&node, &url, "push", &signature(APP_SECRET, &body), &body).0, 202);
     wait_until("the old image", WAIT_TIMEOUT, || webhook_list_contains(&node, "no new image yet"));
 
+    // The CI workflow publishes the image, and its completion is announced.
     publish_version(&image, "2");
     let run = json!({"conclusion": "success", "event": "push", "head_branch": "main", "head_sha": commit});
     let body = json!({"workflow_run": run, "repository": {"full_name": "myorg/web"}}).to_string();
@@ -474,6 +504,7 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
     });
     assert_eq!(send_workflow_run(), 200, "the commit is complete");
 
+    // Docker Hub signs nothing, so the secret is in the URL. Only the service's own tag causes a redeploy.
     assert_eq!(send_docker_hub_delivery(&node, path, INFRA_SECRET, "main"), 401);
     assert_eq!(send_docker_hub_delivery(&node, path, APP_SECRET, "other"), 200);
     assert_eq!(send_docker_hub_delivery(&node, path, APP_SECRET, "main"), 202);
@@ -550,7 +581,7 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
         &node,
         &json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true}),
     );
-    let path = &url[url.find("/api/").unwrap()..];
+    let path = url_path(&url);
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
     let first = origin.push("services/shop/service.toml", module_toml(&node, 1).as_bytes());
@@ -558,9 +589,11 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &first), 202);
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
+    // Replace the deployed commit. The rewritten branch is deployed only when a user requests it.
     origin.git(&["-C", "work", "reset", "--quiet", "--hard", "HEAD~1"]);
     let (_, rewritten) = origin.push("services/shop/service.toml", module_toml(&node, 2).as_bytes());
-    assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &(first.1, rewritten)), 202);
+    let (_, deployed_commit) = first;
+    assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &(deployed_commit, rewritten)), 202);
     wait_until("the alert", WAIT_TIMEOUT, || {
         let events = node.orca(&["events"]).assert_success().stdout;
         events.contains("push-failed") && events.contains("was rewritten")
@@ -569,7 +602,7 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     node.orca(&["webhooks", "test", "infra", "--deploy"]).assert_success();
     wait_until("the rewritten branch", WAIT_TIMEOUT, || serves(&node, "web", "2"));
 
-    // The deployed commit is found beyond the first shallow fetches.
+    // Many new commits are not mistaken for a rewrite, although a shallow fetch then lacks the deployed commit.
     for _ in 0..5 {
         origin.git(&["-C", "work", "commit", "--quiet", "--allow-empty", "--message", "Change nothing"]);
     }
@@ -626,18 +659,24 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     let url = hook["url"].as_str().unwrap();
     let secret = hook["secret"].as_str().unwrap();
 
-    let (status, body) = send_pull_request_event(&node, url, secret, "opened", 1, 9);
+    // The times of the events, in seconds.
+    let (opened_at, closed_at) = (1, 2);
+    let (status, body) = send_pull_request_event(&node, url, secret, "opened", opened_at, FORK_REPO_ID);
     assert!(status == 200 && body.contains("fork"), "{body}");
-    assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 202);
+    assert_eq!(send_pull_request_event(&node, url, secret, "opened", opened_at, BASE_REPO_ID).0, 202);
     wait_until("the preview", WAIT_TIMEOUT, || {
         let response = request(node.proxy_address(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
         response.is_ok_and(|response| response.status == 200 && response.body.trim() == "2")
     });
     assert!(serves(&node, "web", "1"));
     assert_eq!(statuses::wait_for_state(&origin, &"2".repeat(40), "success")["target_url"], "https://pr-2.web.test");
-    assert_eq!(send_pull_request_event(&node, url, secret, "closed", 2, 1).0, 202);
+    assert_eq!(send_pull_request_event(&node, url, secret, "closed", closed_at, BASE_REPO_ID).0, 202);
     wait_until("the removal", WAIT_TIMEOUT, || preview_count(&node) == 0);
-    assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 200, "a replay does not create it again");
+    assert_eq!(
+        send_pull_request_event(&node, url, secret, "opened", opened_at, BASE_REPO_ID).0,
+        200,
+        "a replay does not create it again"
+    );
     node.orca(&["webhooks", "list"]).assert_success().assert_stdout_contains(&["pull request 2: closed; removed"]);
 }
 
@@ -645,11 +684,12 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
 fn only_the_named_workflow_deploys_and_a_signing_token_authenticates_it() {
     let node = Node::start();
     node.deploy(&crate::support::probe_module_toml("web", "")).assert_success();
+    // A Standard Webhooks secret is `whsec_` and the key in Base64. This key is the word `key`.
     let hook = json!({
         "repo": "myorg/web", "service_name": "web", "secret": "whsec_a2V5", "filter": {"workflows": ["publish"]},
     });
     let url = add_webhook(&node, &hook);
-    let path = &url[url.find("/api/").unwrap()..];
+    let path = url_path(&url);
     assert!(webhook_list_contains(&node, "after workflow publish"));
 
     let commit = "2".repeat(40);
@@ -663,6 +703,7 @@ fn only_the_named_workflow_deploys_and_a_signing_token_authenticates_it() {
         let body = json!({"ref": "refs/heads/main", "after": commit, "workflow_run": run, "repository": repository})
             .to_string();
 
+        // The signature covers the ID, the timestamp and the body.
         let signed = standard_signature(b"key", &format!("id.1.{body}"));
         let fields = [
             ("x-github-event", event),
@@ -675,7 +716,7 @@ fn only_the_named_workflow_deploys_and_a_signing_token_authenticates_it() {
     }
 }
 
-/// Delivers an event for pull request 2, whose branch is in the repository with the ID `source`. The base has ID 1.
+/// Delivers an event for pull request 2, whose branch is in the repository with the ID `source`.
 fn send_pull_request_event(
     node: &Node,
     url: &str,
@@ -688,13 +729,12 @@ fn send_pull_request_event(
     let pull_request = json!({
         "number": 2, "updated_at": format!("2026-01-02T03:04:0{timestamp_second}Z"),
         "head": {"ref": "fix(q&a)/don't-crash", "sha": "2".repeat(40), "repo": repo(source)},
-        "base": {"ref": "main", "repo": repo(1)},
+        "base": {"ref": "main", "repo": repo(BASE_REPO_ID)},
     });
     let body = json!({"action": action, "pull_request": pull_request}).to_string();
     let signed = signature(secret, body.as_bytes());
     let fields = [("x-github-event", "pull_request"), ("x-hub-signature-256", signed.as_str())];
-    let response =
-        request(node.control_address(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap();
+    let response = request(node.control_address(), "POST", url_path(url), &fields, body.as_bytes()).unwrap();
     (response.status, response.body)
 }
 

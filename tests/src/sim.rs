@@ -93,7 +93,7 @@ pub struct Faults {
 #[derive(Debug)]
 pub struct World {
     pub seed: u64,
-    /// The value of `--workload` that replays it.
+    /// The value of `cargo xtask sim --workload` that replays this run.
     workload: &'static str,
     /// The monotonic time.
     pub now: Timestamp,
@@ -101,15 +101,18 @@ pub struct World {
     clock_ahead_secs: i64,
     pub rng: StdRng,
     pub faults: Faults,
-    /// Boxed, because otherwise every moved entry would be as large as the largest variant.
+    /// The future events, by their time and then by `scheduled_count`. They are boxed, because the map moves its
+    /// entries and some variants are large.
     queue: BTreeMap<(Timestamp, u64), Box<SimEvent>>,
     /// The number of events scheduled so far, which orders events that are due at the same time.
     scheduled_count: u64,
+    /// The cluster state that results from all entries of `log`.
     pub state: Arc<State>,
     pub log: Vec<Entry>,
     term: u64,
+    /// `None` until the next election.
     pub leader: Option<Leader>,
-    /// Takes effect at the next election.
+    /// How long a new replica must stay healthy, unless its service sets that. Takes effect at the next election.
     pub default_min_healthy: Duration,
     /// When the leader is woken next. It has one timer, as in the real server: a newer time replaces an older.
     next_leader_wakeup: Option<Timestamp>,
@@ -132,7 +135,7 @@ pub struct Node {
     pub gpus: Vec<Gpu>,
     /// The newest cluster version that its binary supports.
     cluster_version_max: ClusterVersion,
-    /// When it announced a restart, until its next agent starts.
+    /// The restart that its agent has announced. It is cleared when the next agent starts.
     restarting: Option<Restart>,
     /// The orderly shutdown of the machine, until its next agent starts.
     shutdown: Option<shutdown::Shutdown>,
@@ -144,22 +147,25 @@ pub struct Node {
     started: Timestamp,
     /// Counts the agent's restarts, so that events for an earlier incarnation are dropped.
     incarnation: u64,
+    /// The agent's state machine. `None` while the agent is down.
     pub reconciler: Option<Reconciler>,
     /// When it is woken next.
     next_wakeup: Option<Timestamp>,
-    /// The tables in use by the proxy, which restarts with the agent and starts from the checkpoint.
+    /// The routing tables in use by the proxy, which restarts with the agent and starts from the checkpoint.
     pub tables: Arc<Tables>,
     /// The tables that the proxy is about to use.
     pending_tables: Arc<Tables>,
+    /// Whether a network fault separates it from the leader.
     pub cut_off: bool,
-    /// Its probe results. Only the `links` and `hang` workloads simulate the mesh.
+    /// The results of its probes of other nodes. Only the `links` and `hang` workloads simulate those.
     peers: Vec<PeerLink>,
     /// Its paths to its peers. Only the `hang` workload simulates the tunnel.
     paths: SortedMap<NodeId, PeerPath>,
     disk_full: bool,
     /// Identifies the agent's session with the leader by term and incarnation; 0 if there is no session.
     session_id: u64,
-    /// The arrival times of the last report and the last desired state, because a stream preserves order.
+    /// The arrival times of the last report and the last desired state. Later messages must not arrive before them,
+    /// because a real stream preserves order.
     last_report_arrival: Timestamp,
     last_desired_state_arrival: Timestamp,
     /// The term, the incarnation and the content of the last desired state that the leader sent and that was not lost.
@@ -212,10 +218,12 @@ enum SimEvent {
         node: NodeId,
         incarnation: u64,
     },
+    /// An agent's periodic report is due.
     AgentReports {
         node: NodeId,
         incarnation: u64,
     },
+    /// An action that the reconciler has requested, such as the start of a container, ends.
     ActionFinished {
         node: NodeId,
         incarnation: u64,
@@ -228,6 +236,7 @@ enum SimEvent {
         incarnation: u64,
         event: RuntimeEvent,
     },
+    /// An agent's scan of its node's volumes ends.
     ScanFinished {
         node: NodeId,
         incarnation: u64,
@@ -239,6 +248,7 @@ enum SimEvent {
         incarnation: u64,
         replica: ReplicaId,
     },
+    /// Something happens in the simulated runtime itself, such as the end of a request. It needs no running agent.
     Runtime {
         node: NodeId,
         event: runtime::Event,
@@ -262,8 +272,8 @@ enum SimEvent {
 }
 
 impl SimEvent {
-    /// Most events start or finish requests. They change neither the state, the tables nor the containers, so the
-    /// invariants on those need no new check.
+    /// Whether the event starts or finishes requests, as most do. Such an event changes neither the state, the tables
+    /// nor the containers, so the invariants on those need no new check.
     fn is_traffic(&self) -> bool {
         matches!(self, SimEvent::Requests | SimEvent::Runtime { event: runtime::Event::RequestEnds { .. }, .. })
     }
@@ -280,6 +290,9 @@ pub struct Setup {
 const START: Timestamp = Timestamp(1_700_000_000_000);
 /// The retry delay, in milliseconds, for a desired state that could not be persisted.
 const DESIRED_STATE_RETRY_MILLIS: u64 = 500;
+/// The closure of `with_reconciler` returns whether the agent must write its checkpoint, which only a new desired state
+/// requires. All other events return this.
+const CHECKPOINT_UNCHANGED: bool = false;
 /// The duration of a scan of a node's volumes.
 const SCAN_MILLIS: u64 = 4;
 /// How often [`World::settle`] checks for progress.
@@ -319,12 +332,12 @@ impl World {
 
         for number in 1..=nodes {
             let name = format!("n{number}");
-            let node = NewNode::server(
+            let new_node = NewNode::server(
                 name.clone(),
                 format!("10.0.0.{number}:6880"),
                 SealingPublicKey(OpaqueBytes(Vec::new())),
             );
-            world.commit(Command::Admit(node), Actor::Orca);
+            world.commit(Command::Admit(new_node), Actor::Orca);
 
             // A node's ID is the index of the log entry that admitted it.
             let id = NodeId(world.log.len() as u64);
@@ -332,34 +345,7 @@ impl World {
             // With clock faults, three in five nodes have a clock that is off by 90 seconds or by an hour.
             let clock_offset_millis =
                 if faults.clocks { [0, 0, 90_000, 3_600_000, -3_600_000][world.rng.random_range(0..5)] } else { 0 };
-            let node = Node {
-                id,
-                name,
-                clock_offset_millis,
-                labels: SortedMap::new(),
-                gpus: Vec::new(),
-                cluster_version_max: version,
-                restarting: None,
-                shutdown: None,
-                last_contact: None,
-                runtime: Runtime::default(),
-                checkpoint: None,
-                started: local_time(START, clock_offset_millis),
-                incarnation: 0,
-                reconciler: None,
-                next_wakeup: None,
-                tables: Arc::default(),
-                pending_tables: Arc::default(),
-                cut_off: false,
-                peers: Vec::new(),
-                paths: SortedMap::new(),
-                disk_full: false,
-                session_id: 0,
-                last_report_arrival: START,
-                last_desired_state_arrival: START,
-                last_sent: None,
-                last_received: None,
-            };
+            let node = Node::new(id, name, clock_offset_millis, version);
             world.nodes.insert(id, node);
             world.schedule(0, SimEvent::AgentStarts { node: id });
         }
@@ -506,8 +492,6 @@ impl World {
         }
     }
 
-    /// Dispatches an event. A closure that is passed to `with_reconciler` returns whether the agent must write its
-    /// checkpoint, which only a new desired state requires.
     fn handle_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::Commit { term, command } => self.commit_proposal(term, command),
@@ -529,13 +513,13 @@ impl World {
             SimEvent::EngineEvent { node, incarnation, event } => {
                 self.with_reconciler(node, incarnation, |reconciler, now| {
                     reconciler.handle_runtime_event(event, now);
-                    false
+                    CHECKPOINT_UNCHANGED
                 });
             }
             SimEvent::ScanFinished { node, incarnation, report } => {
                 self.with_reconciler(node, incarnation, |reconciler, now| {
                     reconciler.handle_scan(report.map(|report| *report), now);
-                    false
+                    CHECKPOINT_UNCHANGED
                 });
             }
             SimEvent::RetryInspection { node, incarnation, replica } => {
@@ -583,6 +567,7 @@ impl World {
         self.run_leader();
     }
 
+    /// Assembles the complete desired state from an update. The first update of a session is always a full one.
     fn handle_update_arrival(&mut self, id: NodeId, incarnation: u64, update: DesiredStateUpdate) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.incarnation == incarnation) else { return };
 
@@ -625,7 +610,7 @@ impl World {
         self.with_reconciler(id, incarnation, |reconciler, now| {
             reconciler.handle_timeout(now);
             overdue = reconciler.poll_timeout().filter(|(at, _)| *at <= now);
-            false
+            CHECKPOINT_UNCHANGED
         });
 
         // A timeout that is still due after it was handled would keep a real agent in a busy loop.
@@ -664,7 +649,7 @@ impl World {
         panic!("{violation}\n\nthe last that happened:\n{trace}\n\nreplay: {replay}\n");
     }
 
-    /// Each service in one line: `app/web v2: r4 on n1 ready, r5 on n2 starting`.
+    /// Each service in one line: `app/web v2: r4 (v2) on n1 ready, r5 (v2) on n2 starting`.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for (name, deployed) in &self.state.services {
@@ -702,8 +687,8 @@ impl World {
     /// The phase of a replica, if the node's agent is running and knows the replica.
     fn observed_phase_label(&self, node: NodeId, replica: ReplicaId) -> Option<&'static str> {
         let reconciler = self.nodes.get(&node)?.reconciler.as_ref()?;
-        let (reports, _) = reconciler.observed();
-        let phase = reports.get(&replica)?.phase;
+        let (replica_reports, _) = reconciler.observed();
+        let phase = replica_reports.get(&replica)?.phase;
         Some(orca_model::diagnosis::phase_label(phase))
     }
 
@@ -780,6 +765,38 @@ fn local_time(now: Timestamp, clock_offset_millis: i64) -> Timestamp {
 }
 
 impl Node {
+    /// A machine whose agent has not started yet.
+    fn new(id: NodeId, name: String, clock_offset_millis: i64, cluster_version_max: ClusterVersion) -> Node {
+        Node {
+            id,
+            name,
+            clock_offset_millis,
+            labels: SortedMap::new(),
+            gpus: Vec::new(),
+            cluster_version_max,
+            restarting: None,
+            shutdown: None,
+            last_contact: None,
+            runtime: Runtime::default(),
+            checkpoint: None,
+            started: local_time(START, clock_offset_millis),
+            incarnation: 0,
+            reconciler: None,
+            next_wakeup: None,
+            tables: Arc::default(),
+            pending_tables: Arc::default(),
+            cut_off: false,
+            peers: Vec::new(),
+            paths: SortedMap::new(),
+            disk_full: false,
+            session_id: 0,
+            last_report_arrival: START,
+            last_desired_state_arrival: START,
+            last_sent: None,
+            last_received: None,
+        }
+    }
+
     /// Whether a fault or a shutdown currently keeps the node from converging.
     fn is_impaired(&self) -> bool {
         self.cut_off

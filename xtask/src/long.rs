@@ -3,6 +3,9 @@
 //!
 //! A test here is either a Cargo target with `test = false`, which the suite neither builds nor lists, or a longer form
 //! of a test in the suite.
+//!
+//! Builds pass `--workspace` and name the test target beside the binary. The dependencies then have the same features
+//! as in the normal test build, so Cargo reuses them. `image::build` builds the Docker image of the test application.
 
 mod ai;
 mod arm64;
@@ -206,6 +209,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Vm { only } => vm::test(root, &only),
         Task::Nixpacks => nixpacks::test(root),
         Task::Fuzz { target, seconds } => fuzz::test(root, target.as_deref(), seconds),
+        // These two need the same preparation as the network tests. The empty filter selects all their tests.
         Task::Images => network::test(root, "images", ""),
         Task::Scheduling => network::test(root, "scheduling", ""),
         Task::Operations { only } => operations::test(root, &only),
@@ -275,14 +279,14 @@ fn test_init(root: &Path) -> Result<()> {
     const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
 
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
-    let output = root.join(target(root));
-    let project = output.join("init");
+    let target_directory = root.join(target(root));
+    let project = target_directory.join("init");
     if project.exists() {
         fs::remove_dir_all(&project).with_context(|| format!("cannot remove {}", project.display()))?;
     }
 
     let service = project.join("service.toml");
-    run(Command::new(output.join("debug/orca")).args(["init", "wasm", "--file"]).arg(&service))?;
+    run(Command::new(target_directory.join("debug/orca")).args(["init", "wasm", "--file"]).arg(&service))?;
 
     let text = fs::read_to_string(&service).with_context(|| format!("cannot read {}", service.display()))?;
     ensure!(text.contains(MODULE), "{} does not refer to {MODULE}", service.display());
@@ -323,11 +327,10 @@ fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
 fn test_upgrade(root: &Path) -> Result<()> {
     let released = match std::env::var_os(RELEASED_BINARY_VARIABLE) {
         Some(path) => PathBuf::from(path),
-        None => build_release(root)?,
+        None => build_last_release(root)?,
     };
     ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_BINARY_VARIABLE}", released.display());
 
-    // With `--workspace`, the dependencies have the same features as in the normal test build, so Cargo reuses them.
     run(&mut cargo(
         root,
         &["build", "--workspace", "--bin", "orca", "--test", "upgrade", "--test", "upgrade_project"],
@@ -342,7 +345,7 @@ fn test_upgrade(root: &Path) -> Result<()> {
 }
 
 /// Builds [`RELEASE_COMMIT`] from the Git history, unless an earlier run has done so. Only the binary is kept.
-fn build_release(root: &Path) -> Result<PathBuf> {
+fn build_last_release(root: &Path) -> Result<PathBuf> {
     let directory = root.join(target(root)).join("released");
     let binary = directory.join(format!("orca-{RELEASE_COMMIT}"));
     if binary.is_file() {

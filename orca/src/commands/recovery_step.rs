@@ -5,6 +5,9 @@
 //! The steps are the variants of [`NodeStep`]: read a backup of the cluster state, prepare a machine, and restore the
 //! state on the first server. The request is read from standard input, because it contains keys, and the result is
 //! printed as JSON. Every step can be repeated.
+//!
+//! Each machine of a recovery has a *marker* file, a [`RecoveryMarker`] that names the selected backup. It
+//! distinguishes the machine from those of the original cluster, which has the same ID.
 
 mod state_selection;
 
@@ -47,6 +50,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The result of a job of the backup worker, the child process that accesses the repository.
 struct JobOutput {
     outcome: Outcome,
+    /// The data that the worker has read, such as the serialized cluster state.
     bytes: Vec<u8>,
     warnings: Vec<String>,
 }
@@ -71,8 +75,10 @@ async fn perform_step(output: &Output) -> Result<(), Failure> {
     })?;
 
     let data_dir = data_dir::default_data_dir()?;
-    // A recovery never writes to the repository. On an isolated machine, `enter` makes the workers read-only in the
-    // control group that the firewall admits, and the call below has no further effect.
+
+    // A recovery never writes to the repository, so backup workers are read-only. Only the first call of
+    // `make_workers_read_only` has an effect. On an isolated machine that must be the call in `enter`, which also
+    // selects the cgroup that the firewall allows to reach the repository.
     if isolation::is_isolated(&data_dir) {
         isolation::enter(&data_dir)?;
     }
@@ -89,15 +95,16 @@ async fn perform_step(output: &Output) -> Result<(), Failure> {
     }
 }
 
-/// Selects a backup of the cluster state, and reads it to check the keys and to describe its contents.
+/// Selects a backup of the cluster state, and reads it to check the keys and to describe its contents. `id`
+/// is the value of `--snapshot`, the prefix of a backup's ID.
 async fn read_backup(
     file: &RecoveryFile,
     id: Option<&str>,
     is_rehearsal: bool,
     data_dir: &Path,
 ) -> Result<SelectedBackup, Failure> {
-    let JobOutput { outcome: Outcome::Listed(snapshots, backups), warnings, .. } = run_job(file, Task::List).await?
-    else {
+    let JobOutput { outcome, warnings, .. } = run_job(file, Task::List).await?;
+    let Outcome::Listed(volume_snapshots, backups) = outcome else {
         return Err(Failure::general("the backup process returned no list"));
     };
     let backup = select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
@@ -107,18 +114,19 @@ async fn read_backup(
         .max_by_key(|other| other.at)
         .map(|other| format!("if this backup is corrupt, use the previous one with --snapshot {}", other.short_id()));
     let read = run_job(file, Task::ReadState { id: backup.id.clone() }).await;
-    let snapshot = match (read, fallback_hint) {
+    let state_bytes = match (read, fallback_hint) {
         (Ok(job_output), _) => job_output.bytes,
         (Err(failure), Some(hint)) => return Err(failure.with_fix(hint)),
         (Err(failure), None) => return Err(failure),
     };
 
     let input = RestoreInput {
-        snapshot: &snapshot,
+        snapshot: &state_bytes,
         kind: RestoreKind::Recovery,
         recovery_file: Some(file),
         is_from_repository: true,
     };
+    // This step starts no server, so it uses the default arguments of `orca server`.
     let config = control_config(&parse_arguments(&[])?, data_dir)?;
     let state = restoring::read_state(&config, input).map_err(|error| general_failure(&error))?;
 
@@ -131,7 +139,7 @@ async fn read_backup(
         true => None,
         false => Some(ClusterActivity {
             running_servers: Box::pin(original::find_running_servers(&state)).await,
-            last_backup_at: find_last_backup_time(&contents.cluster, &snapshots, &backups),
+            last_backup_at: find_last_backup_time(&contents.cluster, &volume_snapshots, &backups),
         }),
     };
     Ok(SelectedBackup { contents: BackupContents { warnings, ..contents }, activity })
@@ -207,9 +215,9 @@ async fn restore(
         return data_dir::write_listen_address(data_dir, listen).map_err(|error| general_failure(&error));
     }
 
-    let snapshot = run_job(file, Task::ReadState { id: marker.contents.backup.id.clone() }).await?.bytes;
+    let state_bytes = run_job(file, Task::ReadState { id: marker.contents.backup.id.clone() }).await?.bytes;
     let kind = if marker.is_rehearsal { RestoreKind::Rehearsal } else { RestoreKind::Recovery };
-    let input = RestoreInput { snapshot: &snapshot, kind, recovery_file: Some(file), is_from_repository: true };
+    let input = RestoreInput { snapshot: &state_bytes, kind, recovery_file: Some(file), is_from_repository: true };
     Box::pin(create_server(&server, data_dir, input)).await.map(drop)
 }
 

@@ -35,6 +35,7 @@ impl Input {
     }
 }
 
+/// A file system in which every path is a file, and every file except `main` has the same text.
 impl Files for Input {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
         let text = if path == "main" { &self.main_file } else { &self.other_file };
@@ -78,7 +79,8 @@ pub fn check(input: &[u8]) -> bool {
 
     // Orca's own dotenv syntax substitutes nothing, so the assignments cannot be larger than their file.
     let assignments = env_file::assignments(&input.other_file).unwrap_or_default();
-    assert!(assignments.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() <= input.other_file.len());
+    let assigned_bytes: usize = assignments.iter().map(|(name, value)| name.len() + value.len()).sum();
+    assert!(assigned_bytes <= input.other_file.len());
 
     // Both readers run on every input.
     let is_service_file = read_toml(&input).is_ok();
@@ -90,6 +92,7 @@ fn read_toml(input: &Input) -> Result<(), Vec<Problem>> {
     let files = [(input.source_file(), Label::new("fuzz").expect("this is a label"))];
     let projects = toml::projects(&files, &|_, _| Ok(input.other_file.clone()))?;
 
+    // A template is a value that may refer to secrets. The limit applies to the text without the secrets' values.
     let services = projects.iter().flat_map(|project| project.services.values());
     let templates: Vec<Template> = services.flat_map(|service| service.templates()).collect();
     assert!(templates.iter().map(|template| template.length(|_| 0)).sum::<usize>() <= EXPANDED_BYTES_MAX);
@@ -132,7 +135,7 @@ fn repeat_marked_text(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// A variable of 64 KiB.
+    /// A variable of 64 KiB. [`REPEAT_COUNT`] uses of it expand to 64 MiB, twice the limit of 32 MiB.
     const LARGE_VARIABLE: &str = "A=«0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef»\n";
 
     #[track_caller]

@@ -205,16 +205,22 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let dependency_name = dependency["name"].as_str().unwrap_or_default();
+            if !workspace_crates.contains(&dependency_name) {
+                continue;
+            }
+
             let in_tests = dependency["kind"] == "dev";
             let is_allowed = allowlist.dependencies.contains(&dependency_name)
                 || (in_tests && allowlist.dev_dependencies.contains(&dependency_name));
-            if workspace_crates.contains(&dependency_name) && !is_allowed {
-                let subject_prefix = if in_tests { "the tests of " } else { "" };
-                findings.push(finding(format!(
-                    "{subject_prefix}`{name}` may not depend on `{dependency_name}`; a new edge changes the design \
-                     (ARCHITECTURE.md, xtask/src/tidy/edges.rs)"
-                )));
+            if is_allowed {
+                continue;
             }
+
+            let subject_prefix = if in_tests { "the tests of " } else { "" };
+            findings.push(finding(format!(
+                "{subject_prefix}`{name}` may not depend on `{dependency_name}`; a new edge changes the design \
+                 (ARCHITECTURE.md, xtask/src/tidy/edges.rs)"
+            )));
         }
     }
     Ok(findings)

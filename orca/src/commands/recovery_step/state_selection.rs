@@ -45,7 +45,8 @@ pub fn select_state(
     by_host.values_mut().for_each(|backups| backups.stable_sort_by_key(|backup| backup.at));
 
     // The default is the newest backup of the latest known incarnation that has any.
-    let known = known_hosts.iter().rev().find_map(|host| by_host.get(host.as_str())?.last().copied());
+    let latest_known = known_hosts.iter().rev().find_map(|host| by_host.get(host.as_str()));
+    let known = latest_known.and_then(|backups| backups.last().copied());
     let known_at = known.map_or(Timestamp(0), |backup| backup.at);
 
     // Only the incarnations that the file does not know, and that have a newer backup, can supersede it.
@@ -113,13 +114,20 @@ mod tests {
     #[test]
     fn a_recovery_follows_an_earlier_recovery_and_never_guesses_about_a_copy() {
         let original = ["my-n1"];
+
+        // Other clusters are ignored, and so is a copy that has no newer backup.
         assert_eq!(select(&[("my-n1", 1), ("my-n1", 2), ("other", 3)], &original), Ok(2));
         assert_eq!(select(&[("my-n1", 1), (COPY, 2), ("my-n1", 3)], &original), Ok(3));
+
+        // A replacement is followed. If the file knows it, that holds even if the original has a newer backup.
         assert_eq!(select(&[("my-n1", 1), (RECOVERED, 2), (RECOVERED, 3)], &original), Ok(3));
         assert_eq!(select(&[("my-n1", 1), (RECOVERED, 2), ("my-n1", 3)], &["my-n1", RECOVERED]), Ok(2));
+
+        // A known incarnation without a backup is skipped.
         assert_eq!(select(&[("my-n1", 1)], &["my-n1", RECOVERED]), Ok(1));
         assert_eq!(select(&[("other", 1)], &original), Err(StateSelectionError::NoBackup("my-n1".to_owned())));
 
+        // The user must choose if a copy has a newer backup, or if a replacement ran concurrently with the original.
         let copied = [("my-n1", 1), (COPY, 2)];
         let concurrent = [(RECOVERED, 1), ("my-n1", 2), (RECOVERED, 3)];
         for history in [copied.as_slice(), concurrent.as_slice()] {
